@@ -30,7 +30,7 @@ use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_f
 use crate::reader::Readers;
 use crate::reader::snapshot::SnapshotSource;
 use crate::schedule::failure::Promise;
-use crate::schedule::job::{ANSWER_BYTES_MAX, Job};
+use crate::schedule::job::{Job, PENDING_RESULT_BYTES_MAX};
 use crate::schedule::record::{DatabaseRecord, RecordState};
 use crate::schedule::replay::{self, Replay};
 use crate::schedule::router::Router;
@@ -56,7 +56,7 @@ pub struct Engine {
     media_unlisted: std::cell::Cell<u64>,
     durable: Slot,
     /// Approximate size of the results awaiting [`Engine::publish`], in bytes.
-    answer_bytes: usize,
+    result_bytes: usize,
     /// Databases that may not be durable yet, each with the number of the first checkpoint that covers it.
     pub(crate) dirty: BTreeMap<DatabaseId, u64>,
     /// The number of the next checkpoint.
@@ -97,7 +97,7 @@ impl Engine {
         let missing = files::without_file(directory, live).map_err(io)?;
         let mut fenced: BTreeMap<_, _> = missing.into_iter().map(|id| (id, "its file is missing".to_owned())).collect();
         fenced.extend(catalogue::fenced(&catalogue).map_err(sqlite)?);
-        fenced.into_iter().for_each(|(id, problem)| scheduler.fence(id, problem));
+        fenced.into_iter().for_each(|(id, reason)| scheduler.fence(id, reason));
         let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
         scheduler.failures.poisoned =
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
@@ -115,7 +115,7 @@ impl Engine {
             queued: durable,
             media_unlisted: 0.into(),
             durable,
-            answer_bytes: 0,
+            result_bytes: 0,
             dirty: BTreeMap::new(),
             checkpoints: 0,
             has_pending_cleanup: true,
@@ -173,7 +173,7 @@ impl Engine {
     pub fn queue<'a>(&mut self, entries: impl IntoIterator<Item = ChosenEntry<'a>>) -> Result<usize, Fatal> {
         let mut count = 0;
         for entry @ ChosenEntry { slot, execution, .. } in entries {
-            if self.router.barrier.is_some() || !self.scheduler.has_room() {
+            if self.router.barrier.is_some() || !self.scheduler.has_capacity() {
                 break;
             }
             if slot != self.queued.next() {
@@ -196,12 +196,12 @@ impl Engine {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn next_job(&mut self) -> Result<Option<Job>, Fatal> {
-        if self.answer_bytes >= ANSWER_BYTES_MAX {
+        if self.result_bytes >= PENDING_RESULT_BYTES_MAX {
             return Ok(None);
         }
-        let (databases, all) = self.readers.progress().take_asked();
-        databases.into_iter().for_each(|id| self.scheduler.hurry(id));
-        self.scheduler.ask_for_all(all);
+        let (databases, all) = self.readers.progress().take_flush_requests();
+        databases.into_iter().for_each(|id| self.scheduler.request_flush(id));
+        self.scheduler.request_flush_all(all);
         self.router.advance_handovers(&mut self.scheduler).map_err(failed(self.queued))?;
         // The catalogue has priority, but never runs twice in a row while other work is waiting.
         if std::mem::take(&mut self.router.was_last)
@@ -219,7 +219,7 @@ impl Engine {
     ///
     /// Fails if the catalogue has failed. A failure of any other database only takes that database out of service.
     pub fn end_job(&mut self, mut job: Job) -> Result<(), Fatal> {
-        self.answer_bytes += job.answer_bytes;
+        self.result_bytes += job.result_bytes;
         if let Some(work) = job.catalogue.take() {
             let task = self.router.take_task(&mut job).map_err(failed(self.queued))?;
             self.scheduler.end(job)?;
@@ -243,7 +243,7 @@ impl Engine {
 
     /// Publishes the commit progress to readers and returns the results since the last call.
     pub fn publish(&mut self) -> ApplyResult {
-        self.answer_bytes = 0;
+        self.result_bytes = 0;
         let applied = self.scheduler.publish(self.router.barrier.map_or(self.queued, Slot::previous));
         let needs_blob = self.scheduler.without_file.values().copied().min_by_key(|(slot, _)| *slot);
         ApplyResult { applied, needs_blob }
@@ -276,8 +276,8 @@ impl Engine {
     }
 
     /// Requests a flush of deferred work up to `upto`. Returns whether all of it is committed, ignoring slow databases.
-    pub fn ask_for_all(&mut self, upto: Slot) -> bool {
-        self.scheduler.ask_for_all(upto);
+    pub fn request_flush_all(&mut self, upto: Slot) -> bool {
+        self.scheduler.request_flush_all(upto);
         self.scheduler.committed_soon(upto) == upto
     }
 
@@ -352,7 +352,7 @@ impl Engine {
         self.durable < self.queued || self.has_pending_cleanup || !self.dirty.is_empty()
     }
 
-    /// Starts a checkpoint of the committed state, see [`Engine::ask_for_all`]. It can run on another thread while the
+    /// Starts a checkpoint of the committed state, see [`Engine::request_flush_all`]. It can run on another thread while the
     /// engine continues. Checkpoints must not overlap.
     pub fn begin_checkpoint(&mut self) -> Checkpoint {
         let slot = self.scheduler.committed(self.queued, |_, record| {
@@ -416,7 +416,7 @@ impl Engine {
             return Ok(false);
         }
         let Router { catalogue, serials, revoked, .. } = &mut self.router;
-        serials.forget_repetitions(slot);
+        serials.prune_duplicates(slot);
         // A snapshot in progress starts at an earlier mark.
         if Arc::strong_count(&self.pin) == 1 {
             revoked.forget(slot);
@@ -563,7 +563,7 @@ impl Engine {
     pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
         let served = |found: checksum::Corruption| {
             let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
-            (!self.corrupt().contains_key(&id)).then_some((id, found.problem))
+            (!self.corrupt().contains_key(&id)).then_some((id, found.reason))
         };
         checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
     }
@@ -574,11 +574,11 @@ impl Engine {
     ///
     /// Fails if the database is the catalogue, without which the replica cannot serve anything, or if the catalogue
     /// cannot be written.
-    pub fn set_corrupt(&mut self, id: DatabaseId, problem: String) -> Result<(), Fatal> {
+    pub fn set_corrupt(&mut self, id: DatabaseId, reason: String) -> Result<(), Fatal> {
         if id == DatabaseId::catalogue() {
-            return Err(Fatal::State { slot: self.queued, database: id, problem });
+            return Err(Fatal::State { slot: self.queued, database: id, reason });
         }
-        self.scheduler.fence(id, problem);
+        self.scheduler.fence(id, reason);
         self.store_mark(self.durable).map(|_| ())
     }
 
@@ -592,12 +592,12 @@ impl Engine {
         for id in self.readers.watermarks.take_regressed() {
             // The database may have been repaired since the report.
             if !self.corrupt().contains_key(&id)
-                && let Err(DatabaseError::Corrupt(problem)) = self.readers.watermarks.open_reader(id)
+                && let Err(DatabaseError::Corrupt(reason)) = self.readers.watermarks.open_reader(id)
             {
-                self.set_corrupt(id, problem)?;
+                self.set_corrupt(id, reason)?;
             }
         }
-        Ok(self.corrupt().iter().filter(|(_, problem)| watermarks::is_replayable(problem)).map(|(id, _)| *id).collect())
+        Ok(self.corrupt().iter().filter(|(_, reason)| watermarks::is_replayable(reason)).map(|(id, _)| *id).collect())
     }
 
     /// Like [`Engine::begin_repair`], but rebuilds a database from [`Engine::fence_regressed`] from this replica's own

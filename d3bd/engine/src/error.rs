@@ -41,12 +41,12 @@ pub enum Fatal {
     #[error("out-of-order entry: expected slot {expected}, got slot {found}")]
     Gap { expected: Slot, found: Slot },
     /// This replica's files are inconsistent with each other.
-    #[error("slot {slot}: the state of database {database} is inconsistent: {problem}")]
+    #[error("slot {slot}: the state of database {database} is inconsistent: {reason}")]
     State {
         /// The entry being applied, or else the last applied one.
         slot: Slot,
         database: DatabaseId,
-        problem: String,
+        reason: String,
     },
 }
 
@@ -193,7 +193,7 @@ impl ApplyError {
         match self {
             ApplyError::Database(error) => database_failed(error, slot, database),
             ApplyError::Install(error) => install_failed(error, slot, database),
-            ApplyError::Internal(problem) => Fatal::State { slot, database, problem },
+            ApplyError::Internal(reason) => Fatal::State { slot, database, reason },
         }
     }
 }
@@ -206,7 +206,7 @@ pub(crate) fn sqlite_failed(source: rusqlite::Error, slot: Slot, database: Datab
 pub(crate) fn database_failed(error: DatabaseError, slot: Slot, database: DatabaseId) -> Fatal {
     match error {
         DatabaseError::Failed(error) => sqlite_failed(error, slot, database),
-        DatabaseError::Corrupt(problem) => Fatal::State { slot, database, problem },
+        DatabaseError::Corrupt(reason) => Fatal::State { slot, database, reason },
     }
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn install_failed(error: InstallError, slot: Slot, database: Database
     match error {
         InstallError::Sqlite(error) => sqlite_failed(error, slot, database),
         InstallError::Io(path, source) => Fatal::Io { slot, path, source },
-        other => Fatal::State { slot, database, problem: other.to_string() },
+        other => Fatal::State { slot, database, reason: other.to_string() },
     }
 }
 

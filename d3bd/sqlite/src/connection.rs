@@ -13,7 +13,7 @@ use rusqlite::{Connection, OpenFlags};
 use crate::checksum::VerifiedFile;
 use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
-use crate::{functions, missing, room, vfs};
+use crate::{disk_space, functions, missing, vfs};
 
 /// WAL size, in pages, at which a commit runs a checkpoint. The second value applies when disk space is low.
 const CHECKPOINT_PAGES: (u32, u32) = (8_192, 256);
@@ -49,7 +49,7 @@ pub fn set_wal_mode(path: &Path) -> io::Result<()> {
 /// Fails if the file cannot be opened or is not a database.
 pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::empty())?;
-    let has_ample_space = room::free(path) >= LOW_SPACE_BYTES;
+    let has_ample_space = disk_space::free(path) >= LOW_SPACE_BYTES;
     let choose = |(ample, low)| if has_ample_space { ample } else { low };
     let pages = choose(CHECKPOINT_PAGES);
     let size_limit = choose(WAL_SIZE_LIMIT);
@@ -115,7 +115,7 @@ fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
 /// # Errors
 ///
 /// Fails if the overlay's pages cannot be read.
-pub fn open_branch(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
+pub fn open_overlay(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
     let (mut connection, guard) = open(Path::new("overlay"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA secure_delete=FAST; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     guard.limit_steps(&mut connection)?;
@@ -128,7 +128,7 @@ pub fn open_branch(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
 /// # Errors
 ///
 /// Fails if `definition` is not a valid CREATE TABLE statement.
-pub fn open_twin(definition: &str) -> rusqlite::Result<(Connection, Guard)> {
+pub fn open_scratch_table(definition: &str) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open(Path::new(":memory:"), vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")?;
     missing::create_table(&connection, definition)?;

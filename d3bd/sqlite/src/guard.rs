@@ -51,7 +51,7 @@ pub struct Restriction {
     /// The table that [`Mode::WholeRows`] may write.
     pub whole_rows: &'static str,
     /// The error message for other writes in that mode.
-    pub refusal: &'static str,
+    pub denial_message: &'static str,
 }
 
 /// Why the authorizer denied a statement.
@@ -508,7 +508,7 @@ impl HookState {
             Mode::Write if is_physical(table) => Ruling::Deny(PHYSICAL, None),
             Mode::Write => Ruling::Allow,
             Mode::WholeRows if whole && table.eq_ignore_ascii_case(restriction.whole_rows) => Ruling::Allow,
-            Mode::WholeRows => Ruling::Deny(restriction.refusal, None),
+            Mode::WholeRows => Ruling::Deny(restriction.denial_message, None),
         }
     }
 

@@ -5,7 +5,7 @@
 //!   SQL before SQLite parses it. [`guard`] is the authorizer. [`rejection`] and [`error`] classify errors.
 //! * [`vfs`], [`random`] and [`functions`] replace the sources of nondeterminism: time, randomness and some SQL
 //!   functions.
-//! * [`limits`], [`time_slice`] and [`room`] bound a statement's memory, work, time and disk usage. [`reservation`]
+//! * [`limits`], [`time_slice`] and [`disk_space`] bound a statement's memory, work, time and disk usage. [`reservation`]
 //!   bounds the rows that reads copy out of SQLite.
 //! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index
 //!   tables.
@@ -19,6 +19,7 @@ pub mod arguments;
 pub mod checksum;
 pub mod commit_check;
 pub mod connection;
+pub mod disk_space;
 pub mod error;
 pub mod full_text;
 pub mod functions;
@@ -31,7 +32,6 @@ pub mod prepare;
 pub mod random;
 pub mod rejection;
 pub mod reservation;
-pub mod room;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod text;

@@ -34,7 +34,7 @@ pub fn only_reads(sql: &str) -> bool {
 }
 
 /// Whether a statement is a PRAGMA or an EXPLAIN.
-pub fn only_asks(sql: &str) -> bool {
+pub fn is_pragma_or_explain(sql: &str) -> bool {
     starts_with_keyword(sql, &["PRAGMA", "EXPLAIN"])
 }
 

@@ -68,7 +68,7 @@ struct OpenIndex {
 }
 
 /// The size that a database will have once its WAL is checkpointed, in bytes, or `None` if its index is not available.
-pub fn folded_bytes(database: FileIdentity) -> Option<u64> {
+pub fn checkpointed_bytes(database: FileIdentity) -> Option<u64> {
     let indexes = INDEXES.lock().unwrap_or_else(PoisonError::into_inner);
     let number = |offset: usize| match (indexes.open.get(&database), indexes.closed.get(&database)) {
         (Some(open), _) => {
@@ -171,7 +171,7 @@ pub struct Connected {
     /// Whether this connection has mapped the database's WAL index.
     is_mapped: bool,
     /// Whether writes to the file must leave the disk space reserve free.
-    pub yields: bool,
+    pub respects_reserve: bool,
 }
 
 impl Connected {
@@ -190,8 +190,8 @@ type Map<'a> = &'a dyn Fn(bool) -> Result<*mut c_void, c_int>;
 
 impl Connected {
     /// Creates the state for a newly opened file.
-    pub fn new(database: Option<FileIdentity>, path: *const c_char, yields: bool) -> Connected {
-        Connected { database, path, is_mapped: false, yields }
+    pub fn new(database: Option<FileIdentity>, path: *const c_char, respects_reserve: bool) -> Connected {
+        Connected { database, path, is_mapped: false, respects_reserve }
     }
 
     /// Maps the first region. If this is the database's first connection, restores the cached index into it.

@@ -1,8 +1,7 @@
-//! The real engine on files in memory, as the state machine of a simulated replica.
+//! The real engine on in-memory files, as a simulated replica's state machine.
 //!
-//! A killed process leaves its files as they are. A power cut takes away an end of random length from each write-ahead
-//! log, and can leave noise in its place. That end is within what was not synced, and can begin in the middle of a
-//! page. Each database loses another part.
+//! Killing a process leaves its files unchanged. A power failure truncates each WAL at an independent random point
+//! within its unsynced part, possibly in the middle of a page, and may leave garbage after that point.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,26 +9,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::entry::{Applied, ChainRead, ChosenEntry};
+use d3b::entry::{Applied, ChosenEntry, FingerprintRead};
 use d3b::{
-    Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, RowSink, Shown, SinkClosed, Slot, Statement,
+    Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
-use d3b_engine::branch::StepStamp;
 use d3b_engine::checksum;
+use d3b_engine::overlay::StepStamp;
 use d3b_engine::reader::{CancelToken, Demand};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
 use tempfile::TempDir;
 
-use super::SimBug;
-use super::live::{LIVE_ROWS, SimCopy};
+use super::SimMutant;
 use super::machine::{Audit, Machine, ScrubbedContent, file_value};
-use super::transfers::{BankAccount, BankBranch};
+use super::shapes::{LIVE_ROWS, SimCopy};
+use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{self, DATABASE, Register, TEMPORARY};
 use crate::rng::Random;
 
-/// The files of one replica's databases.
+/// One replica's database files.
 #[derive(Debug)]
 pub struct EngineFiles {
     directory: TempDir,
@@ -37,7 +36,7 @@ pub struct EngineFiles {
     synced: Synced,
 }
 
-/// The write-ahead logs by file name, as they were at the last sync.
+/// WAL contents as of the last sync, by file name.
 type Synced = BTreeMap<String, Vec<u8>>;
 
 impl EngineFiles {
@@ -49,29 +48,29 @@ impl EngineFiles {
 #[derive(Debug)]
 pub struct Real {
     engine: RefCell<Engine>,
-    /// Decides the order of jobs.
+    /// RNG state that determines job order.
     order: Cell<u64>,
-    /// The results that the driver was not told yet.
+    /// Results not yet reported to the driver.
     results: RefCell<Vec<Applied>>,
     directory: PathBuf,
     synced: Synced,
-    /// The blobs that the databases refer to, with the applied slot for which they were read.
+    /// Cache of the blobs referenced by the databases, with the applied slot it was computed at.
     referenced: RefCell<Option<(Slot, Vec<Digest>)>>,
 }
 
-/// A temporary directory, in memory if the system has a file system there.
+/// Creates a temporary directory, on tmpfs if available.
 fn temporary_directory() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made =
         if memory.is_dir() { TempDir::with_prefix_in("d3b-sim-", memory) } else { TempDir::with_prefix("d3b-sim-") };
-    made.expect("a temporary directory")
+    made.expect("failed to create temp directory")
 }
 
 impl Machine for Real {
     type Image = EngineFiles;
     type Taking = SnapshotSource;
     type Copy = TempDir;
-    type Branch = d3b_engine::branch::Branch;
+    type Branch = d3b_engine::overlay::Overlay;
     const REAL: bool = true;
 
     fn blank() -> EngineFiles {
@@ -87,7 +86,7 @@ impl Machine for Real {
         here: ReplicaId,
         execution: u32,
         seed: u64,
-        _: Option<SimBug>,
+        _: Option<SimMutant>,
     ) -> Result<Real, String> {
         let directory = image.current();
         let options = Options {
@@ -130,7 +129,7 @@ impl Machine for Real {
     }
 
     fn stop_serving(&mut self, database: DatabaseId) -> Result<(), String> {
-        let stopped = self.engine.get_mut().set_corrupt(database, "the driver says so".to_owned());
+        let stopped = self.engine.get_mut().set_corrupt(database, "marked corrupt by the driver".to_owned());
         stopped.map_err(|fatal| fatal.to_string())
     }
 
@@ -150,11 +149,12 @@ impl Machine for Real {
         after: Slot,
         copy: Option<&TempDir>,
     ) -> Result<Option<(Slot, [u8; 16])>, String> {
-        let place = self.directory.join("copy.tmp");
+        let target = self.directory.join("copy.tmp");
         let copy = copy.map(|copy| {
-            std::fs::copy(copy.path().join("copy"), &place).expect("a file in memory");
-            std::fs::copy(checksum::path(&copy.path().join("copy")), checksum::path(&place)).expect("a file in memory");
-            &*place
+            std::fs::copy(copy.path().join("copy"), &target).expect("temp file I/O failed");
+            std::fs::copy(checksum::path(&copy.path().join("copy")), checksum::path(&target))
+                .expect("temp file I/O failed");
+            &*target
         });
         let repaired = self.engine.get_mut().end_repair(database, after, copy).map_err(|fatal| fatal.to_string())?;
         Ok(repaired.map(|(slot, chain)| (slot, chain.0)))
@@ -172,8 +172,8 @@ impl Machine for Real {
         self.engine.get_mut().has_applied(entry).unwrap_or(false)
     }
 
-    /// An entry that killed the real engine would end the simulator, too.
-    fn is_deadly(&self, _: &ChosenEntry<'_>, _: ReplicaId) -> bool {
+    /// A real poison entry would crash the simulator itself.
+    fn is_poison(&self, _: &ChosenEntry<'_>, _: ReplicaId) -> bool {
         false
     }
 
@@ -181,7 +181,7 @@ impl Machine for Real {
         if !self.engine.get_mut().needs_checkpoint() {
             return Ok(());
         }
-        // Otherwise the mark must stay below the work that was put off.
+        // Sometimes leave work deferred, in which case the watermark must stay below it.
         if self.below(3) > 0 {
             self.readers();
         }
@@ -199,10 +199,10 @@ impl Machine for Real {
 
     fn copy(&self, source: SnapshotSource) -> Result<Option<TempDir>, String> {
         let directory = temporary_directory();
-        let place = |id: DatabaseId| directory.path().join(format!("{id}.sqlite3"));
+        let target = |id: DatabaseId| directory.path().join(format!("{id}.sqlite3"));
         let mut pace = |_: u64| Ok(());
-        let copied = source.copy_catalogue(&place(DatabaseId::catalogue()), &mut pace).and_then(|(_, listed)| {
-            listed.iter().try_for_each(|one| source.copy(one, &place(one.id()), |_| false, &mut pace).map(|_| ()))
+        let copied = source.copy_catalogue(&target(DatabaseId::catalogue()), &mut pace).and_then(|(_, listed)| {
+            listed.iter().try_for_each(|one| source.copy(one, &target(one.id()), |_| false, &mut pace).map(|_| ()))
         });
         match copied {
             Ok(()) => Ok(Some(directory)),
@@ -215,54 +215,56 @@ impl Machine for Real {
         let before = image.current();
         image.generation += 1;
         let after = image.current();
-        std::fs::create_dir_all(&after).expect("a directory in memory");
+        std::fs::create_dir_all(&after).expect("temp directory I/O failed");
         for path in files(copy.path()) {
-            let name = path.file_name().expect("a file has a name");
-            std::fs::copy(&path, after.join(name)).expect("a file in memory");
+            let name = path.file_name().expect("path has no file name");
+            std::fs::copy(&path, after.join(name)).expect("temp file I/O failed");
         }
         if before.exists() {
-            std::fs::remove_dir_all(&before).expect("a directory in memory");
+            std::fs::remove_dir_all(&before).expect("temp directory I/O failed");
         }
         image.synced = logs(&after);
     }
 
-    fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
+    fn corrupt_data(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
         let value = random.between(1 << 40, 1 << 50);
         let row = random.below(registers);
         let seen = random.percent(70);
         let ids = self.readers().ids().map_err(|rejection| rejection.detail)?;
-        let mut rotten = false;
+        let mut diverged = false;
         for id in ids.into_iter().filter(|id| *id != DatabaseId::catalogue()) {
             let path = self.directory.join(format!("{id}.sqlite3"));
-            // Only connections of the engine's own VFS see each other.
+            // Locking only works between connections that use the engine's VFS.
             let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
             let connection = rusqlite::Connection::open_with_flags_and_vfs(path, flags, c"d3b");
             let connection = connection.map_err(|error| error.to_string())?;
-            // No client writes to the first row, so nothing corrects it later. Other databases do not have this table.
+            // Clients never write row -1, so the corruption persists. Other databases do not have this table.
             let put = |row: i64, value: u64| {
                 let value = i64::try_from(value).unwrap_or(1);
                 connection.execute("INSERT OR REPLACE INTO kv(k, v) VALUES(?1, ?2)", [row, value]).is_ok()
             };
             if put(-1, value) {
-                rotten = true;
+                diverged = true;
                 let _ = seen && put(i64::try_from(row).unwrap_or(0), value);
             }
         }
         self.synced = logs(&self.directory);
-        Ok(rotten)
+        Ok(diverged)
     }
 
     fn scrub(&self) -> Vec<ScrubbedContent> {
-        let pace: Arc<dyn ScrubPace> = Arc::new(Unhurried);
+        let pace: Arc<dyn ScrubPace> = Arc::new(Unthrottled);
         let readers = self.readers();
         let read = |database: DatabaseId| match readers.scrub(database, &pace) {
-            Scrubbed::Sound { slot, chain, digest } => Some(ScrubbedContent { database, slot, chain: chain.0, digest }),
-            Scrubbed::Broken { .. } | Scrubbed::Unread(_) => None,
+            Scrubbed::Intact { slot, chain, digest } => {
+                Some(ScrubbedContent { database, slot, chain: chain.0, digest })
+            }
+            Scrubbed::Corrupt { .. } | Scrubbed::Skipped(_) => None,
         };
         readers.ids().unwrap_or_default().into_iter().filter_map(read).collect()
     }
 
-    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>> {
+    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>> {
         self.readers().chains(databases)
     }
 
@@ -273,11 +275,11 @@ impl Machine for Real {
         };
         // The database may be under repair.
         let rows = self.rows(DATABASE, "SELECT token, noise FROM done").unwrap_or_default();
-        rows.into_iter().map(|row| pair(row).expect("two numbers")).collect()
+        rows.into_iter().map(|row| pair(row).expect("invalid row")).collect()
     }
 
     fn follow(&self, copy: &mut SimCopy) -> Result<(), String> {
-        // The table may not exist yet, or be under repair.
+        // The table may not exist yet or may be under repair.
         let Some(table) = self.rows(DATABASE, LIVE_ROWS).ok().filter(|_| self.corrupt().is_empty()) else {
             return Ok(());
         };
@@ -288,27 +290,27 @@ impl Machine for Real {
         let before = image.current();
         image.generation += 1;
         let after = image.current();
-        std::fs::create_dir_all(&after).expect("a directory in memory");
+        std::fs::create_dir_all(&after).expect("temp directory I/O failed");
         for path in files(&before) {
-            let name = path.file_name().expect("a file has a name").to_string_lossy().into_owned();
-            // Shared memory of the last process is not on the disk.
+            let name = path.file_name().expect("path has no file name").to_string_lossy().into_owned();
+            // Shared memory does not survive the process.
             if name.ends_with("-shm") {
                 continue;
             }
-            // A thread of the engine deletes the files of dropped databases.
+            // An engine thread may be deleting the files of dropped databases.
             let Ok(mut bytes) = std::fs::read(&path) else { continue };
             if power_cut && name.ends_with("-wal") {
                 tear(&mut bytes, self.synced.get(&name).map_or(&[], Vec::as_slice), random);
             }
-            std::fs::write(after.join(name), bytes).expect("a file in memory");
+            std::fs::write(after.join(name), bytes).expect("temp file I/O failed");
         }
-        // The engine still writes when it is dropped, but only to the old files.
+        // Dropping the engine still writes, but only to the old files.
         drop(self.engine);
-        std::fs::remove_dir_all(&before).expect("a directory in memory");
+        std::fs::remove_dir_all(&before).expect("temp directory I/O failed");
         image.synced = logs(&after);
     }
 
-    fn look(&self, register: Register) -> Result<u64, String> {
+    fn read_register(&self, register: Register) -> Result<u64, String> {
         let number = |sql: &str, db: &str| -> Result<u64, String> {
             let rows = self.rows(db, sql)?;
             Ok(rows.first().and_then(|row| row.parse().ok()).unwrap_or(0))
@@ -332,11 +334,11 @@ impl Machine for Real {
             Some(BankAccount { amount: amount.parse().ok()?, version: version.parse().ok()? })
         };
         let rows = self.rows(DATABASE, "SELECT amount, version FROM account ORDER BY id")?;
-        rows.into_iter().map(account).collect::<Option<_>>().ok_or_else(|| "an account holds no numbers".to_owned())
+        rows.into_iter().map(account).collect::<Option<_>>().ok_or_else(|| "invalid account row".to_owned())
     }
 
     fn branch(&self, execution: u32) -> Result<Self::Branch, String> {
-        let branch = self.readers_of(DATABASE).branch(&workload::name(DATABASE), true, Counters::default(), execution);
+        let branch = self.readers_of(DATABASE).overlay(&workload::name(DATABASE), true, Counters::default(), execution);
         branch.map_err(|rejection| rejection.detail)
     }
 
@@ -357,7 +359,7 @@ impl Machine for Real {
     fn audit(&self) -> Result<Audit, String> {
         let mut tokens = BTreeMap::new();
         for row in self.rows(DATABASE, "SELECT token FROM done UNION ALL SELECT token FROM transferred")? {
-            *tokens.entry(row.parse().map_err(|_| format!("{row} is no token"))?).or_default() += 1;
+            *tokens.entry(row.parse().map_err(|_| format!("invalid token {row}"))?).or_default() += 1;
         }
         let mut contents = String::new();
         for (db, sql) in [
@@ -376,9 +378,9 @@ impl Machine for Real {
     }
 }
 
-impl BankBranch for d3b_engine::branch::Branch {
+impl BankOverlay for d3b_engine::overlay::Overlay {
     fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection> {
-        self.run(statement, Shown::ALL, moment, Duration::from_secs(60)).result
+        self.run(statement, ResultParts::ALL, moment, Duration::from_secs(60)).result
     }
 
     fn into_transaction(self) -> Transaction {
@@ -386,12 +388,12 @@ impl BankBranch for d3b_engine::branch::Branch {
     }
 }
 
-/// Uploads of simulated databases have no files.
+/// Simulated database uploads have no blobs.
 struct NoBlobs;
 
 impl Blobs for NoBlobs {
     fn path(&self, digest: &Digest) -> Option<PathBuf> {
-        panic!("the engine asks for the file {digest}")
+        panic!("the engine unexpectedly requested blob {digest}")
     }
 
     fn set_aside(&self, _: &Digest) {}
@@ -405,9 +407,10 @@ impl Real {
         number
     }
 
-    /// Plays the pool of threads: queues entries while jobs are out, and ends these in any order.
+    /// Simulates the thread pool: queues entries while jobs are running, and completes jobs in random order.
     fn work(&self, mut entries: &[ChosenEntry<'_>]) -> Result<(), Fatal> {
-        let (mut engine, mut jobs) = (self.engine.borrow_mut(), Vec::new());
+        let mut engine = self.engine.borrow_mut();
+        let mut jobs = Vec::new();
         loop {
             let count = engine.queue(entries.iter().copied().take(1 + self.below(8)))?;
             entries = &entries[count..];
@@ -425,14 +428,14 @@ impl Real {
         }
     }
 
-    /// The readers, after a read has asked for its entries.
+    /// Returns the readers after applying the deferred entries that `demand` requires.
     fn readers_after(&self, demand: Demand<'_>) -> Readers {
         let readers = self.engine.borrow().readers();
         if !readers.progress().ask(demand, self.applied()) {
-            self.work(&[]).expect("files in memory can be written");
+            self.work(&[]).expect("failed to apply deferred entries");
             assert!(
                 readers.progress().ask(demand, self.applied()) || !self.corrupt().is_empty(),
-                "a read waits for ever"
+                "a read would block forever"
             );
         }
         readers
@@ -446,7 +449,7 @@ impl Real {
         self.readers_after(Demand::All(Some(&workload::name(db))))
     }
 
-    /// The rows of a query, each as a line.
+    /// Runs a query and formats each row as a line.
     fn rows(&self, db: &str, sql: &str) -> Result<Vec<String>, String> {
         let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
         let wanted = CancelToken::until(Instant::now() + Duration::from_secs(60));
@@ -458,16 +461,16 @@ impl Real {
     }
 }
 
-/// A scrubber's pace without limits.
-struct Unhurried;
+/// A scrubber pace without rate limiting.
+struct Unthrottled;
 
-impl ScrubPace for Unhurried {
+impl ScrubPace for Unthrottled {
     fn read(&self, _bytes: u64) -> bool {
         true
     }
 }
 
-/// Keeps rows as lines of text.
+/// Collects rows as lines of text.
 struct RowLines(Vec<String>);
 
 impl RowSink for RowLines {
@@ -488,11 +491,11 @@ impl RowSink for RowLines {
     }
 }
 
-/// The files of a directory, in order.
+/// Lists a directory's files, sorted.
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(directory).expect("a directory in memory");
+    let entries = std::fs::read_dir(directory).expect("temp directory I/O failed");
     let mut paths: Vec<PathBuf> =
-        entries.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file()).collect();
+        entries.map(|entry| entry.expect("expected an entry").path()).filter(|path| path.is_file()).collect();
     paths.sort();
     paths
 }
@@ -500,18 +503,17 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 fn logs(directory: &Path) -> Synced {
     let logs = files(directory).into_iter().filter_map(|path| {
         let name = path.file_name()?.to_str()?.to_owned();
-        name.ends_with("-wal").then(|| (name, std::fs::read(&path).expect("a file in memory")))
+        name.ends_with("-wal").then(|| (name, std::fs::read(&path).expect("temp file I/O failed")))
     });
     logs.collect()
 }
 
-/// Undoes a random part of what was written since the last sync. After that point the file holds what it held before,
-/// or noise.
+/// Simulates a torn write: reverts a random suffix of the unsynced data to its previous contents or to garbage.
 fn tear(bytes: &mut Vec<u8>, synced: &[u8], random: &mut Random) {
     let same = bytes.iter().zip(synced).take_while(|(now, then)| now == then).count();
-    let kept = same + usize::try_from(random.below((bytes.len() - same) as u64 + 1)).expect("within a length");
-    let under_way = if random.percent(30) { bytes.len().min(kept + 600) } else { kept };
-    bytes[kept..under_way].fill_with(|| random.word().to_le_bytes()[0]);
-    bytes.truncate(under_way);
-    bytes.extend(synced.iter().skip(under_way));
+    let intact = same + usize::try_from(random.below((bytes.len() - same) as u64 + 1)).expect("offset fits in usize");
+    let garbage_end = if random.percent(30) { bytes.len().min(intact + 600) } else { intact };
+    bytes[intact..garbage_end].fill_with(|| random.word().to_le_bytes()[0]);
+    bytes.truncate(garbage_end);
+    bytes.extend(synced.iter().skip(garbage_end));
 }

@@ -248,21 +248,21 @@ fn check_not_expiring(entry: Entry<'_>, action: &str) -> Result<(), OperationErr
 
 /// Why an entry failed authorization at apply time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Refusal {
+pub(crate) enum AuthFailure {
     /// The account or its credential is no longer valid.
     Unknown,
     /// The account no longer has the role that the operation requires.
     Forbidden,
 }
 
-impl From<Refusal> for Rejection {
-    fn from(refusal: Refusal) -> Rejection {
-        let (code, detail) = match refusal {
-            Refusal::Unknown => (
+impl From<AuthFailure> for Rejection {
+    fn from(failure: AuthFailure) -> Rejection {
+        let (code, detail) = match failure {
+            AuthFailure::Unknown => (
                 Code::Unauthorized,
                 "the account, its password or its token was changed or deleted before the request took effect",
             ),
-            Refusal::Forbidden => (
+            AuthFailure::Forbidden => (
                 Code::Forbidden,
                 "permission denied: the account lost the required role before the request took effect",
             ),
@@ -273,20 +273,20 @@ impl From<Refusal> for Rejection {
 
 /// Reauthorizes an entry by checking its author's account, credential and role. Ownership and account-change rules are
 /// checked later, when the entry is executed.
-pub(crate) fn refusal(
+pub(crate) fn auth_failure(
     catalogue: &Database,
     author: Option<&Author>,
     operation: &Operation,
-) -> rusqlite::Result<Option<Refusal>> {
+) -> rusqlite::Result<Option<AuthFailure>> {
     let (name, proof) = match author.map(|author| (&author.identity, &author.proof)) {
         Some((Identity::Operator, _)) => return Ok(None),
         Some((Identity::Account(name), proof)) => (name, proof),
-        Some((Identity::Anyone, _)) | None => return Ok(has_accounts(catalogue)?.then_some(Refusal::Unknown)),
+        Some((Identity::Anyone, _)) | None => return Ok(has_accounts(catalogue)?.then_some(AuthFailure::Unknown)),
     };
     let sql = "/*d3b*/SELECT rights, password FROM sqlite_d3b_accounts WHERE name = ?";
     let account = |row: &Row<'_>| Ok((rights_at(row, 0)?, PasswordHash(row.get(1)?)));
     let Some((rights, password)) = catalogue.own(sql)?.query_row([name.as_str()], account).optional()? else {
-        return Ok(Some(Refusal::Unknown));
+        return Ok(Some(AuthFailure::Unknown));
     };
     let is_valid = match proof {
         Proof::None => false,
@@ -303,8 +303,8 @@ pub(crate) fn refusal(
         _ => rights.include(Role::Writer, &operation.subject()),
     };
     Ok(match (is_valid, is_allowed) {
-        (false, _) => Some(Refusal::Unknown),
-        (true, false) => Some(Refusal::Forbidden),
+        (false, _) => Some(AuthFailure::Unknown),
+        (true, false) => Some(AuthFailure::Forbidden),
         (true, true) => None,
     })
 }

@@ -9,7 +9,7 @@ use d3b::api::ByteSize;
 use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Operation, OperationResult, Outcome, Rejection};
 use d3b_sqlite::error::OperationError;
 
-use super::restore::{Gathered, LocalBackup};
+use super::restore::{BackupLookup, LocalBackup};
 use super::revoked::Revoked;
 use crate::Blobs;
 use crate::database::Database;
@@ -68,10 +68,10 @@ impl CatalogueWork {
     ) -> Result<Execution, ApplyError> {
         let result = OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
         let change = format!("restore {}", manifest.digest);
-        let backup = match LocalBackup::gather(catalogue, manifest, blobs)? {
-            Gathered::Missing(blob) => return Ok(Execution::NeedsBlob(blob)),
-            Gathered::Rejected(rejection) => return conclude(catalogue, entry, Err(rejection.into()), &change),
-            Gathered::Complete(backup) => backup,
+        let backup = match LocalBackup::locate(catalogue, manifest, blobs)? {
+            BackupLookup::Missing(blob) => return Ok(Execution::NeedsBlob(blob)),
+            BackupLookup::Rejected(rejection) => return conclude(catalogue, entry, Err(rejection.into()), &change),
+            BackupLookup::Complete(backup) => backup,
         };
         let (from, names) = backup.open()?;
         // Released by the commit that follows this entry.

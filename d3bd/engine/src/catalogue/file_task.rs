@@ -14,7 +14,7 @@ use std::path::Path;
 
 use d3b::entry::Applied;
 use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation};
-use d3b_sqlite::room;
+use d3b_sqlite::disk_space;
 use rusqlite::Connection;
 
 use super::install::{self, Plan};
@@ -140,7 +140,7 @@ impl FileTask {
         };
         let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
         let is_restore = matches!(operation, Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
-        if !is_replacement && !is_restore && inheritance::lacks_dropped_keys(&from, &self.name, entry)? {
+        if !is_replacement && !is_restore && inheritance::is_missing_dropped_keys(&from, &self.name, entry)? {
             return Err(unusable_source(
                 "its idempotency keys were lost; if no peer repairs this, drop the database again",
             ));
@@ -153,7 +153,7 @@ impl FileTask {
         let plan = Plan { directory, id, created: entry.slot, image: None, inherit: &inherit };
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
         let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
-            return room::using_reserve(|| plan.install()).map(|()| TaskProgress::Finished);
+            return disk_space::using_reserve(|| plan.install()).map(|()| TaskProgress::Finished);
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
         if is_restore {

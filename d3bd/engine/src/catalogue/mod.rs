@@ -502,19 +502,19 @@ pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
 pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
     let mut statement = catalogue.own("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked")?;
     let stored = statement.query_row([], |row| {
-        let refused = postcard::from_bytes(row.get_ref(1)?.as_blob()?).map_err(|error| {
+        let denied = postcard::from_bytes(row.get_ref(1)?.as_blob()?).map_err(|error| {
             rusqlite::Error::FromSqlConversionFailure(1, rusqlite::types::Type::Blob, Box::new(error))
         })?;
-        Ok(Revoked { changed: Slot(row.get(0)?), refused })
+        Ok(Revoked { changed: Slot(row.get(0)?), denied })
     });
     Ok(stored.optional()?.unwrap_or_default())
 }
 
 /// Stores the slot of the last account change and the rejected entries, in the open transaction.
 pub(crate) fn set_revoked(catalogue: &Database, revoked: &Revoked) -> rusqlite::Result<()> {
-    let refused = postcard::to_allocvec(&revoked.refused).expect("serializing to a Vec cannot fail");
+    let denied = postcard::to_allocvec(&revoked.denied).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, refused) VALUES(1, ?, ?)";
-    catalogue.own(sql)?.execute(params![revoked.changed.0, refused]).map(|_| ())
+    catalogue.own(sql)?.execute(params![revoked.changed.0, denied]).map(|_| ())
 }
 
 /// Advances the durable mark, in the open transaction.

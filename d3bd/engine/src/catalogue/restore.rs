@@ -29,7 +29,7 @@ pub(super) struct LocalBackup {
     databases: BTreeMap<DatabaseId, (BlobReference, PathBuf)>,
 }
 
-pub(super) enum Gathered {
+pub(super) enum BackupLookup {
     Complete(LocalBackup),
     Missing(BlobReference),
     Rejected(Rejection),
@@ -37,10 +37,14 @@ pub(super) enum Gathered {
 
 impl LocalBackup {
     /// Locates and checks the backup's files. Nothing is fetched unless the catalogue is empty.
-    pub fn gather(catalogue: &Database, manifest: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, ApplyError> {
+    pub fn locate(
+        catalogue: &Database,
+        manifest: BlobReference,
+        blobs: &dyn Blobs,
+    ) -> Result<BackupLookup, ApplyError> {
         match super::check_empty(catalogue) {
-            Ok(()) => gather(manifest, blobs),
-            Err(OperationError::Rejected(rejection)) => Ok(Gathered::Rejected(rejection)),
+            Ok(()) => locate(manifest, blobs),
+            Err(OperationError::Rejected(rejection)) => Ok(BackupLookup::Rejected(rejection)),
             Err(OperationError::Failed(error)) => Err(error.into()),
         }
     }
@@ -78,16 +82,16 @@ impl LocalBackup {
 }
 
 /// Reads the manifest and locates its files on this replica.
-fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, ApplyError> {
-    let Some(path) = blobs.path(&reference.digest) else { return Ok(Gathered::Missing(reference)) };
-    let rejected = |detail: String| Ok(Gathered::Rejected(Rejection::new(Code::BadRequest, detail)));
+fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<BackupLookup, ApplyError> {
+    let Some(path) = blobs.path(&reference.digest) else { return Ok(BackupLookup::Missing(reference)) };
+    let rejected = |detail: String| Ok(BackupLookup::Rejected(Rejection::new(Code::BadRequest, detail)));
     if reference.size > BYTES_MAX {
         return rejected(format!("the backup manifest is too large: {} bytes", reference.size));
     }
     let bytes = std::fs::read(&path).map_err(|error| ApplyError::Install(InstallError::Io(path, error)))?;
     if Digest::of(&bytes) != reference.digest {
         blobs.set_aside(&reference.digest);
-        return Ok(Gathered::Missing(reference));
+        return Ok(BackupLookup::Missing(reference));
     }
     let manifest = match RestoreManifest::decode(&bytes) {
         Ok(manifest) => manifest,
@@ -97,7 +101,7 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
     for file in manifest.files() {
         match blobs.path(&file.digest) {
             Some(path) => paths.push((file, path)),
-            None => return Ok(Gathered::Missing(file)),
+            None => return Ok(BackupLookup::Missing(file)),
         }
     }
     let all = paths.clone();
@@ -115,12 +119,12 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
         let failed = |error| ApplyError::Install(InstallError::Io(path.clone(), error));
         if digest_of(path).map_err(failed)? != file.digest {
             blobs.set_aside(&file.digest);
-            return Ok(Gathered::Missing(*file));
+            return Ok(BackupLookup::Missing(*file));
         }
     }
     match checked {
-        Err(InstallError::Rejected(rejection)) => Ok(Gathered::Rejected(rejection)),
-        checked => checked.map(|()| Gathered::Complete(backup)).map_err(ApplyError::Install),
+        Err(InstallError::Rejected(rejection)) => Ok(BackupLookup::Rejected(rejection)),
+        checked => checked.map(|()| BackupLookup::Complete(backup)).map_err(ApplyError::Install),
     }
 }
 

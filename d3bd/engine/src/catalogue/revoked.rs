@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 
 use d3b::Slot;
 
-use crate::catalogue::access::{self, Refusal};
+use crate::catalogue::access::{self, AuthFailure};
 use crate::database::Database;
 use crate::entry::Entry;
 
 /// Number of rejections at or below the durable mark that are retained for single-database replay.
-const REFUSALS_KEPT: usize = 1024;
+const RETAINED_DENIALS: usize = 1024;
 
 /// Authorization state that the engine tracks across account changes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -25,52 +25,52 @@ pub(crate) struct Revoked {
     /// Slot of the last account change.
     pub changed: Slot,
     /// Rejected entries: all of those after the durable mark, and the most recent ones before it.
-    pub refused: BTreeMap<Slot, Refusal>,
+    pub denied: BTreeMap<Slot, AuthFailure>,
 }
 
 impl Revoked {
     /// Decides whether an entry's author is still authorized. The catalogue must have applied all earlier account
     /// changes.
-    pub fn judge(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<Refusal>> {
+    pub fn authorize(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<AuthFailure>> {
         let Entry { slot, time_ms, author, keyed, .. } = entry;
         if author.is_some_and(|author| author.proof.has_expired(time_ms)) {
-            return Ok(Some(Refusal::Unknown));
+            return Ok(Some(AuthFailure::Unknown));
         }
         if slot <= self.changed {
             // The verdict was decided before a crash.
-            return Ok(self.refused.get(&slot).copied());
+            return Ok(self.denied.get(&slot).copied());
         }
         if author.map_or(Slot::ZERO, |author| author.checked_at) >= self.changed {
             return Ok(None);
         }
-        let refusal = access::refusal(catalogue, author, &keyed.operation)?;
-        if let Some(refusal) = refusal {
-            self.refused.insert(slot, refusal);
+        let auth_failure = access::auth_failure(catalogue, author, &keyed.operation)?;
+        if let Some(auth_failure) = auth_failure {
+            self.denied.insert(slot, auth_failure);
         }
-        Ok(refusal)
+        Ok(auth_failure)
     }
 
-    /// Returns the verdict of [`Revoked::judge`] for an earlier entry.
-    pub fn recall(&self, entry: Entry<'_>) -> Option<Refusal> {
+    /// Returns the verdict of [`Revoked::authorize`] for an earlier entry.
+    pub fn recall(&self, entry: Entry<'_>) -> Option<AuthFailure> {
         let has_expired = entry.author.is_some_and(|author| author.proof.has_expired(entry.time_ms));
-        if has_expired { Some(Refusal::Unknown) } else { self.refused.get(&entry.slot).copied() }
+        if has_expired { Some(AuthFailure::Unknown) } else { self.denied.get(&entry.slot).copied() }
     }
 
     /// Whether [`Revoked::recall`] is accurate for all entries after `slot`.
-    pub fn knows_after(&self, slot: Slot) -> bool {
-        self.refused.len() < REFUSALS_KEPT || self.refused.keys().next().is_some_and(|oldest| *oldest <= slot)
+    pub fn is_complete_after(&self, slot: Slot) -> bool {
+        self.denied.len() < RETAINED_DENIALS || self.denied.keys().next().is_some_and(|oldest| *oldest <= slot)
     }
 
-    /// Discards all but the last [`REFUSALS_KEPT`] rejections at or below the new durable mark.
+    /// Discards all but the last [`RETAINED_DENIALS`] rejections at or below the new durable mark.
     pub fn forget(&mut self, mark: Slot) {
-        if let Some((&oldest, _)) = self.refused.range(..=mark).nth_back(REFUSALS_KEPT - 1) {
-            self.refused = self.refused.split_off(&oldest);
+        if let Some((&oldest, _)) = self.denied.range(..=mark).nth_back(RETAINED_DENIALS - 1) {
+            self.denied = self.denied.split_off(&oldest);
         }
     }
 
     /// Discards the verdicts after `last`, because those slots will be reused for other entries.
     pub fn end_log_at(&mut self, last: Slot) {
         self.changed = self.changed.min(last);
-        self.refused.split_off(&last.next());
+        self.denied.split_off(&last.next());
     }
 }

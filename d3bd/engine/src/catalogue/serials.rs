@@ -20,7 +20,7 @@ const PROCESSES_MAX: usize = 64;
 const RANGES_MAX: usize = 32 * 1024;
 
 /// Number of duplicates at or below the durable mark that are retained for single-database replay.
-pub(crate) const REPETITIONS_KEPT: usize = 1024;
+pub(crate) const RETAINED_DUPLICATES: usize = 1024;
 
 /// The serials that an engine has processed.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub(crate) struct Serials {
     processes: BTreeMap<(ReplicaId, u64), ExecutedSerials>,
     /// Slots that were duplicates: all of those after the durable mark, and the most recent ones before it. These are
     /// rare.
-    repetitions: BTreeSet<Slot>,
+    duplicates: BTreeSet<Slot>,
 }
 
 /// The executed serials of one process.
@@ -61,19 +61,19 @@ impl Serials {
 
     /// Records an entry's serial. Returns true if the engine must skip the entry, either because an earlier entry
     /// executed the same write or because the sending replica has stopped waiting for its outcome.
-    pub fn is_repetition(&mut self, slot: Slot, origin: Origin, serial: Serial) -> bool {
+    pub fn is_duplicate(&mut self, slot: Slot, origin: Origin, serial: Serial) -> bool {
         if mutant!(SerialsIgnored) {
             return false;
         }
         if slot <= self.last && !mutant!(SerialsRecheckedOnReplay) {
-            return self.repetitions.contains(&slot);
+            return self.duplicates.contains(&slot);
         }
         self.last = slot;
         let process = self.processes.entry((origin.replica, origin.incarnation)).or_default();
         process.last = slot;
-        let is_repetition = process.has(serial.number);
-        if is_repetition {
-            self.repetitions.insert(slot);
+        let is_duplicate = process.has(serial.number);
+        if is_duplicate {
+            self.duplicates.insert(slot);
         } else {
             process.add(serial);
         }
@@ -82,30 +82,30 @@ impl Serials {
         {
             self.processes.remove(&idle);
         }
-        is_repetition
+        is_duplicate
     }
 
     /// Discards the verdicts for slots after `last`. The processes that sent those entries have exited.
     pub fn end_log_at(&mut self, last: Slot) {
         self.last = self.last.min(last);
-        self.repetitions.split_off(&last.next());
+        self.duplicates.split_off(&last.next());
     }
 
-    /// Discards all but the last [`REPETITIONS_KEPT`] duplicates at or below the new durable mark.
-    pub fn forget_repetitions(&mut self, mark: Slot) {
-        if let Some(&oldest) = self.repetitions.range(..=mark).nth_back(REPETITIONS_KEPT - 1) {
-            self.repetitions = self.repetitions.split_off(&oldest);
+    /// Discards all but the last [`RETAINED_DUPLICATES`] duplicates at or below the new durable mark.
+    pub fn prune_duplicates(&mut self, mark: Slot) {
+        if let Some(&oldest) = self.duplicates.range(..=mark).nth_back(RETAINED_DUPLICATES - 1) {
+            self.duplicates = self.duplicates.split_off(&oldest);
         }
     }
 
     /// Whether a previously processed entry was a duplicate.
-    pub fn was_repetition(&self, slot: Slot) -> bool {
-        self.repetitions.contains(&slot)
+    pub fn was_duplicate(&self, slot: Slot) -> bool {
+        self.duplicates.contains(&slot)
     }
 
-    /// Whether [`Serials::was_repetition`] is accurate for all entries after `slot`.
-    pub fn knows_after(&self, slot: Slot) -> bool {
-        self.repetitions.len() < REPETITIONS_KEPT || self.repetitions.first().is_some_and(|oldest| *oldest <= slot)
+    /// Whether [`Serials::was_duplicate`] is accurate for all entries after `slot`.
+    pub fn is_complete_after(&self, slot: Slot) -> bool {
+        self.duplicates.len() < RETAINED_DUPLICATES || self.duplicates.first().is_some_and(|oldest| *oldest <= slot)
     }
 }
 
@@ -172,8 +172,8 @@ mod tests {
         let mut serials = Serials::default();
         for replica in 0..PROCESSES_MAX as u64 + 1 {
             let first = Serial { number: 1, oldest: 1 };
-            serials.is_repetition(Slot(2 * replica + 1), origin(replica as u32), first);
-            serials.is_repetition(Slot(2 * replica + 2), origin(0), first);
+            serials.is_duplicate(Slot(2 * replica + 1), origin(replica as u32), first);
+            serials.is_duplicate(Slot(2 * replica + 2), origin(0), first);
         }
         assert_eq!(serials.processes.len(), PROCESSES_MAX);
         let is_tracked = |replica: u32| serials.processes.contains_key(&(ReplicaId(replica), 5));
@@ -187,12 +187,12 @@ mod tests {
         let process = |serials: &mut Serials, from: usize| -> Vec<bool> {
             let entries = numbers.iter().enumerate().skip(from);
             let serial = |number: u64| Serial { number, oldest: 1 };
-            entries.map(|(at, number)| serials.is_repetition(Slot(at as u64 + 1), origin(1), serial(*number))).collect()
+            entries.map(|(at, number)| serials.is_duplicate(Slot(at as u64 + 1), origin(1), serial(*number))).collect()
         };
         let verdicts = process(&mut serials, 0);
         assert_eq!(verdicts, [false, false, true, false, true, false]);
         for mark in 0..=numbers.len() {
-            serials.forget_repetitions(Slot(mark as u64));
+            serials.prune_duplicates(Slot(mark as u64));
             let mut stored = Serials::decode(&serials.encode()).unwrap();
             assert_eq!(process(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
@@ -201,25 +201,22 @@ mod tests {
     #[test]
     fn bounds_retained_duplicates() {
         let mut serials = Serials::default();
-        let last = Slot(REPETITIONS_KEPT as u64 + 10);
+        let last = Slot(RETAINED_DUPLICATES as u64 + 10);
         for slot in 1..=last.0 {
-            serials.is_repetition(Slot(slot), origin(1), Serial { number: 1, oldest: 1 });
+            serials.is_duplicate(Slot(slot), origin(1), Serial { number: 1, oldest: 1 });
         }
-        serials.forget_repetitions(last);
-        assert_eq!(serials.repetitions.len(), REPETITIONS_KEPT);
-        assert!(serials.knows_after(Slot(11)) && !serials.knows_after(Slot(9)));
+        serials.prune_duplicates(last);
+        assert_eq!(serials.duplicates.len(), RETAINED_DUPLICATES);
+        assert!(serials.is_complete_after(Slot(11)) && !serials.is_complete_after(Slot(9)));
     }
 
     #[test]
     fn accepts_new_entries_after_log_truncation() {
         let mut serials = Serials::default();
         let first = Serial { number: 1, oldest: 1 };
-        assert!(!serials.is_repetition(Slot(1), origin(1), first) && serials.is_repetition(Slot(2), origin(1), first));
+        assert!(!serials.is_duplicate(Slot(1), origin(1), first) && serials.is_duplicate(Slot(2), origin(1), first));
         serials.end_log_at(Slot(1));
-        assert!(
-            !serials.is_repetition(Slot(2), origin(2), first),
-            "the new cluster has a different write in this slot"
-        );
-        assert!(serials.is_repetition(Slot(3), origin(2), first));
+        assert!(!serials.is_duplicate(Slot(2), origin(2), first), "the new cluster has a different write in this slot");
+        assert!(serials.is_duplicate(Slot(3), origin(2), first));
     }
 }

@@ -110,7 +110,7 @@ fn execute_operation(
             return conclude_sql(database, entry, changed, &sinks::describe(change));
         }
         Operation::KeepChanges { keep, .. } => {
-            let set = |database: &mut Database| changes::set_kept(database, entry.slot, *keep);
+            let set = |database: &mut Database| changes::set_enabled(database, entry.slot, *keep);
             let set = atomically(database, entry, false, set);
             if set.is_ok() {
                 database.keeps_changes = *keep;
@@ -210,12 +210,16 @@ pub(crate) fn conclude_by_key(database: &mut Database, entry: Entry<'_>) -> rusq
             let fingerprint = advance(database, entry.slot, "repeat", "")?;
             Ok(Some(Conclusion { outcome, executed_at: slot, fingerprint }))
         }
-        Verdict::Refused(rejection) => refuse(database, entry, rejection).map(Some),
+        Verdict::Rejected(rejection) => reject_without_storing(database, entry, rejection).map(Some),
     }
 }
 
 /// Rejects an entry without storing the outcome under its key, so the client can retry, for example with another token.
-pub(crate) fn refuse(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Conclusion> {
+pub(crate) fn reject_without_storing(
+    database: &mut Database,
+    entry: Entry<'_>,
+    rejection: Rejection,
+) -> rusqlite::Result<Conclusion> {
     let fingerprint = advance(database, entry.slot, rejection.code.name(), "")?;
     Ok(Conclusion { outcome: Err(rejection), executed_at: entry.slot, fingerprint })
 }

@@ -1,7 +1,7 @@
 //! The change feed: row changes that a database retains for change data capture.
 //!
 //! A client enables the feed per database. Changes commit together with their entry's effects, so every replica has the
-//! same ones. The oldest are removed when the total size exceeds [`KEPT_BYTES_MAX`].
+//! same ones. The oldest are removed when the total size exceeds [`RETAINED_BYTES_MAX`].
 //!
 //! The row with the lowest slot in `sqlite_d3b_changes` is a sentinel: all later changes are present. The first
 //! sentinel is written when the feed is enabled. An empty table means that the feed is disabled.
@@ -16,7 +16,7 @@ use crate::database::changed_rows::Changes;
 use crate::entry::Entry;
 
 /// Retention limit per database, in bytes.
-const KEPT_BYTES_MAX: u64 = if cfg!(test) { 128 << 10 } else { 64 << 20 };
+const RETAINED_BYTES_MAX: u64 = if cfg!(test) { 128 << 10 } else { 64 << 20 };
 
 /// Fixed cost per entry, in bytes.
 const ENTRY_OVERHEAD: u64 = 64;
@@ -30,7 +30,7 @@ const ADD_FIRST: &str =
     "/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, 0, NULL, 0, x'')";
 
 /// Enables the change feed after `slot`, or disables it and deletes the retained changes.
-pub(crate) fn set_kept(database: &mut Database, slot: Slot, keep: bool) -> Result<(), OperationError> {
+pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> Result<(), OperationError> {
     if database.id == DatabaseId::catalogue() {
         return Err(Rejection::new(Code::StatementDenied, "the catalogue has no change feed")
             .with_hint("run d3bctl log to see which databases were created and dropped")
@@ -86,17 +86,17 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
         .execute(params![entry.slot.0, entry.time_ms, account, total, bytes])?;
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_changes WHERE slot < \
                (SELECT slot FROM sqlite_d3b_changes WHERE total >= ? ORDER BY slot LIMIT 1)";
-    database.own(sql)?.execute([total.saturating_sub(KEPT_BYTES_MAX)]).map(|_| ())
+    database.own(sql)?.execute([total.saturating_sub(RETAINED_BYTES_MAX)]).map(|_| ())
 }
 
 /// Copies the change feed setting from a database to its replacement.
 pub(crate) fn inherit(from: &Connection, to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let keeps_changes = from.prepare("SELECT 1 FROM sqlite_d3b_changes")?.exists([])?;
-    set_kept_in_new(to, keeps_changes, created)
+    set_enabled_in_new(to, keeps_changes, created)
 }
 
 /// Enables or disables the change feed in a database that is being created.
-pub(crate) fn set_kept_in_new(database: &Connection, keep: bool, created: Slot) -> rusqlite::Result<()> {
+pub(crate) fn set_enabled_in_new(database: &Connection, keep: bool, created: Slot) -> rusqlite::Result<()> {
     database.execute("DELETE FROM sqlite_d3b_changes", [])?;
     if keep { database.execute(ADD_FIRST, [created.0]).map(drop) } else { Ok(()) }
 }

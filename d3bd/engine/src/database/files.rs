@@ -75,7 +75,7 @@ pub fn find_corruption(path: &Path) -> Option<String> {
     let reports = checksum::take_corrupt(path.parent()?);
     let report = reports.into_iter().find(|report| report.path.file_name() == path.file_name());
     let error = read.err().filter(is_checksum_mismatch)?;
-    Some(report.map_or_else(|| describe(&error), |report| report.problem))
+    Some(report.map_or_else(|| describe(&error), |report| report.reason))
 }
 
 /// Runs [`find_corruption`] on the catalogue in `directory`.
@@ -102,12 +102,11 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// The error that this replica returns for a fenced database.
-pub(crate) fn fenced_rejection(problem: &str) -> Rejection {
-    Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {problem}"))
-        .with_hint(
-            "try another replica; if none serves it, level=stale may still read the intact data; see \
+pub(crate) fn fenced_rejection(reason: &str) -> Rejection {
+    Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {reason}")).with_hint(
+        "try another replica; if none serves it, level=stale may still read the intact data; see \
              d3b-recovery(7)",
-        )
+    )
 }
 
 /// Filters `databases` down to those that have no file.

@@ -178,7 +178,7 @@ impl Recorder {
         self.effects.rows.set(self.effects.rows.get() + 1);
         let mut hasher = self.effects.hasher.borrow_mut();
         for part in [b"row of", table.as_bytes()] {
-            fold_bytes(&mut hasher, part);
+            hash_bytes(&mut hasher, part);
         }
         hasher.update(&(values.len() as u64).to_le_bytes());
         for value in values {
@@ -194,11 +194,11 @@ impl Recorder {
                 }
                 ValueRef::Text(bytes) => {
                     hasher.update(&[3]);
-                    fold_bytes(&mut hasher, bytes);
+                    hash_bytes(&mut hasher, bytes);
                 }
                 ValueRef::Blob(bytes) => {
                     hasher.update(&[4]);
-                    fold_bytes(&mut hasher, bytes);
+                    hash_bytes(&mut hasher, bytes);
                 }
             }
         }
@@ -368,10 +368,10 @@ unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Optio
                 if start.is_null() {
                     return None;
                 }
-                return Some(fold_bytes(hasher, bytes(start, value)));
+                return Some(hash_bytes(hasher, bytes(start, value)));
             }
             ffi::SQLITE_BLOB => {
-                return Some(fold_bytes(hasher, bytes(ffi::sqlite3_value_blob(value).cast(), value)));
+                return Some(hash_bytes(hasher, bytes(ffi::sqlite3_value_blob(value).cast(), value)));
             }
             _ => {}
         }
@@ -394,7 +394,7 @@ unsafe fn bytes<'v>(start: *const u8, value: *mut ffi::sqlite3_value) -> &'v [u8
 }
 
 /// Hashes length-prefixed bytes and returns the length.
-pub(crate) fn fold_bytes(hasher: &mut Xxh3, bytes: &[u8]) -> u64 {
+pub(crate) fn hash_bytes(hasher: &mut Xxh3, bytes: &[u8]) -> u64 {
     hasher.update(&(bytes.len() as u64).to_le_bytes());
     hasher.update(bytes);
     bytes.len() as u64

@@ -13,7 +13,7 @@ use d3b::{Code, DatabaseName, MediaChange, Operation, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::requests::{self, KEPT_MS};
+use crate::database::requests::{self, KEY_RETENTION_MS};
 use crate::database::{Database, changes, media};
 use crate::entry::Entry;
 
@@ -149,12 +149,13 @@ fn last_drop(
 ) -> rusqlite::Result<Option<i64>> {
     let sql = "SELECT max(slot) FROM sqlite_d3b_dropped_requests \
                WHERE name = ? AND slot < ? AND time_ms >= ? AND key = ? AND code = ?";
-    let arguments = params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEPT_MS), MARKER, status.name()];
+    let arguments =
+        params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER, status.name()];
     catalogue.query_row(sql, arguments, |row| row.get(0))
 }
 
 /// Whether this replica is missing keys that the database created by `entry` must inherit.
-pub(crate) fn lacks_dropped_keys(
+pub(crate) fn is_missing_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
     entry: Entry<'_>,
@@ -205,7 +206,7 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
         format!("SELECT {columns}, iif(slot > ?2, answer) FROM sqlite_d3b_requests WHERE slot > ?1 ORDER BY slot");
     let mut read = from.prepare(&sql)?;
     let mut write = to.prepare(&format!("INSERT {INSERT}"))?;
-    let dropped = requests::dropped_answer();
+    let dropped = requests::dropped_result();
     let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
     while let Some(row) = rows.next()? {
         KeyRow::read(row)?.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped))?;
@@ -229,9 +230,9 @@ pub(crate) fn copy_dropped_keys(
     );
     let mut read = catalogue.prepare(&sql)?;
     let mut write = to.prepare(&format!("INSERT OR REPLACE {INSERT}"))?;
-    let dropped = requests::dropped_answer();
+    let dropped = requests::dropped_result();
     let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
-    let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEPT_MS), MARKER];
+    let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
     read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped).map(drop))
 }
 
@@ -240,12 +241,12 @@ pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created:
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     for UnappliedWrite { key, effect } in writes {
         // If the key already exists, the write was a duplicate.
-        if !key.insert(&mut insert, &requests::dropped_answer())? {
+        if !key.insert(&mut insert, &requests::dropped_result())? {
             continue;
         }
         match effect {
             InheritedEffect::Media(change) => _ = media::apply_to(to, change, requests::slot_of(key.slot))?,
-            InheritedEffect::KeepChanges(keep) => changes::set_kept_in_new(to, *keep, created)?,
+            InheritedEffect::KeepChanges(keep) => changes::set_enabled_in_new(to, *keep, created)?,
             InheritedEffect::None | InheritedEffect::Unknown => {}
         }
     }
@@ -317,7 +318,7 @@ impl KeyExport {
             self.is_finished = true;
         }
         let recent = self.marker.slot.saturating_sub_unsigned(REPLICAS_KEY_SLOTS).max(0);
-        let expired_before_ms = self.marker.time_ms.saturating_sub(KEPT_MS);
+        let expired_before_ms = self.marker.time_ms.saturating_sub(KEY_RETENTION_MS);
         keys.retain(|row| {
             row.time_ms >= expired_before_ms && (row.slot > recent || !row.key.starts_with(GENERATED_KEY_PREFIX))
         });
@@ -337,7 +338,7 @@ pub(crate) fn store_dropped_keys(
 ) -> rusqlite::Result<()> {
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
                (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < ? LIMIT ?)";
-    catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEPT_MS), 2 * BATCH_KEYS])?;
+    catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEY_RETENTION_MS), 2 * BATCH_KEYS])?;
     let sql = "/*d3b*/INSERT OR IGNORE INTO \
                sqlite_d3b_dropped_requests(name, slot, key, request, time_ms, code, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
     let mut insert = catalogue.own(sql)?;

@@ -8,10 +8,10 @@ mod alter_column;
 pub(crate) mod apply;
 pub(crate) mod changed_rows;
 pub(crate) mod changes;
-pub(crate) mod complaint;
 pub(crate) mod files;
 pub(crate) mod fingerprint;
 pub(crate) mod inheritance;
+pub(crate) mod integrity;
 pub(crate) mod media;
 pub(crate) mod requests;
 pub(crate) mod script;
@@ -141,7 +141,7 @@ pub(crate) fn catalogue_restriction() -> Restriction {
         steps_max: steps_max() / 50,
         one_table: "users",
         whole_rows: "tables",
-        refusal: "the catalogue only allows inserting or deleting rows of tables, together with a file",
+        denial_message: "the catalogue only allows inserting or deleting rows of tables, together with a file",
     }
 }
 
@@ -521,7 +521,7 @@ impl Database {
     }
 
     /// Adds every row of a table to the effects of the current operation.
-    pub fn fold_rows(&self, table: &str) -> rusqlite::Result<()> {
+    pub fn record_rows(&self, table: &str) -> rusqlite::Result<()> {
         if mutant!(CreatedRowsOutsideChain) {
             return Ok(());
         }
@@ -563,7 +563,7 @@ impl Database {
 
     /// Makes every commit run a WAL checkpoint.
     #[cfg(test)]
-    pub fn fold_at_every_commit(&self) -> rusqlite::Result<()> {
+    pub fn checkpoint_on_every_commit(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_autocheckpoint=1")?.query_row([], |_| Ok(()))
     }
 

@@ -28,7 +28,7 @@ pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
 pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// Retention period for a key and its outcome, in milliseconds of log time after execution.
-pub(crate) const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+pub(crate) const KEY_RETENTION_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
 
 /// Maximum size of a stored outcome, in bytes.
 const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
@@ -45,7 +45,7 @@ const VERSION: u8 = 1;
 
 /// The content of `sqlite_d3b_requests.result`, after the version byte.
 #[derive(Serialize, Deserialize)]
-enum StoredAnswer {
+enum StoredResult {
     /// The outcome, and the [`Operation::subject`](d3b::Operation::subject).
     Outcome(DatabaseName, Outcome),
     /// The outcome was too large to store.
@@ -57,7 +57,7 @@ enum StoredAnswer {
 /// This build cannot read a stored outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a stored result: {reason}")]
-pub(crate) struct StoredAnswerError {
+pub(crate) struct StoredResultError {
     reason: String,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum Verdict {
     /// The operation was executed at an earlier slot.
     Repeat { slot: Slot, outcome: Outcome },
     /// The operation must not be executed. This rejection is not stored.
-    Refused(Rejection),
+    Rejected(Rejection),
 }
 
 /// The code of an outcome in `sqlite_d3b_requests.code` and in fingerprints.
@@ -86,14 +86,14 @@ pub(crate) fn code(outcome: &Outcome) -> &'static str {
 /// # Errors
 ///
 /// Fails if the bytes are corrupt or have an unknown version.
-pub(crate) fn decode_answer(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredAnswerError> {
-    let reason = |reason: String| StoredAnswerError { reason };
+pub(crate) fn decode_result(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredResultError> {
+    let reason = |reason: String| StoredResultError { reason };
     match bytes.split_first() {
         None => Err(reason("it is empty".to_owned())),
         Some((&VERSION, body)) => match postcard::from_bytes(body) {
-            Ok(StoredAnswer::Outcome(db, outcome)) => Ok((Some(db), outcome)),
-            Ok(StoredAnswer::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
-            Ok(StoredAnswer::Dropped) => Ok((None, Err(dropped(slot)))),
+            Ok(StoredResult::Outcome(db, outcome)) => Ok((Some(db), outcome)),
+            Ok(StoredResult::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
+            Ok(StoredResult::Dropped) => Ok((None, Err(dropped(slot)))),
             Err(error) => Err(reason(error.to_string())),
         },
         Some((version, _)) => Err(reason(format!("unsupported version {version}, expected {VERSION}"))),
@@ -119,23 +119,23 @@ fn dropped(slot: Slot) -> Rejection {
     Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
 }
 
-fn encode(stored: &StoredAnswer) -> Vec<u8> {
+fn encode(stored: &StoredResult) -> Vec<u8> {
     postcard::to_extend(stored, vec![VERSION]).expect("serializing to a Vec cannot fail")
 }
 
 /// The placeholder result for a key that was inherited without its stored result.
-pub(crate) fn dropped_answer() -> Vec<u8> {
-    encode(&StoredAnswer::Dropped)
+pub(crate) fn dropped_result() -> Vec<u8> {
+    encode(&StoredResult::Dropped)
 }
 
-fn encode_answer(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
+fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
     let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
     let bytes = 2 + size.expect("serializing to a Vec cannot fail");
     if bytes > STORED_RESULT_BYTES_MAX {
-        return encode(&StoredAnswer::Omitted { db, bytes: bytes as u64 });
+        return encode(&StoredResult::Omitted { db, bytes: bytes as u64 });
     }
-    encode(&StoredAnswer::Outcome(db, outcome.clone()))
+    encode(&StoredResult::Outcome(db, outcome.clone()))
 }
 
 /// Converts `sqlite_d3b_requests.slot` to a slot of this log or of an earlier one, see [`EARLIER_LOG`].
@@ -154,7 +154,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != keyed.request {
-            return Ok(Verdict::Refused(
+            return Ok(Verdict::Rejected(
                 Rejection::new(
                     Code::KeyReused,
                     format!("the idempotency key was already used at slot {} for a different request", found.slot),
@@ -169,7 +169,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
             if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
                 && (has_expired || may_have_expired(database, key_ms, time_ms)?) =>
         {
-            Verdict::Refused(
+            Verdict::Rejected(
                 Rejection::new(
                     Code::KeyExpired,
                     "the idempotency key is older than 24 hours, so it can no longer be checked for duplicates",
@@ -177,7 +177,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
                 .with_hint("check whether the request took effect, then use a new key"),
             )
         }
-        Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Refused(
+        Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Rejected(
             Rejection::new(Code::KeyExpired, "the idempotency key's timestamp is more than 5 minutes in the future")
                 .with_hint("check the client's clock"),
         ),
@@ -192,13 +192,13 @@ pub(crate) fn recall(database: &Database, entry: Entry<'_>) -> rusqlite::Result<
         // A row with a later slot comes from another use of the key.
         Verdict::Repeat { slot, outcome } if slot <= entry.slot => Some((slot, outcome)),
         // A later entry may have removed the row.
-        Verdict::Repeat { .. } | Verdict::Refused(_) | Verdict::Fresh => None,
+        Verdict::Repeat { .. } | Verdict::Rejected(_) | Verdict::Fresh => None,
     })
 }
 
 /// Whether a key used at log time `used_ms` has expired by `time_ms`.
 fn is_expired(used_ms: u64, time_ms: u64) -> bool {
-    used_ms.saturating_add(KEPT_MS) < time_ms
+    used_ms.saturating_add(KEY_RETENTION_MS) < time_ms
 }
 
 /// Whether a key's row may have been removed by expiry. `key_ms` is the key's embedded timestamp.
@@ -229,7 +229,7 @@ fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<Fo
         .query_row([key.as_str()], |row| {
             let slot = slot_of(row.get(0)?);
             let result = row.get_ref(3)?.as_blob()?;
-            let (_, outcome) = decode_answer(result, slot).map_err(|error| {
+            let (_, outcome) = decode_result(result, slot).map_err(|error| {
                 rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
             })?;
             Ok(FoundRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
@@ -251,7 +251,7 @@ pub(crate) fn store(
     }
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?)";
-    let result = encode_answer(keyed.operation.subject(), outcome);
+    let result = encode_result(keyed.operation.subject(), outcome);
     database
         .own(sql)?
         .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint])
@@ -261,7 +261,7 @@ pub(crate) fn store(
 /// Replaces the stored outcome of an entry, in the open transaction.
 pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
     let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
-    let result = encode_answer(entry.keyed.operation.subject(), outcome);
+    let result = encode_result(entry.keyed.operation.subject(), outcome);
     database.own(sql)?.execute(params![code(outcome), result, entry.slot.0]).map(drop)
 }
 
@@ -278,9 +278,9 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
     }
     // The next removal is due when the second remaining row expires. If there is none yet, `store` is about to add it.
     database.keys_expire_at = match oldest.get(expired.max(1)) {
-        Some((_, used_ms)) => Some(used_ms.saturating_add(KEPT_MS)),
+        Some((_, used_ms)) => Some(used_ms.saturating_add(KEY_RETENTION_MS)),
         None if expired > EXPIRED_PER_OPERATION => None,
-        None => Some(time_ms.saturating_add(KEPT_MS)),
+        None => Some(time_ms.saturating_add(KEY_RETENTION_MS)),
     };
     Ok(())
 }

@@ -217,7 +217,7 @@ fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
                 .into());
         }
         match &created {
-            Created::Table(name) => database.fold_rows(name)?,
+            Created::Table(name) => database.record_rows(name)?,
             Created::View(_) => {}
         }
     }

@@ -24,7 +24,7 @@ use crate::error::DatabaseError;
 const ROW_BYTES_MAX: u64 = 4 << 30;
 
 /// Whether an operation is a lone VACUUM on a user database.
-pub(crate) fn is_asked(id: DatabaseId, operation: &Operation) -> bool {
+pub(crate) fn is_requested(id: DatabaseId, operation: &Operation) -> bool {
     let Operation::Sql { statements, media: None, .. } = operation else { return false };
     matches!(&statements[..], [only] if d3b::sql::is_vacuum(&only.sql)) && id != DatabaseId::catalogue()
 }

@@ -35,7 +35,7 @@ pub(super) struct ReadConnection {
     /// Tracks which cached statements may run on a thread that must not block.
     pub quick: QuickStatements,
     /// Empty scratch copies of tables whose shapes were read, keyed by their CREATE TABLE statement.
-    pub twins: HashMap<String, (Connection, Guard)>,
+    pub scratch_tables: HashMap<String, (Connection, Guard)>,
     /// A [`ReadConnection::data_version`], and the database's last applied slot at that version.
     seen: Option<(u32, Slot)>,
 }
@@ -45,8 +45,8 @@ impl ReadConnection {
         let (connection, guard, _) = watermarks.open_reader(id)?;
         missing::add_collations(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        let (admission, quick, twins) = Default::default();
-        Ok(ReadConnection { id, connection, guard, admission, quick, twins, seen: None })
+        let (admission, quick, scratch_tables) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None })
     }
 
     /// Returns the underlying connection, with internal permissions.

@@ -172,7 +172,7 @@ impl Describer<'_> {
             None if db.is_catalogue() => new_info(db.as_str().to_owned(), id.to_string(), String::new(), String::new()),
             None => return Err(not_found(db)),
         };
-        let complaint = self.0.complaints().of(id);
+        let complaint = self.0.warnings().of(id);
         let info = self.0.on_database(id, deadline(), DatabaseSummary::read)?.complete(info);
         Ok(DatabaseInfo { complaint, ..info })
     }
@@ -256,7 +256,7 @@ impl Describer<'_> {
             };
             let found = connection.own(sql)?.query_row([key.as_str()], row).optional()?;
             let Some((slot, time_ms, request, stored)) = found else { return Ok(None) };
-            let (subject, outcome) = requests::decode_answer(&stored, slot)
+            let (subject, outcome) = requests::decode_result(&stored, slot)
                 .map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
             // The catalogue also stores requests for other databases.
             if !db.is_catalogue() && subject.is_some_and(|subject| subject != *db) {

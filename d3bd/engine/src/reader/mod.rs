@@ -49,8 +49,8 @@ use d3b_sqlite::wal_index::log_path;
 
 use crate::catalogue::{id_of, not_found};
 use crate::database;
-use crate::database::complaint::Complaints;
 use crate::database::files::{self, fenced_rejection};
+use crate::database::integrity::IntegrityWarnings;
 use crate::database::watermarks::Watermarks;
 use cache::Cache;
 use connection::ReadConnection;
@@ -95,7 +95,7 @@ struct ReadersState {
     progress: CommitProgress,
     outcomes: LastOutcomes,
     summaries: Summaries,
-    complaints: Mutex<Complaints>,
+    warnings: Mutex<IntegrityWarnings>,
     /// Databases queued for a priority scrub, without duplicates.
     suspects: Mutex<VecDeque<DatabaseId>>,
 }
@@ -122,7 +122,7 @@ impl Readers {
                 progress,
                 outcomes,
                 summaries: Summaries::default(),
-                complaints: Mutex::default(),
+                warnings: Mutex::default(),
                 suspects: Mutex::default(),
             }),
         }
@@ -142,7 +142,7 @@ impl Readers {
     /// Stops serving reads from a corrupt database.
     pub(crate) fn fence(&self, id: DatabaseId, reason: &str) {
         self.shared.pool.fence(id, reason);
-        self.complaints().set(id, None);
+        self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
         self.shared.summaries.forget(id);
     }
@@ -150,7 +150,7 @@ impl Readers {
     /// Discards all state for a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         self.shared.pool.forget(id);
-        self.complaints().set(id, None);
+        self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
         self.shared.summaries.forget(id);
     }
@@ -184,12 +184,12 @@ impl Readers {
 
     /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
     /// ensure that clients accept stale data, see [`Readers::check_served`].
-    pub fn serve_remains(&self, id: DatabaseId) {
-        self.shared.pool.serve_remains(id);
+    pub fn allow_degraded_reads(&self, id: DatabaseId) {
+        self.shared.pool.allow_degraded_reads(id);
     }
 
     /// Makes every read that needs the catalogue fail.
-    pub fn refuse_catalogue(&self, reason: &str) {
+    pub fn fence_catalogue(&self, reason: &str) {
         self.fence(DatabaseId::catalogue(), reason);
     }
 
@@ -229,14 +229,14 @@ impl Readers {
     }
 
     /// The scrubber's integrity warnings for databases that are in service.
-    pub(crate) fn complaints(&self) -> MutexGuard<'_, Complaints> {
-        self.shared.complaints.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn warnings(&self) -> MutexGuard<'_, IntegrityWarnings> {
+        self.shared.warnings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Integrity warnings for databases that are in service, by database name.
     #[must_use]
-    pub fn all_complaints(&self) -> BTreeMap<String, IntegrityWarning> {
-        self.complaints().by_name()
+    pub fn integrity_warnings(&self) -> BTreeMap<String, IntegrityWarning> {
+        self.warnings().by_name()
     }
 
     /// Resolves a name to the database that currently has it.
@@ -295,7 +295,7 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the database does not exist or cannot be written.
-    pub fn fold_log(&self, db: &DatabaseName) -> Result<(), Rejection> {
+    pub fn checkpoint_wal(&self, db: &DatabaseName) -> Result<(), Rejection> {
         let id = self.existing(db)?;
         files::checkpoint_wal(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
     }
@@ -394,7 +394,7 @@ impl Readers {
         } else {
             None
         };
-        lease.give_back();
+        lease.release();
         result
     }
 
@@ -440,7 +440,7 @@ impl Readers {
             // Dropping the lease closes the connection.
             Err(OperationError::Failed(error)) => return Err(pool::failed(&error)).inspect_err(report_corruption),
         };
-        lease.give_back();
+        lease.release();
         result
     }
 }

@@ -41,8 +41,8 @@ struct PoolState {
     fenced: BTreeMap<DatabaseId, String>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
-    /// Fenced databases whose intact parts may be read, see [`Readers::serve_remains`](super::Readers::serve_remains).
-    remains: HashSet<DatabaseId>,
+    /// Fenced databases whose intact parts may be read, see [`Readers::allow_degraded_reads`](super::Readers::serve_remains).
+    degraded: HashSet<DatabaseId>,
     /// Time of the last sweep for expired idle connections.
     closed_at: Instant,
 }
@@ -63,7 +63,7 @@ impl Pool {
                 open: 0,
                 fenced: BTreeMap::new(),
                 fenced_at: None,
-                remains: HashSet::new(),
+                degraded: HashSet::new(),
                 closed_at: Instant::now(),
             }),
             freed: Condvar::new(),
@@ -79,15 +79,15 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.insert(id, reason.to_owned());
         state.fenced_at = Some(Instant::now());
-        state.remains.remove(&id);
+        state.degraded.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }
 
-    pub fn serve_remains(&self, id: DatabaseId) {
+    pub fn allow_degraded_reads(&self, id: DatabaseId) {
         let mut state = self.lock();
         if state.fenced.contains_key(&id) {
-            state.remains.insert(id);
+            state.degraded.insert(id);
         }
     }
 
@@ -107,7 +107,7 @@ impl Pool {
     pub fn forget(&self, id: DatabaseId) {
         let mut state = self.lock();
         state.fenced.remove(&id);
-        state.remains.remove(&id);
+        state.degraded.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -125,7 +125,7 @@ impl Pool {
     pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         loop {
-            if let Some(reason) = state.fenced.get(&id).filter(|_| !state.remains.contains(&id)) {
+            if let Some(reason) = state.fenced.get(&id).filter(|_| !state.degraded.contains(&id)) {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
@@ -209,7 +209,7 @@ impl Lease<'_> {
     }
 
     /// Returns the connection to the pool.
-    pub fn give_back(mut self) {
+    pub fn release(mut self) {
         let Some(connection) = self.connection.take() else { return };
         let now = Instant::now();
         let mut state = self.pool.lock();

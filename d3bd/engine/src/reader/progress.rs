@@ -18,7 +18,7 @@ pub struct CommitProgress {
     lags: Mutex<Lags>,
     published: Condvar,
     /// Called when a read requests deferred work.
-    on_asked: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    on_flush_request: OnceLock<Box<dyn Fn() + Send + Sync>>,
     on_entry: OnceLock<OnEntry>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Lag {
     /// The last entry with a result, if the next one is slow.
     slow_after: Option<Slot>,
     /// Whether a read has requested the entries.
-    is_asked: bool,
+    is_requested: bool,
 }
 
 #[derive(Default)]
@@ -114,7 +114,7 @@ impl CommitProgress {
         let left = deadline.saturating_duration_since(Instant::now());
         let waited = self.published.wait_timeout_while(lags, left, |lags| {
             is_met = self.ask_locked(lags, demand, slot);
-            !is_met && self.on_asked.get().is_some()
+            !is_met && self.on_flush_request.get().is_some()
         });
         waited.unwrap_or_else(PoisonError::into_inner).0.blocked -= 1;
         is_met
@@ -129,7 +129,7 @@ impl CommitProgress {
             is_met &= is_quick || lags.committed(db) >= slot;
             for (id, lag) in lags.by_name.get_mut(db).into_iter().flatten().filter(|(_, lag)| lag.committed < slot) {
                 is_met &= lag.slow_after.is_some_and(|acknowledged| acknowledged <= lag.committed);
-                if !std::mem::replace(&mut lag.is_asked, true) {
+                if !std::mem::replace(&mut lag.is_requested, true) {
                     lags.asked.push(*id);
                 }
             }
@@ -138,7 +138,7 @@ impl CommitProgress {
             lags.asked_all = lags.asked_all.max(slot);
         }
         if before != (lags.asked.len(), lags.asked_all) {
-            self.on_asked.get().inspect(|on_asked| on_asked());
+            self.on_flush_request.get().inspect(|on_flush_request| on_flush_request());
         }
         is_met
     }
@@ -153,8 +153,8 @@ impl CommitProgress {
 
     /// Sets the callback that runs when a read requests work. The engine's owner should then call
     /// [`Engine::next_job`](crate::Engine::next_job). The callback must not block.
-    pub fn set_on_asked(&self, on_asked: impl Fn() + Send + Sync + 'static) {
-        self.on_asked.get_or_init(|| Box::new(on_asked));
+    pub fn set_on_flush_request(&self, on_flush_request: impl Fn() + Send + Sync + 'static) {
+        self.on_flush_request.get_or_init(|| Box::new(on_flush_request));
     }
 
     /// Sets the callback that receives each entry's database and slot before the entry is applied. It must not block.
@@ -181,7 +181,7 @@ impl CommitProgress {
     }
 
     /// Takes the databases that reads have requested, and the slot up to which all databases were requested.
-    pub(crate) fn take_asked(&self) -> (Vec<DatabaseId>, Slot) {
+    pub(crate) fn take_flush_requests(&self) -> (Vec<DatabaseId>, Slot) {
         let mut lags = self.lock();
         (std::mem::take(&mut lags.asked), lags.asked_all)
     }
@@ -204,7 +204,7 @@ impl CommitProgress {
 
 impl Lag {
     pub fn new(committed: Slot, slow_after: Option<Slot>) -> Lag {
-        Lag { committed, slow_after, is_asked: false }
+        Lag { committed, slow_after, is_requested: false }
     }
 }
 
@@ -221,7 +221,7 @@ impl Lags {
         let before = lags.iter().position(|(known, _)| *known == id).map(|at| lags.swap_remove(at).1);
         if let (Some(lag), Some(before)) = (&mut lag, before) {
             // A request stays pending until the next commit.
-            lag.is_asked = before.is_asked && before.committed == lag.committed;
+            lag.is_requested = before.is_requested && before.committed == lag.committed;
         }
         lags.extend(lag.map(|lag| (id, lag)));
         if lags.is_empty() {

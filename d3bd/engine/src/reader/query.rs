@@ -78,13 +78,11 @@ pub(super) fn batch(
 ) -> Result<(Vec<StatementResult>, Slot), OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
-        let mut sink = BatchSink { results: Vec::new(), memory, refusal: None };
+        let mut sink = BatchSink { results: Vec::new(), memory, error: None };
         for (index, statement) in (0..).zip(statements) {
-            run(connection, statement, None, &mut sink).map_err(|error| {
-                match sink.refusal.take().unwrap_or(error) {
-                    OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
-                    failed @ OperationError::Failed(_) => failed,
-                }
+            run(connection, statement, None, &mut sink).map_err(|error| match sink.error.take().unwrap_or(error) {
+                OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
+                failed @ OperationError::Failed(_) => failed,
             })?;
         }
         Ok((sink.results, slot.max(applied)))
@@ -96,17 +94,17 @@ struct BatchSink {
     results: Vec<StatementResult>,
     memory: Reservation,
     /// Why the sink was closed.
-    refusal: Option<OperationError>,
+    error: Option<OperationError>,
 }
 
 impl BatchSink {
     fn add(&mut self, bytes: u64) -> Result<(), SinkClosed> {
-        self.refusal = if self.memory.bytes() as u64 + bytes > limits::result_bytes_max() {
+        self.error = if self.memory.bytes() as u64 + bytes > limits::result_bytes_max() {
             Some(too_large(limits::result_bytes_max()))
         } else {
             self.memory.grow(bytes as usize).err().map(OperationError::from)
         };
-        if self.refusal.is_some() { Err(SinkClosed) } else { Ok(()) }
+        if self.error.is_some() { Err(SinkClosed) } else { Ok(()) }
     }
 }
 

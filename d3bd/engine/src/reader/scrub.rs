@@ -19,8 +19,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::catalogue::check::rowid_name;
 use crate::database;
-use crate::database::complaint::{self, Cause};
-use crate::database::fingerprint::{Fingerprint, fold_bytes};
+use crate::database::fingerprint::{Fingerprint, hash_bytes};
+use crate::database::integrity::{self, Cause};
 use crate::database::watermarks::is_regression;
 use crate::error::DatabaseError;
 use crate::reader::{PinnedSnapshot, Readers};
@@ -44,7 +44,7 @@ pub trait ScrubPace: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scrubbed {
     /// All rows are readable.
-    Sound {
+    Intact {
         /// The database's last applied slot.
         slot: Slot,
         /// The database's fingerprint after that slot.
@@ -54,13 +54,13 @@ pub enum Scrubbed {
     },
     /// The file structure is corrupt or a row is unreadable. SQL cannot cause that, so another replica may have an
     /// intact copy.
-    Broken {
+    Corrupt {
         /// The database's last applied slot, if readable.
         slot: Slot,
-        problem: String,
+        reason: String,
     },
     /// The database was dropped or is temporarily unreadable, or the scrub was cancelled.
-    Unread(String),
+    Skipped(String),
 }
 
 impl Readers {
@@ -70,10 +70,10 @@ impl Readers {
     pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
         let path = database::path(self.directory(), id);
         if !path.exists() {
-            return Scrubbed::Unread("it was dropped".to_owned());
+            return Scrubbed::Skipped("it was dropped".to_owned());
         }
         if self.fenced(id).is_some() {
-            return Scrubbed::Unread("it is out of service".to_owned());
+            return Scrubbed::Skipped("it is out of service".to_owned());
         }
         // Replicas can only compare digests at the same slot. If the database is busy, its older state is still
         // checked.
@@ -81,22 +81,22 @@ impl Readers {
         match PinnedSnapshot::open(&self.watermarks, id) {
             Ok(snapshot) => snapshot.scrub(self, pace),
             // The engine fences it without waiting for the driver's verdict.
-            Err(DatabaseError::Corrupt(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
-            Err(DatabaseError::Corrupt(problem)) => {
-                let problem = complaint::shorten(&problem);
-                set_complaint(self, id, Some((Cause::Structure, problem.clone())));
-                Scrubbed::Broken { slot: Slot::ZERO, problem }
+            Err(DatabaseError::Corrupt(reason)) if is_regression(&reason) => Scrubbed::Skipped(reason),
+            Err(DatabaseError::Corrupt(reason)) => {
+                let reason = integrity::shorten(&reason);
+                set_warning(self, id, Some((Cause::Structure, reason.clone())));
+                Scrubbed::Corrupt { slot: Slot::ZERO, reason }
             }
-            Err(DatabaseError::Failed(error)) => Scrubbed::Unread(error.to_string()),
+            Err(DatabaseError::Failed(error)) => Scrubbed::Skipped(error.to_string()),
         }
     }
 }
 
-fn set_complaint(readers: &Readers, id: DatabaseId, found: Option<(Cause, String)>) {
+fn set_warning(readers: &Readers, id: DatabaseId, found: Option<(Cause, String)>) {
     // The name comes from the catalogue. If that is unreadable, the next round retries.
     let name = found.as_ref().and_then(|_| readers.name_of(id).ok().flatten());
-    let complaint = found.map(|(cause, problem)| complaint::describe(cause, &problem));
-    readers.complaints().set(id, name.zip(complaint));
+    let warning = found.map(|(cause, reason)| integrity::describe(cause, &reason));
+    readers.warnings().set(id, name.zip(warning));
 }
 
 impl PinnedSnapshot {
@@ -111,10 +111,10 @@ impl PinnedSnapshot {
             let handler_pace = Arc::clone(pace);
             connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
             let chain = connection.query_row("SELECT fingerprint FROM sqlite_d3b_state", [], |row| row.get(0))?;
-            match complaint::find(connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), &[])? {
-                Some((cause @ (Cause::Index | Cause::Structure), problem)) => {
-                    finding.set(Some((cause, problem.clone())));
-                    return Ok(Scrubbed::Broken { slot, problem });
+            match integrity::find(connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), &[])? {
+                Some((cause @ (Cause::Index | Cause::Structure), reason)) => {
+                    finding.set(Some((cause, reason.clone())));
+                    return Ok(Scrubbed::Corrupt { slot, reason });
                 }
                 found => finding.set(found),
             }
@@ -123,34 +123,34 @@ impl PinnedSnapshot {
                 checksum::read_all_pages(connection)?;
             }
             Ok(match digest(connection, &mut |bytes| pace.read(bytes))? {
-                Some(digest) => Scrubbed::Sound { slot, chain, digest },
-                None => Scrubbed::Unread("the scrub was cancelled".to_owned()),
+                Some(digest) => Scrubbed::Intact { slot, chain, digest },
+                None => Scrubbed::Skipped("the scrub was cancelled".to_owned()),
             })
         };
         let scrubbed = read().unwrap_or_else(|error| {
             let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
             if is_corruption(&error) && !interrupted {
-                Scrubbed::Broken { slot, problem: describe(&error) }
+                Scrubbed::Corrupt { slot, reason: describe(&error) }
             } else {
-                Scrubbed::Unread(error.to_string())
+                Scrubbed::Skipped(error.to_string())
             }
         });
         let scrubbed = match scrubbed {
-            Scrubbed::Broken { slot, problem } => Scrubbed::Broken { slot, problem: complaint::shorten(&problem) },
+            Scrubbed::Corrupt { slot, reason } => Scrubbed::Corrupt { slot, reason: integrity::shorten(&reason) },
             other => other,
         };
         if readers.corrupt_at().is_some_and(|fenced| fenced >= self.pinned_at) {
             // The result may describe a file that a repair has replaced since.
-            return Scrubbed::Unread("a database was fenced during the scrub".to_owned());
+            return Scrubbed::Skipped("a database was fenced during the scrub".to_owned());
         }
         match &scrubbed {
-            Scrubbed::Sound { .. } => set_complaint(readers, id, finding.take()),
-            Scrubbed::Broken { problem, .. } => {
+            Scrubbed::Intact { .. } => set_warning(readers, id, finding.take()),
+            Scrubbed::Corrupt { reason, .. } => {
                 let known = finding.take().filter(|(cause, _)| *cause >= Cause::Index);
-                let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
-                set_complaint(readers, id, Some(found));
+                let found = known.unwrap_or_else(|| (Cause::Structure, reason.clone()));
+                set_warning(readers, id, Some(found));
             }
-            Scrubbed::Unread(_) => {}
+            Scrubbed::Skipped(_) => {}
         }
         scrubbed
     }
@@ -204,5 +204,5 @@ fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
 
 fn hash_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
     hasher.update(&[kind]);
-    fold_bytes(hasher, bytes)
+    hash_bytes(hasher, bytes)
 }

@@ -25,8 +25,8 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::catalogue;
-use crate::database::complaint::{self, Cause};
 use crate::database::fingerprint::Fingerprint;
+use crate::database::integrity::{self, Cause};
 use crate::database::{self, State};
 use crate::error::DatabaseError;
 use crate::reader::{Readers, scrub};
@@ -47,8 +47,8 @@ pub type Pace<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The database file is corrupt on this replica. The snapshot must come from another replica.
-    #[error("database {name} is corrupt on this replica: {problem}")]
-    Corrupt { database: DatabaseId, name: DatabaseName, problem: String },
+    #[error("database {name} is corrupt on this replica: {reason}")]
+    Corrupt { database: DatabaseId, name: DatabaseName, reason: String },
     /// A local SQLite failure.
     #[error("SQLite failed while copying database {database}")]
     Sqlite {
@@ -94,13 +94,13 @@ pub struct Listed {
 }
 
 impl Listed {
-    fn corrupt(&self, problem: String) -> SnapshotError {
-        SnapshotError::Corrupt { database: self.id, name: self.name.clone(), problem }
+    fn corrupt(&self, reason: String) -> SnapshotError {
+        SnapshotError::Corrupt { database: self.id, name: self.name.clone(), reason }
     }
 
     fn failed(&self, error: DatabaseError) -> SnapshotError {
         match error {
-            DatabaseError::Corrupt(problem) => self.corrupt(problem),
+            DatabaseError::Corrupt(reason) => self.corrupt(reason),
             DatabaseError::Failed(source) => SnapshotError::Sqlite { database: self.id, source },
         }
     }
@@ -136,7 +136,7 @@ pub struct Copied {
     /// Whether a copy was written; `false` if the caller already has one at this slot.
     pub written: bool,
     /// Why the copy cannot be trusted: its structure is corrupt, or other replicas dispute its contents.
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
     /// The digest of its rows, see [`SnapshotSource::compute_digests`]; `None` if some are unreadable.
     pub digest: Option<[u8; 16]>,
 }
@@ -242,7 +242,7 @@ impl SnapshotSource {
     }
 
     fn check_served(&self, listed: &Listed) -> Result<(), SnapshotError> {
-        self.readers.fenced(listed.id).map_or(Ok(()), |problem| Err(listed.corrupt(problem)))
+        self.readers.fenced(listed.id).map_or(Ok(()), |reason| Err(listed.corrupt(reason)))
     }
 
     fn copy_file(
@@ -270,13 +270,14 @@ impl SnapshotSource {
             return Err(listed.corrupt(DISPUTED.to_owned()));
         }
         let digest = if self.computes_digests { content_digest(&source, pace)? } else { None };
-        let copied = Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, damage: None, digest };
+        let copied =
+            Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, corruption: None, digest };
         if dispute.is_none() && known(slot) {
             return Ok(copied);
         }
         let copy = FileCopy { source: &source, to, pace, accepts_corrupt: self.accepts_corrupt };
-        let damage = copy.write(finish).map_err(|error| listed.not_copied(error, to))?;
-        Ok(Copied { written: true, damage: damage.or(dispute), ..copied })
+        let corruption = copy.write(finish).map_err(|error| listed.not_copied(error, to))?;
+        Ok(Copied { written: true, corruption: corruption.or(dispute), ..copied })
     }
 }
 
@@ -365,10 +366,10 @@ impl FileCopy<'_> {
             let version: i64 = self.source.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
             target.execute_batch(&format!("PRAGMA schema_version={version}"))?;
         }
-        let damage = find_corruption(&target)?;
+        let corruption = find_corruption(&target)?;
         checksum::check(&target)?;
-        if let Some(damage) = damage.clone().filter(|_| !self.accepts_corrupt) {
-            return Err(CopyError::Database(DatabaseError::Corrupt(damage)));
+        if let Some(corruption) = corruption.clone().filter(|_| !self.accepts_corrupt) {
+            return Err(CopyError::Database(DatabaseError::Corrupt(corruption)));
         }
         finish(&target)?;
         target.close().map_err(|(_, error)| error)?;
@@ -378,7 +379,7 @@ impl FileCopy<'_> {
         if log_path(self.to).exists() {
             return Err(io::Error::other("the copy has a leftover WAL file").into());
         }
-        Ok(damage)
+        Ok(corruption)
     }
 
     fn copy_pages(&mut self, target: &mut Connection, file: &File) -> Result<(), CopyError> {
@@ -402,8 +403,8 @@ impl FileCopy<'_> {
 /// Checks a copy's structure, so that undetected corruption does not spread. Inconsistencies that users can cause are
 /// ignored, because they are the same on every replica.
 fn find_corruption(copy: &Connection) -> Result<Option<String>, CopyError> {
-    match complaint::find(copy, "PRAGMA quick_check(1)", &[]) {
-        Ok(Some((Cause::Structure, problem))) => Ok(Some(problem.replace('\n', " "))),
+    match integrity::find(copy, "PRAGMA quick_check(1)", &[]) {
+        Ok(Some((Cause::Structure, reason))) => Ok(Some(reason.replace('\n', " "))),
         Ok(_) => Ok(None),
         Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
         Err(error) => Err(error.into()),

@@ -6,7 +6,7 @@ use d3b::{Arguments, Code, IdempotencyKey, InsertMode, MediaChange, SinkClosed, 
 
 use super::*;
 use crate::tests::check_upload;
-use crate::tests::{Lab, create, delete, file_id, made, name, results, sql, statement, upload, with_media};
+use crate::tests::{Lab, catalogue_result, create, delete, file_id, name, results, sql, statement, upload, with_media};
 
 /// A sink that collects all rows, or closes after `rows_max`.
 #[derive(Default)]
@@ -271,7 +271,7 @@ fn quick_read_returns_its_snapshot_slot() {
             let found = query::query_quick(lease.connection(), &statement(text, vec![]), 100, &mut collected).unwrap();
             assert_eq!((found, collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
         }
-        lease.give_back();
+        lease.release();
     }
 }
 
@@ -314,7 +314,7 @@ fn results_are_bounded() {
 #[test]
 fn databases_are_listed_and_described() {
     let (mut lab, readers) = shop();
-    let (id, _) = made(&lab.one(create("another")));
+    let (id, _) = catalogue_result(&lab.one(create("another")));
     let blob = lab.blob(b"meow");
     for id in ["cat", "dog", "eel"] {
         let change = MediaChange::Upload { file_id: file_id(id), blob, media_type: "image/jpeg".to_owned() };
@@ -343,7 +343,7 @@ fn databases_are_listed_and_described() {
 #[test]
 fn listing_opens_only_changed_databases() {
     let (mut lab, readers) = shop();
-    let (closed, _) = made(&lab.one(create("closed")));
+    let (closed, _) = catalogue_result(&lab.one(create("closed")));
     let list = || readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
     assert_eq!(readers.describe().read_summaries(Duration::from_secs(3_600), 10), 0, "all databases changed recently");
     let opened = [1, 10, 10].map(|count_max| readers.describe().read_summaries(Duration::ZERO, count_max));
@@ -364,7 +364,7 @@ fn listing_opens_only_changed_databases() {
 fn databases_are_listed_in_pages() {
     let (mut lab, readers) = shop();
     for name in ["Shoes", "a", "b", "workshop"] {
-        made(&lab.one(create(name)));
+        catalogue_result(&lab.one(create(name)));
     }
     let list = |after: &str, find: &str, limit| {
         let page = DatabasePage { after: after.to_owned(), find: find.to_owned(), limit, ..DatabasePage::default() };
@@ -403,7 +403,7 @@ fn requests_and_outcomes_are_found() {
 fn reads_fail_after_database_is_dropped() {
     let (mut lab, readers) = shop();
     query(&readers, "SELECT 1").unwrap();
-    made(&lab.one(delete("shop")));
+    catalogue_result(&lab.one(delete("shop")));
     assert_eq!(query(&readers, "SELECT 1").err().unwrap().code, Code::DatabaseNotFound);
     lab.engine().checkpoint().unwrap();
     assert_eq!(query(&readers, "SELECT 1").err().unwrap().code, Code::DatabaseNotFound);
@@ -426,7 +426,7 @@ fn export_is_a_plain_sqlite_database() {
     let bytes = fs::read(&to).unwrap();
     assert!(!bytes.windows(4).any(|window| window == b"d3b_"), "no trace of d3b's internal tables");
     let blob = lab.blob(&bytes);
-    made(&lab.one(upload("copy", Some(blob), InsertMode::CreateOnly)));
+    catalogue_result(&lab.one(upload("copy", Some(blob), InsertMode::CreateOnly)));
     let past = CancelToken::until(Instant::now());
     let big = lab.directory.path().join("late.sqlite3");
     assert!(readers.export(&name("nowhere"), &big, &past).is_err());

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use d3b::entry::FailedEntry;
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::room::RoomRetry;
+use d3b_sqlite::disk_space::SpaceBackoff;
 
 use super::job::{Job, JobFailure};
 use crate::error::FailureKind;
@@ -30,7 +30,7 @@ pub(crate) struct FailureHistory {
     /// Whether the previous failure had the same entry and kind.
     is_repeated: bool,
     /// `None` while the database is retried without backoff.
-    backoff: Option<RoomRetry>,
+    backoff: Option<SpaceBackoff>,
 }
 
 impl FailureHistory {
@@ -39,7 +39,7 @@ impl FailureHistory {
     }
 
     pub fn is_due(&self) -> bool {
-        self.backoff.as_ref().is_none_or(RoomRetry::is_due)
+        self.backoff.as_ref().is_none_or(SpaceBackoff::is_due)
     }
 
     /// A database that is only out of disk space stays in service: its requests wait, or fail with `disk-full`.
@@ -83,7 +83,7 @@ impl Failures {
         let attempts = last.as_ref().map_or(1, |last| last.attempts.saturating_add(1));
         let is_repeated = last.as_ref().is_some_and(|last| last.entry == failure.entry && last.kind == kind);
         let is_persistent = !kind.is_retried_at_once(attempts);
-        let backoff = is_persistent.then(|| RoomRetry::after(last.and_then(|last| last.backoff), path));
+        let backoff = is_persistent.then(|| SpaceBackoff::after(last.and_then(|last| last.backoff), path));
         let message = failure.error.to_string();
         let history = FailureHistory { kind, message, attempts, entry: failure.entry, is_repeated, backoff };
         self.by_database.entry(id).or_insert(history)

@@ -174,7 +174,7 @@ impl Handover {
                 }
                 Some(record) => {
                     if record.state == RecordState::Idle {
-                        scheduler.hurry(predecessor);
+                        scheduler.request_flush(predecessor);
                     }
                     return false;
                 }
@@ -213,7 +213,7 @@ impl Handover {
                 is_predictable &=
                     !matches!(queued.operation(), Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
             } else if !entry.has_serial
-                && queued.refusal.is_none()
+                && queued.auth_failure.is_none()
                 && !matches!(queued.operation(), Operation::Compare { .. })
             {
                 let write = UnappliedWrite::new(entry, queued.voided);

@@ -27,7 +27,7 @@ use crate::reader::Readers;
 const RESULTS_MAX: usize = 1024;
 
 /// Applying pauses while unpublished results total about this many bytes. Each job may overshoot by one result.
-pub(crate) const ANSWER_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
+pub(crate) const PENDING_RESULT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
 /// A unit of work on one database, returned by [`Engine::next_job`](crate::Engine::next_job).
 #[must_use = "the database is blocked until the job is passed to Engine::end_job"]
@@ -44,7 +44,7 @@ pub struct Job {
     /// In slot order.
     pub(super) results: Vec<Applied>,
     /// Approximate size of the results, in bytes.
-    pub(crate) answer_bytes: usize,
+    pub(crate) result_bytes: usize,
     /// Queue memory released by the entries that the job committed, in bytes.
     pub(super) committed_bytes: usize,
     /// Whether the next checkpoint must sync the database.
@@ -112,7 +112,7 @@ impl Job {
             slice,
             catalogue: None,
             results: Vec::new(),
-            answer_bytes: 0,
+            result_bytes: 0,
             committed_bytes: 0,
             is_dirty: false,
             missing_file: None,
@@ -187,7 +187,7 @@ impl Job {
             let has_enough = self.catalogue.is_some()
                 || self.is_slow.load(Ordering::Relaxed)
                 || self.results.len() >= RESULTS_MAX
-                || self.answer_bytes >= ANSWER_BYTES_MAX;
+                || self.result_bytes >= PENDING_RESULT_BYTES_MAX;
             // The job never stops while it is re-executing entries that SQLite rolled back.
             let is_new = entry.effect.is_none() && entry.rollback.is_none();
             is_plain &= entry.is_plain;
@@ -240,7 +240,7 @@ impl Job {
         if self.backlog.next().is_some_and(|next| matches!(next.operation(), Operation::Compare { .. })) {
             return self.compare().map(|()| true);
         }
-        let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_asked(self.id, next.operation()));
+        let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_requested(self.id, next.operation()));
         if is_vacuum {
             self.commit()?;
         }
@@ -253,7 +253,7 @@ impl Job {
             self.is_dirty |= !mutant!(PreviousProcessAssumedSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
             let result = Applied { outcome, executed_at: executed_at.unwrap_or(entry.slot), ..queued.result() };
-            self.answer_bytes += answer_bytes(&result);
+            self.result_bytes += result_bytes(&result);
             self.results.extend(queued.effect.is_none().then_some(result));
             *executed += 1;
             self.forget_executed();
@@ -264,7 +264,8 @@ impl Job {
             return Err(ApplyError::Internal(format!("slot {} failed repeatedly and is not retried", entry.slot)));
         }
         let mut file = None;
-        let runs = self.catalogue.is_none() && queued.rollback.is_none() && !queued.voided && queued.refusal.is_none();
+        let runs =
+            self.catalogue.is_none() && queued.rollback.is_none() && !queued.voided && queued.auth_failure.is_none();
         if let Some(blob) = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply()) {
             file = script::open(blob, blobs).map_err(ApplyError::Install)?;
             if file.is_none() {
@@ -277,8 +278,8 @@ impl Job {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if queued.voided && !queued.is_voided_by_task() {
             apply::reject_voided(database, entry)?
-        } else if let Some(refusal) = queued.refusal {
-            Execution::Done(apply::refuse(database, entry, refusal.into())?)
+        } else if let Some(auth_failure) = queued.auth_failure {
+            Execution::Done(apply::reject_without_storing(database, entry, auth_failure.into())?)
         } else if let Some(catalogue) = &mut self.catalogue {
             catalogue.execute(database, entry, blobs)?
         } else if is_vacuum {
@@ -308,7 +309,7 @@ impl Job {
                 let outcome = Some(conclusion.outcome);
                 let fingerprint = Some(conclusion.fingerprint.0);
                 let result = Applied { outcome, fingerprint, executed_at: conclusion.executed_at, ..queued.result() };
-                self.answer_bytes += answer_bytes(&result);
+                self.result_bytes += result_bytes(&result);
                 self.results.push(result);
             }
             Some(before) if before == conclusion.fingerprint => {}
@@ -435,7 +436,7 @@ fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, 
 }
 
 /// Approximate memory size of a result.
-fn answer_bytes(applied: &Applied) -> usize {
+fn result_bytes(applied: &Applied) -> usize {
     let Some(Ok(OperationResult::Results(results))) = &applied.outcome else { return 0 };
     let names = results.iter().flat_map(|result| result.columns.iter().chain(&result.types)).map(String::len);
     let values = results.iter().flat_map(|result| &result.rows).flatten().map(|value| value.as_ref().size());

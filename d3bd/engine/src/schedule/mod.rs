@@ -11,8 +11,8 @@
 //! * A transaction *stays open* after its entries are acknowledged, and later entries join it. A commit costs more than
 //!   a small write.
 //!
-//! A read flushes both for its database ([`Scheduler::hurry`]), and a checkpoint for all databases
-//! ([`Scheduler::ask_for_all`]).
+//! A read flushes both for its database ([`Scheduler::request_flush`]), and a checkpoint for all databases
+//! ([`Scheduler::request_flush_all`]).
 
 pub(crate) mod failure;
 mod handover;
@@ -213,7 +213,7 @@ impl Scheduler {
     }
 
     /// Schedules a job that commits a database's entries, and applies it eagerly for [`EAGER_AFTER_READ_MS`].
-    pub fn hurry(&mut self, id: DatabaseId) {
+    pub fn request_flush(&mut self, id: DatabaseId) {
         let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
         self.change(id, |record| {
             record.eager_until_ms = record.eager_until_ms.max(until_ms);
@@ -223,7 +223,7 @@ impl Scheduler {
     }
 
     /// Schedules jobs that commit the entries of all databases up to a slot.
-    pub fn ask_for_all(&mut self, upto: Slot) {
+    pub fn request_flush_all(&mut self, upto: Slot) {
         self.asked = self.asked.max(upto);
     }
 
@@ -408,7 +408,7 @@ impl Scheduler {
                 tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
                 self.readers.fence(id, &reason);
                 // The file is intact, only behind.
-                self.readers.serve_remains(id);
+                self.readers.allow_degraded_reads(id);
             }
             (true, false) => self.readers.forget(id),
             (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
@@ -429,7 +429,7 @@ impl Scheduler {
     pub fn set_unsynced(&mut self, id: DatabaseId) {
         if !self.fenced.contains_key(&id) {
             self.failures.unsynced.insert(id, false);
-            self.hurry(id);
+            self.request_flush(id);
         }
     }
 
@@ -440,7 +440,7 @@ impl Scheduler {
             self.failures.by_database.iter().filter(|(id, history)| is_suspended(id) && (all || history.is_due()));
         for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.change(id, |record| record.state = RecordState::Idle);
-            self.hurry(id);
+            self.request_flush(id);
         }
     }
 
@@ -487,7 +487,7 @@ impl Scheduler {
 
     /// Whether the queues can accept another entry. They may only grow long because of a slow database, which must not
     /// block the others. When they are full, repairs are abandoned.
-    pub fn has_room(&mut self) -> bool {
+    pub fn has_capacity(&mut self) -> bool {
         if self.bytes >= QUEUED_BYTES_MAX {
             // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
             let is_large = |id: &DatabaseId| self.record(*id).is_some_and(|it| it.bytes >= QUEUED_BYTES_MAX / 2);
@@ -496,7 +496,7 @@ impl Scheduler {
             }
             self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
         }
-        let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::takes_long);
+        let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::is_long_running);
         let busy =
             self.running.iter().map(|(id, _)| id).chain(self.failures.by_database.keys()).chain(self.fenced.keys());
         let busy = busy.chain(self.without_file.keys());
@@ -512,7 +512,7 @@ impl Scheduler {
 
     /// Like [`Scheduler::committed`], for the records that can commit soon.
     pub fn committed_soon(&self, last: Slot) -> Slot {
-        self.committed(last, |id, record| !record.takes_long() && (record.is_running() || self.may_start(id)))
+        self.committed(last, |id, record| !record.is_long_running() && (record.is_running() || self.may_start(id)))
     }
 
     /// The slot up to which every entry has a result or was deferred, capped at `last`.
@@ -529,7 +529,7 @@ impl Scheduler {
             running: self.running.len(),
             first_running: self.running.iter().filter_map(|(_, job)| Some(job.as_ref()?.1)).min(),
             open: self.open.len() + self.running.len(),
-            without_room: persistent().filter(|history| history.kind == FailureKind::DiskFull).count(),
+            waiting_for_space: persistent().filter(|history| history.kind == FailureKind::DiskFull).count(),
             suspended: persistent().count(),
             is_changing_catalogue: self.running.iter().any(|(id, _)| *id == DatabaseId::catalogue()),
         }
@@ -589,7 +589,7 @@ pub struct EngineLoad {
     /// Number of databases open for writing.
     pub open: usize,
     /// Number of databases waiting for free disk space.
-    pub without_room: usize,
+    pub waiting_for_space: usize,
     /// Number of databases waiting for a retry, for any reason including a full disk.
     pub suspended: usize,
     /// Whether a catalogue job is running.

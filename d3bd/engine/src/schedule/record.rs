@@ -9,7 +9,7 @@ use d3b::{BlobReference, CatalogueChange, Client, Command, DatabaseId, DatabaseN
 use d3b_sqlite::text::Kind;
 use d3b_sqlite::time_slice::TimeSlice;
 
-use crate::catalogue::access::Refusal;
+use crate::catalogue::access::AuthFailure;
 use crate::catalogue::file_task::FileTask;
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
@@ -98,7 +98,7 @@ impl DatabaseRecord {
     }
 
     /// Whether its entries may wait for seconds or longer.
-    pub fn takes_long(&self) -> bool {
+    pub fn is_long_running(&self) -> bool {
         match self.state {
             RecordState::Idle | RecordState::Ready | RecordState::Running { .. } => {
                 self.is_slow.load(Ordering::Relaxed)
@@ -121,12 +121,12 @@ impl DatabaseRecord {
     }
 
     pub fn is_eager(&self, now_ms: u64) -> bool {
-        now_ms < self.eager_until_ms || self.must_commit || self.takes_long()
+        now_ms < self.eager_until_ms || self.must_commit || self.is_long_running()
     }
 
     /// The lag to publish to readers; `None` if all entries are committed.
     pub fn lag(&self) -> Option<Lag> {
-        Some(Lag::new(self.first()?.previous(), self.takes_long().then_some(self.applied)))
+        Some(Lag::new(self.first()?.previous(), self.is_long_running().then_some(self.applied)))
     }
 
     pub fn push(&mut self, entry: Box<QueuedEntry>) {
@@ -217,7 +217,7 @@ pub(crate) struct QueuedEntry {
     /// The database that its name resolves to; `None` if it does not exist or is not resolved yet.
     pub database: Option<DatabaseId>,
     /// Set if its author is no longer authorized.
-    pub refusal: Option<Refusal>,
+    pub auth_failure: Option<AuthFailure>,
     /// The rejection that caused SQLite to roll back the whole transaction.
     pub rollback: Option<Box<Rejection>>,
     /// The fingerprint after this entry, once it has a result. Re-execution must reproduce it.
@@ -243,7 +243,7 @@ impl QueuedEntry {
             bytes: length + ENTRY_OVERHEAD,
             is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
             database: None,
-            refusal: None,
+            auth_failure: None,
             rollback: None,
             effect: None,
         })

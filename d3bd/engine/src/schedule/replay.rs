@@ -146,7 +146,7 @@ impl Replay {
     /// Fails if required entries are no longer in the log, or the file cannot be copied.
     pub fn start(&mut self, log_base: Slot, pace: Pace<'_>) -> Result<Slot, ReplayError> {
         let after = self.unverified_after;
-        if log_base > after.next() || !self.serials.knows_after(after) || !self.revoked.knows_after(after) {
+        if log_base > after.next() || !self.serials.is_complete_after(after) || !self.revoked.is_complete_after(after) {
             return Err(ReplayError::Compacted(after));
         }
         fs::create_dir(&self.scratch)?;
@@ -198,12 +198,12 @@ impl Replay {
         let mut last = None;
         for chosen in entries {
             let Some(Ok(command)) = chosen.command.map(command::decode) else { continue };
-            if command.keyed.operation.database() != self.name || self.serials.was_repetition(chosen.slot) {
+            if command.keyed.operation.database() != self.name || self.serials.was_duplicate(chosen.slot) {
                 continue;
             }
             let mut entry = QueuedEntry::new(&chosen, command);
             entry.database = Some(self.id);
-            entry.refusal = self.revoked.recall(entry.entry());
+            entry.auth_failure = self.revoked.recall(entry.entry());
             scheduler.push(self.id, entry);
             last = Some(chosen.slot);
         }

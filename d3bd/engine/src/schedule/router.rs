@@ -60,7 +60,7 @@ impl Router {
     pub fn route(&mut self, chosen: &ChosenEntry<'_>, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         let slot = chosen.slot;
         let command = match chosen.command.map(command::decode) {
-            Some(Ok(it)) if !it.serial.is_some_and(|serial| self.serials.is_repetition(slot, it.origin, serial)) => it,
+            Some(Ok(it)) if !it.serial.is_some_and(|serial| self.serials.is_duplicate(slot, it.origin, serial)) => it,
             other => {
                 let error = other.and_then(Result::err);
                 let outcome = error.map(|error| Err(Rejection::new(Code::BadRequest, error.to_string())));
@@ -69,7 +69,7 @@ impl Router {
             }
         };
         let mut entry = QueuedEntry::new(chosen, command);
-        entry.refusal = self.revoked.judge(&self.catalogue, entry.entry())?;
+        entry.auth_failure = self.revoked.authorize(&self.catalogue, entry.entry())?;
         let name = entry.operation().database();
         let progress = scheduler.readers.progress();
         progress.note_entry(&name, slot);

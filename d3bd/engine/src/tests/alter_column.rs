@@ -1,9 +1,9 @@
-//! libsql's ALTER COLUMN.
+//! Tests of libsql's ALTER COLUMN.
 
 use super::*;
 
 #[test]
-fn a_column_changes_and_the_rows_stay_sound() {
+fn alter_column_converts_and_validates_rows() {
     play(
         &mut Lab::with_database("shop"),
         "CREATE TABLE u(id integer PRIMARY KEY, name text UNIQUE, n text CHECK(n IN (12, 13)), CHECK(u.id > 0))
@@ -18,10 +18,10 @@ fn a_column_changes_and_the_rows_stay_sound() {
          INSERT INTO u(id) VALUES(3)
          ALTER TABLE u ALTER COLUMN n TO n integer UNIQUE !> UNIQUE
          ALTER TABLE u ALTER COLUMN id TO id integer !> PRIMARY KEY
-         ALTER TABLE u ALTER COLUMN n TO m !> name
+         ALTER TABLE u ALTER COLUMN n TO m !> cannot rename a column
          ALTER TABLE u ALTER COLUMN q TO q !> no such column
          ALTER TABLE p ALTER COLUMN other TO other REFERENCES u(id) !> FOREIGN KEY
-         ALTER TABLE p ALTER COLUMN other TO other REFERENCES sqlite_d3b_state !> d3b's own
+         ALTER TABLE p ALTER COLUMN other TO other REFERENCES sqlite_d3b_state !> d3b's internal tables
          UPDATE u SET n = 5 && SELECT count(*) FROM p => 0
          INSERT INTO p VALUES(9, 9) !> FOREIGN KEY
          CREATE TABLE k(c TEXT PRIMARY KEY) && CREATE TABLE l(c TEXT, FOREIGN KEY(c) REFERENCES k)

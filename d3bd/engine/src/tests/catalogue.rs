@@ -1,4 +1,4 @@
-//! Databases are created, replaced and dropped.
+//! Tests of creating, replacing and dropping databases.
 
 use super::*;
 
@@ -7,20 +7,20 @@ fn text(value: &str) -> Value {
 }
 
 #[test]
-fn any_name_is_possible() {
+fn accepts_arbitrary_database_names() {
     let free = "K\u{e4}se & 'Brot' 100%";
     let mut lab = Lab::with_database(free);
     results(&lab.one(sql(free, &["CREATE TABLE t(x)"])));
     assert_eq!(lab.value(free, "SELECT count(*) FROM t"), Value::Integer(0));
     let name = "\u{1f600}".repeat(64);
-    made(&lab.one(create(&name[..61 * 4])));
+    catalogue_result(&lab.one(create(&name[..61 * 4])));
 }
 
 #[test]
-fn an_uploaded_database_is_served() {
+fn serves_uploaded_database() {
     let mut lab = Lab::new();
     let blob = lab.blob(&database_file("CREATE TABLE t(x); INSERT INTO t VALUES('from afar')"));
-    let (id, replaced) = made(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    let (id, replaced) = catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
     assert!(!replaced);
     assert_eq!(lab.value("shop", "SELECT x FROM t"), text("from afar"));
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES('more')"])));
@@ -36,15 +36,15 @@ fn an_uploaded_database_is_served() {
 }
 
 #[test]
-fn an_empty_file_makes_an_empty_database() {
+fn empty_upload_creates_empty_database() {
     let mut lab = Lab::new();
     let nothing = BlobReference { digest: Digest::of(b""), size: 0 };
-    made(&lab.one(upload("shop", Some(nothing), InsertMode::Replace)));
+    catalogue_result(&lab.one(upload("shop", Some(nothing), InsertMode::Replace)));
     results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
 }
 
 #[test]
-fn an_entry_waits_for_its_blob() {
+fn entry_waits_for_its_blob() {
     let mut lab = Lab::new();
     let bytes = database_file("CREATE TABLE t(x)");
     let blob = lab.blob(&bytes);
@@ -59,43 +59,43 @@ fn an_entry_waits_for_its_blob() {
     assert_eq!(lab.pull(10).needs_blob, Some((Slot(2), blob)));
     lab.files = files;
     let applied = lab.catch_up(10);
-    made(&applied[0]);
+    catalogue_result(&applied[0]);
     results(&applied[1]);
 }
 
 #[test]
-fn two_uploads_of_one_name() {
+fn second_upload_must_replace_explicitly() {
     let mut lab = Lab::new();
     lab.append(create("shop"));
     lab.append(create("shop"));
     lab.append(upload("shop", None, InsertMode::Replace));
     let applied = lab.catch_up(10);
-    let (first, _) = made(&applied[0]);
+    let (first, _) = catalogue_result(&applied[0]);
     check_code(&applied[1], Code::Exists);
-    let (second, replaced) = made(&applied[2]);
+    let (second, replaced) = catalogue_result(&applied[2]);
     assert!(replaced);
     assert_ne!(first, second);
     assert_eq!(lab.value("schemas", "SELECT count(*) FROM tables"), Value::Integer(1));
 }
 
 #[test]
-fn the_file_of_a_dropped_database_goes_when_its_end_is_durable() {
+fn deletes_file_once_drop_is_durable() {
     let mut lab = Lab::with_database("shop");
     results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
-    let (dropped, _) = made(&lab.one(delete("shop")));
+    let (dropped, _) = catalogue_result(&lab.one(delete("shop")));
     check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseNotFound);
     check_code(&lab.one(delete("shop")), Code::DatabaseNotFound);
     assert_eq!(lab.file_names().len(), 2);
     lab.engine().checkpoint().unwrap();
     assert_eq!(lab.file_names(), [format!("{}.sqlite3", DatabaseId::catalogue())]);
-    let (made_again, _) = made(&lab.one(create("shop")));
-    assert_ne!(dropped, made_again);
+    let (recreated, _) = catalogue_result(&lab.one(create("shop")));
+    assert_ne!(dropped, recreated);
     results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
     assert!(lab.fingerprints().iter().all(|(id, ..)| *id != dropped));
 }
 
 #[test]
-fn within_one_batch_a_name_means_what_it_meant_at_each_slot() {
+fn resolves_names_per_slot_within_a_batch() {
     let mut lab = Lab::new();
     lab.append(sql("shop", &["SELECT 1"]));
     lab.append(create("shop"));
@@ -114,7 +114,7 @@ fn within_one_batch_a_name_means_what_it_meant_at_each_slot() {
 }
 
 #[test]
-fn an_upload_that_bypassed_its_check_only_affects_its_own_database() {
+fn unvalidated_upload_only_affects_its_own_database() {
     let mut lab = Lab::with_database("other");
     let reserved = database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)");
     for bytes in [&b"this is not a database, and never was one"[..], &reserved] {
@@ -123,13 +123,13 @@ fn an_upload_that_bypassed_its_check_only_affects_its_own_database() {
         check_code(&lab.one(upload("shop", Some(blob), InsertMode::Replace)), Code::DatabaseFenced);
         check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
         results(&lab.one(sql("other", &["SELECT 1"])));
-        made(&lab.one(discard("shop")));
+        catalogue_result(&lab.one(discard("shop")));
         assert_eq!(lab.file_names().len(), 2);
     }
 }
 
 #[test]
-fn an_unreadable_upload_is_retried() {
+fn retries_unreadable_upload() {
     let mut lab = Lab::with_database("other");
     let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
     let path = lab.files.0[&blob.digest].clone();
@@ -139,17 +139,17 @@ fn an_unreadable_upload_is_retried() {
     assert_eq!(lab.engine().out_of_service().len(), 1);
     lab.files.0.insert(blob.digest, path);
     lab.engine().scheduler.retry_suspended(true);
-    made(&lab.finish()[0]);
+    catalogue_result(&lab.finish()[0]);
     assert!(lab.engine().out_of_service().is_empty());
 }
 
 #[test]
-fn a_small_write_budget_limits_the_inherited_results_before_the_keys() {
+fn small_write_budget_drops_inherited_results_before_keys() {
     let insert = || sql("shop", &["INSERT INTO t(x) VALUES(randomblob(8)) RETURNING zeroblob(5000)"]);
     let mut lab = shop();
     (0..20).for_each(|number| lab.append_keyed(&format!("insert {number}"), insert()));
     lab.budget = Some(WriteBudget { bytes: 0, database: 0 });
-    made(&lab.one(upload("shop", None, InsertMode::Replace)));
+    catalogue_result(&lab.one(upload("shop", None, InsertMode::Replace)));
     check_code(&lab.one(upload("new", None, InsertMode::Replace)), Code::DiskFull);
     lab.budget = None;
     results(&lab.one_keyed("insert 19", insert()));
@@ -159,11 +159,11 @@ fn a_small_write_budget_limits_the_inherited_results_before_the_keys() {
 }
 
 #[test]
-fn the_catalogue_is_read_with_sql_and_not_written() {
+fn catalogue_is_read_only_to_sql() {
     let mut lab = Lab::with_database("shop");
     assert_eq!(lab.value("schemas", "SELECT name FROM tables"), text("shop"));
     for write in ["DELETE FROM tables", "UPDATE tables SET owner = 'eve'", "CREATE TABLE t(x)"] {
-        let rejection = refused(&lab.one(sql("schemas", &[write])));
+        let rejection = rejected(&lab.one(sql("schemas", &[write])));
         assert_eq!(rejection.code, Code::StatementDenied);
         assert!(rejection.hint.unwrap().contains("PUT /v1/db/NAME/file"));
     }
@@ -194,12 +194,12 @@ fn raw_clients_insert_into_tables_and_delete_from_them() {
     results(&lab.one(raw_delete("DELETE FROM tables WHERE fileid = 'f1'", "f1")));
     check_code(&lab.one(sql("shop", &["SELECT * FROM t"])), Code::DatabaseNotFound);
     results(&lab.one(raw_upload(insert, "f1", blob)));
-    assert_ne!(lab.value("schemas", "SELECT id FROM tables"), first, "the same file id makes another database");
+    assert_ne!(lab.value("schemas", "SELECT id FROM tables"), first, "reusing a file ID creates a new database");
     results(&lab.one(sql("shop", &["SELECT * FROM t"])));
 }
 
 #[test]
-fn raw_changes_touch_exactly_the_row_that_they_name() {
+fn raw_change_must_affect_exactly_the_named_row() {
     let mut lab = Lab::with_database("other");
     let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
     for (text, code) in [
@@ -216,7 +216,7 @@ fn raw_changes_touch_exactly_the_row_that_they_name() {
         ("SELECT 1", Code::BadRequest),
     ] {
         let applied = lab.one(raw_upload(text, "f1", blob));
-        assert_eq!(refused(&applied).code, code, "{text}: {applied:?}");
+        assert_eq!(rejected(&applied).code, code, "{text}: {applied:?}");
     }
     for text in ["DELETE FROM tables WHERE 0", "DELETE FROM tables", "DELETE FROM tables WHERE fileid = 'f1'"] {
         check_code(&lab.one(raw_delete(text, "f1")), Code::BadRequest);
@@ -227,7 +227,7 @@ fn raw_changes_touch_exactly_the_row_that_they_name() {
 }
 
 #[test]
-fn a_raw_client_replaces_with_or_replace() {
+fn raw_client_can_replace_with_insert_or_replace() {
     let mut lab = Lab::with_database("shop");
     let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
     let replace = "INSERT OR REPLACE INTO tables (name, fileid) VALUES ('shop', 'f1')";
@@ -238,7 +238,7 @@ fn a_raw_client_replaces_with_or_replace() {
 }
 
 #[test]
-fn uploads_of_every_kind_are_served() {
+fn serves_uploads_with_any_file_settings() {
     let kinds = [
         "PRAGMA page_size=512; PRAGMA encoding='UTF-16be'",
         "PRAGMA page_size=65536; PRAGMA auto_vacuum=FULL",
@@ -251,7 +251,7 @@ fn uploads_of_every_kind_are_served() {
                       INSERT INTO \"tää\" DEFAULT VALUES; CREATE VIEW early AS SELECT * FROM nowhere; \
                       CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('ein Wort')";
         let blob = lab.blob(&database_file(&format!("{kind}; {schema}")));
-        made(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+        catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
         lab.append(sql("shop", &["INSERT INTO \"tää\"(\"ü\") VALUES('ñ' || random()), (zeroblob(70000)) RETURNING *"]));
         lab.append(sql("shop", &["INSERT INTO f SELECT \"ü\" FROM \"tää\" LIMIT 2", "SELECT x FROM f('Wort OR ñ*')"]));
         lab.append(sql("shop", &["DELETE FROM \"tää\" WHERE n = 3", "CREATE TABLE \"日本\" AS SELECT * FROM \"tää\""]));

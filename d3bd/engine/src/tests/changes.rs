@@ -1,11 +1,11 @@
-//! The changes of rows that a database keeps.
+//! Tests of the change feed.
 
 use std::collections::HashMap;
 
 use d3b_sqlite::text::quoted_name;
 use rusqlite::{Connection, OpenFlags};
 
-use super::generated::{Generator, Making};
+use super::generated::{Generator, LogBuilder};
 use super::*;
 use crate::reader::overlay::StepStamp;
 use crate::{ChangedRow, Changes};
@@ -18,7 +18,7 @@ fn page(lab: &mut Lab, from: Slot) -> Result<crate::reader::ChangesPage, Rejecti
     lab.engine().readers().changes(&name("shop"), from, usize::MAX, &soon())
 }
 
-/// What the last entry has changed, as text: `t: - [1] + [2]`.
+/// The last entry's changes, formatted like `t: - [1] + [2]`.
 fn last_changes(lab: &mut Lab) -> Vec<String> {
     let last = lab.engine().queued();
     let page = page(lab, last).unwrap();
@@ -41,12 +41,12 @@ fn describe(changes: &Changes) -> Vec<String> {
 }
 
 #[test]
-fn changes_are_kept_when_they_are_asked_for() {
+fn captures_changes_when_enabled() {
     let mut lab = shop();
-    let problem = page(&mut lab, Slot(1)).unwrap_err();
-    assert_eq!(problem.code, Code::Precondition);
+    let error = page(&mut lab, Slot(1)).unwrap_err();
+    assert_eq!(error.code, Code::Precondition);
     let began = keep(&mut lab, true).slot;
-    assert!(matches!(keep(&mut lab, true).outcome, Some(Ok(_))), "it may be asked for again");
+    assert!(matches!(keep(&mut lab, true).outcome, Some(Ok(_))), "enabling is idempotent");
     lab.one(sql("shop", &["INSERT INTO t VALUES(1, 'a'), (2, NULL)"]));
     assert_eq!(last_changes(&mut lab), [r#"t: - [] + [Integer(1), Text("a")]"#, "t: - [] + [Integer(2), Null]"]);
     lab.one(sql("shop", &["UPDATE t SET x = 2.5 WHERE id = 1", "DELETE FROM t WHERE id = 2"]));
@@ -66,9 +66,9 @@ fn changes_are_kept_when_they_are_asked_for() {
     assert_eq!(page(&mut lab, began.next()).unwrap_err().code, Code::Precondition);
 }
 
-/// SQLite undoes what a failed statement has changed, but not after FAIL.
+/// SQLite rolls back a failed statement's changes, except with FAIL.
 #[test]
-fn changes_that_a_transaction_has_undone_are_left_out() {
+fn omits_rolled_back_changes() {
     let mut lab = shop();
     let setup = [
         "CREATE TABLE p(id INTEGER PRIMARY KEY, s UNIQUE)",
@@ -104,24 +104,24 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
         ("INSERT INTO p VALUES(5, 'a') ON CONFLICT(s) DO UPDATE SET id = 2", vec![]),
         ("REPLACE INTO p VALUES(1, 'bad')", vec![]),
         ("DELETE FROM p", vec![]),
-        // It fails, but SQLite has no statement journal to undo it with.
+        // This fails, but SQLite has no statement journal to roll it back with.
         (
             "DELETE FROM code WHERE id = '03'",
             vec![r#"code: - [Text("03")] + []"#.to_owned(), "coded: - [Integer(3)] + [Null]".to_owned()],
         ),
     ] {
-        let branch = lab.engine().readers().branch(&name("shop"), true, d3b::Counters::default(), EXECUTION);
-        let mut branch = branch.unwrap();
+        let overlay = lab.engine().readers().overlay(&name("shop"), true, d3b::Counters::default(), EXECUTION);
+        let mut overlay = overlay.unwrap();
         for text in [text, "INSERT INTO t(x) VALUES(NULL)"] {
-            let answered = branch.run(
+            let step = overlay.run(
                 statement(text, vec![]),
                 d3b::ResultParts::ALL,
                 StepStamp { time_ms: 1, seed: 2 },
                 std::time::Duration::from_secs(60),
             );
-            assert!(answered.open, "{text}: {answered:?}");
+            assert!(step.open, "{text}: {step:?}");
         }
-        results(&lab.one(Operation::Transaction(branch.into_transaction())));
+        results(&lab.one(Operation::Transaction(overlay.into_transaction())));
         let mut changes = last_changes(&mut lab);
         assert!(changes.pop().unwrap().starts_with("t: "), "{text}");
         assert_eq!(changes, expected, "{text}");
@@ -130,7 +130,7 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
 }
 
 #[test]
-fn columns_are_named_as_they_were() {
+fn records_column_names_at_time_of_change() {
     let mut lab = Lab::with_database("shop");
     lab.one(sql("shop", &["CREATE TABLE t(a INTEGER PRIMARY KEY, double AS (a * 2), s AS (a + 1) STORED)"]));
     keep(&mut lab, true);
@@ -151,8 +151,8 @@ fn columns_are_named_as_they_were() {
     assert!(changes.schema);
     assert_eq!(columns_of(&changes, 0), "a=Integer(1) s=Integer(2)");
     assert_eq!(columns_of(&changes, 1), "b=Integer(2) s=Integer(3) c=Integer(3)");
-    let branch = lab.engine().readers().branch(&name("shop"), true, d3b::Counters::default(), EXECUTION);
-    let mut branch = branch.unwrap();
+    let overlay = lab.engine().readers().overlay(&name("shop"), true, d3b::Counters::default(), EXECUTION);
+    let mut overlay = overlay.unwrap();
     for text in [
         "SAVEPOINT s",
         "ALTER TABLE t RENAME COLUMN b TO gone",
@@ -160,15 +160,15 @@ fn columns_are_named_as_they_were() {
         "ROLLBACK TO s",
         "INSERT INTO t VALUES(5, 6)",
     ] {
-        let answered = branch.run(
+        let step = overlay.run(
             statement(text, vec![]),
             d3b::ResultParts::ALL,
             StepStamp { time_ms: 1, seed: 2 },
             std::time::Duration::from_secs(60),
         );
-        answered.result.unwrap();
+        step.result.unwrap();
     }
-    results(&lab.one(Operation::Transaction(branch.into_transaction())));
+    results(&lab.one(Operation::Transaction(overlay.into_transaction())));
     let last = lab.engine().queued();
     let changes = page(&mut lab, last).unwrap().entries.remove(0).changes;
     assert_eq!((changes.rows.len(), &*columns_of(&changes, 0)), (1, "b=Integer(5) s=Integer(6) c=Integer(6)"));
@@ -181,18 +181,18 @@ fn old_changes_are_removed() {
     for _ in 0..20 {
         lab.one(sql("shop", &["INSERT INTO t(x) VALUES(randomblob(30000))"]));
     }
-    let problem = page(&mut lab, began.next()).unwrap_err();
-    assert_eq!(problem.code, Code::SlotCompacted);
+    let error = page(&mut lab, began.next()).unwrap_err();
+    assert_eq!(error.code, Code::SlotCompacted);
     let last = lab.engine().queued();
     assert_eq!(page(&mut lab, Slot(last.0 - 1)).unwrap().entries.len(), 2);
     lab.one(sql("shop", &["UPDATE t SET x = x || 'a'"]));
-    assert_eq!(last_changes(&mut lab), ["left out"], "too many are not kept at all");
+    assert_eq!(last_changes(&mut lab), ["left out"], "oversized changes are omitted entirely");
     lab.one(sql("shop", &["DELETE FROM t WHERE id > 1"]));
     assert_eq!(last_changes(&mut lab), ["left out"]);
 }
 
 #[test]
-fn a_database_that_replaces_another_one_keeps_its_changes_too() {
+fn replacement_inherits_change_feed_setting() {
     let mut lab = shop();
     keep(&mut lab, true);
     let replaced = lab.one(upload("shop", None, InsertMode::Replace)).slot;
@@ -201,7 +201,7 @@ fn a_database_that_replaces_another_one_keeps_its_changes_too() {
     assert_eq!(last_changes(&mut lab), ["schema"]);
 }
 
-/// A copy of a database that is kept up to date by its changes.
+/// A copy of a database that is kept in sync through its change feed.
 #[derive(Default)]
 struct Mirror {
     next: Slot,
@@ -210,7 +210,7 @@ struct Mirror {
 }
 
 impl Mirror {
-    /// Applies the changes since the last call. Returns how many there were; `None` if the tables had to be read again.
+    /// Applies the changes since the last call. Returns their count, or `None` if the tables had to be reread.
     fn follow(&mut self, lab: &mut Lab, db: &str) -> Option<usize> {
         let page = lab.engine().readers().changes(&name(db), self.next, usize::MAX, &soon());
         let rows = |entry: &crate::reader::ChangedEntry| entry.changes.rows.clone();
@@ -263,7 +263,7 @@ impl Mirror {
     }
 }
 
-/// Reads all ordinary tables that have rows.
+/// Reads all non-empty ordinary tables.
 fn read(lab: &mut Lab, db: &str) -> HashMap<String, Vec<String>> {
     let id = lab.engine().readers().existing(&name(db)).unwrap();
     let path = lab.databases().join(format!("{id}.sqlite3"));
@@ -295,18 +295,18 @@ fn read(lab: &mut Lab, db: &str) -> HashMap<String, Vec<String>> {
 
 /// Random SQL with triggers, foreign keys, conflicts, savepoints and transactions.
 #[test]
-fn a_program_that_follows_the_changes_has_the_same_rows() {
+fn mirror_built_from_changes_matches_database() {
     let mut followed = 0;
     for seed in 0..8 {
         let mut lab = Lab::in_memory(Options::default());
-        let mut making = Making::new(&mut lab, seed);
+        let mut builder = LogBuilder::new(&mut lab, seed);
         let mut generator = Generator::new(seed);
-        generator.begin(&mut making);
+        generator.begin(&mut builder);
         let mut mirrors: HashMap<&str, Mirror> = HashMap::new();
         for _ in 0..200 {
-            generator.step(&mut making);
+            generator.step(&mut builder);
             for db in ["a", "b", "app"] {
-                followed += mirrors.entry(db).or_default().follow(making.lab, db).unwrap_or(0);
+                followed += mirrors.entry(db).or_default().follow(builder.lab, db).unwrap_or(0);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The check of uploaded files.
+//! Tests of upload validation.
 
 use std::fs;
 use std::time::Instant;
@@ -10,23 +10,23 @@ use crate::CheckError;
 use crate::reader::CancelToken;
 
 #[track_caller]
-fn check_refused(bytes: &[u8], problem: &str) {
+fn check_rejected(bytes: &[u8], reason: &str) {
     let directory = tempfile::TempDir::new().unwrap();
     let path = directory.path().join("an upload?.sqlite3");
     fs::write(&path, bytes).unwrap();
     let rejection = check_upload(&path, &soon()).unwrap_err().into_rejection();
     assert_eq!(rejection.code, Code::NotADatabase);
-    assert!(rejection.detail.contains(problem), "{}", rejection.detail);
-    assert_eq!(fs::read(&path).unwrap(), bytes, "it is not changed");
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing is left beside it");
+    assert!(rejection.detail.contains(reason), "{}", rejection.detail);
+    assert_eq!(fs::read(&path).unwrap(), bytes, "the file is unchanged");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no sidecar files are left");
 }
 
 #[test]
 fn uploads_are_checked() {
-    let whole = database_file("CREATE TABLE t(x); INSERT INTO t VALUES('one'), ('two'); CREATE INDEX i ON t(x);");
+    let intact = database_file("CREATE TABLE t(x); INSERT INTO t VALUES('one'), ('two'); CREATE INDEX i ON t(x);");
     let directory = tempfile::TempDir::new().unwrap();
     for bytes in [
-        whole.clone(),
+        intact.clone(),
         database_file("PRAGMA journal_mode=WAL; CREATE TABLE t(x);"),
         database_file("PRAGMA page_size=65536; PRAGMA encoding='UTF-16'; CREATE TABLE t(rowid, oid, _rowid_);"),
         database_file("CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('y');"),
@@ -45,29 +45,29 @@ fn uploads_are_checked() {
         assert_eq!(fs::read(&path).unwrap(), bytes);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
-    check_refused(b"", "0 bytes");
-    check_refused(&whole[..50], "50 bytes");
-    check_refused(&[b'x'; 4096], "does not begin");
-    check_refused(&whole[..whole.len() - 4096], "truncated");
-    check_refused(&whole[..whole.len() - 1], "truncated");
-    let mut corrupt = whole.clone();
+    check_rejected(b"", "0 bytes");
+    check_rejected(&intact[..50], "50 bytes");
+    check_rejected(&[b'x'; 4096], "not a SQLite database");
+    check_rejected(&intact[..intact.len() - 4096], "truncated");
+    check_rejected(&intact[..intact.len() - 1], "truncated");
+    let mut corrupt = intact.clone();
     corrupt[4096..8192].fill(0xa5);
-    check_refused(&corrupt, "damaged");
-    let mut page_size = whole.clone();
+    check_rejected(&corrupt, "corrupt");
+    let mut page_size = intact.clone();
     page_size[16] = 0x11;
-    check_refused(&page_size, "page size");
-    check_refused(&database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)"), "sqlite_d3b_state");
-    check_refused(&database_file("PRAGMA writable_schema=ON; CREATE VIEW SQLITE_D3B_v AS SELECT 1"), "SQLITE_D3B_v");
-    check_refused(&database_file("CREATE TABLE t(x); INSERT INTO t(rowid) VALUES(9223372036854775807)"), "random");
-    check_refused(
+    check_rejected(&page_size, "page size");
+    check_rejected(&database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)"), "sqlite_d3b_state");
+    check_rejected(&database_file("PRAGMA writable_schema=ON; CREATE VIEW SQLITE_D3B_v AS SELECT 1"), "SQLITE_D3B_v");
+    check_rejected(&database_file("CREATE TABLE t(x); INSERT INTO t(rowid) VALUES(9223372036854775807)"), "random");
+    check_rejected(
         &database_file("CREATE TABLE t(rowid, x); INSERT INTO t(_rowid_) VALUES(9223372036854775807)"),
         "random",
     );
 }
 
 #[test]
-fn an_index_that_does_not_match_its_table_is_refused() {
-    // The index is removed from the schema while a row is inserted.
+fn rejects_index_that_does_not_match_its_table() {
+    // The index is hidden from the schema while a row is inserted.
     let file = database_file(
         "CREATE TABLE t(x); INSERT INTO t VALUES('a'); CREATE INDEX by_x ON t(x);
          CREATE TABLE aside AS SELECT * FROM sqlite_schema WHERE name = 'by_x';
@@ -75,11 +75,11 @@ fn an_index_that_does_not_match_its_table_is_refused() {
          INSERT INTO t VALUES('b');
          PRAGMA writable_schema=ON; INSERT INTO sqlite_schema SELECT * FROM aside; PRAGMA writable_schema=RESET;",
     );
-    check_refused(&file, "index by_x");
+    check_rejected(&file, "index by_x");
 }
 
 #[test]
-fn the_check_of_an_upload_can_be_cancelled() {
+fn upload_check_can_be_cancelled() {
     let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT i FROM n";
     let file = database_file(&format!("CREATE TABLE t(x); INSERT INTO t {rows}; CREATE INDEX by_x ON t(x)"));
     let directory = tempfile::TempDir::new().unwrap();
@@ -90,19 +90,19 @@ fn the_check_of_an_upload_can_be_cancelled() {
     assert!(matches!(error, CheckError::TimedOut), "{error}");
 }
 
-/// A database file in which some bytes are replaced.
+/// A database file with every occurrence of `from` replaced by `to`.
 fn patched(schema: &str, from: &[u8], to: &[u8]) -> Vec<u8> {
     let mut bytes = database_file(schema);
-    let places: Vec<usize> = (0..bytes.len() - from.len()).filter(|at| bytes[*at..].starts_with(from)).collect();
-    assert!(!places.is_empty());
-    for at in places {
+    let offsets: Vec<usize> = (0..bytes.len() - from.len()).filter(|at| bytes[*at..].starts_with(from)).collect();
+    assert!(!offsets.is_empty());
+    for at in offsets {
         bytes[at..at + to.len()].copy_from_slice(to);
     }
     bytes
 }
 
 #[test]
-fn uploads_with_a_hostile_schema_are_refused() {
+fn rejects_hostile_schemas() {
     for schema in [
         "CREATE VIEW v AS SELECT * FROM sqlite_d3b_requests",
         "CREATE TABLE t(x); CREATE TRIGGER g AFTER INSERT ON t BEGIN DELETE FROM sqlite_d3b_state; END",
@@ -110,17 +110,17 @@ fn uploads_with_a_hostile_schema_are_refused() {
         "CREATE VIRTUAL TABLE f USING fts5(x, content=sqlite_d3b_media)",
         "PRAGMA encoding='UTF-16'; CREATE VIEW v AS SELECT * FROM sqlite_d3b_requests",
     ] {
-        check_refused(&database_file(schema), "sqlite_d3b_");
+        check_rejected(&database_file(schema), "sqlite_d3b_");
     }
-    // This table would show the pages of one replica under a harmless name.
-    check_refused(&database_file("CREATE VIRTUAL TABLE pages USING dbstat"), "pages");
+    // This table would expose a replica's pages under an innocuous name.
+    check_rejected(&database_file("CREATE VIRTUAL TABLE pages USING dbstat"), "pages");
     let mut newer = database_file("CREATE TABLE t(x)");
     newer[18] = 3;
-    check_refused(&newer, "newer SQLite");
+    check_rejected(&newer, "newer SQLite");
     let odd = [0xff, 0xfe, 0xff];
-    check_refused(&patched("CREATE TABLE ordinary(zqz)", b"zqz", &odd), "UTF-8");
-    check_refused(&patched("CREATE TABLE zqz(x)", b"zqz", &odd), "UTF-8");
-    check_refused(&patched("CREATE TABLE t(x zqz)", b"zqz", &odd), "UTF-8");
+    check_rejected(&patched("CREATE TABLE ordinary(zqz)", b"zqz", &odd), "UTF-8");
+    check_rejected(&patched("CREATE TABLE zqz(x)", b"zqz", &odd), "UTF-8");
+    check_rejected(&patched("CREATE TABLE t(x zqz)", b"zqz", &odd), "UTF-8");
 }
 
 #[test]

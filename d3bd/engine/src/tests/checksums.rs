@@ -1,4 +1,4 @@
-//! A checksum mismatch is a local failure: never a wrong value, an outcome, or part of a copy.
+//! A checksum mismatch is a local failure: it never produces a wrong value, an outcome, or a corrupt copy.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ fn lab() -> (Lab, DatabaseId, usize) {
 }
 
 #[test]
-fn a_flip_in_any_page_takes_the_database_out_of_service_and_changes_no_outcome() {
+fn bit_flip_fences_database_without_changing_outcomes() {
     let (mut intact, _, pages) = lab();
     let expected: Vec<_> = USES.iter().map(|text| intact.one(sql("shop", &[text])).outcome).collect();
     for page in 0..pages {
@@ -57,15 +57,15 @@ fn a_flip_in_any_page_takes_the_database_out_of_service_and_changes_no_outcome()
 }
 
 #[test]
-fn a_flip_in_any_page_is_in_no_copy_and_is_reported() {
+fn bit_flip_is_reported_and_never_copied() {
     let (mut lab, id, pages) = lab();
     let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
     let copies = directory_in_memory();
     for page in 0..pages {
         corrupt_file(&mut lab, id, |bytes| bytes[page * 4096 + 4095] ^= 1);
         let readers = lab.engine().readers();
-        let refused = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
-        assert_eq!(refused.unwrap_err().code, Code::DatabaseFenced, "page {page}");
+        let rejected = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
+        assert_eq!(rejected.unwrap_err().code, Code::DatabaseFenced, "page {page}");
         let copied = readers.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
         assert!(matches!(copied, Err(crate::SnapshotError::Corrupt { .. })), "page {page}: {copied:?}");
         assert_eq!(lab.engine().take_corrupt(), [(id, format!("checksum mismatch in page {}", page + 1))]);

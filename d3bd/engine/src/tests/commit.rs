@@ -1,4 +1,4 @@
-//! Whatever makes COMMIT fail in plain SQLite rejects that entry alone, before it is acknowledged.
+//! Anything that makes COMMIT fail in stock SQLite rejects only that entry, before it is acknowledged.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use d3b::{Counters, ResultParts};
 use rusqlite::Connection;
 
 use super::*;
-use crate::reader::overlay::{Branch, StepStamp};
+use crate::reader::overlay::{Overlay, StepStamp};
 
 /// Each child table has an orphan with the key 7.
 const ORPHANS: &str = "PRAGMA foreign_keys = OFF;
@@ -34,15 +34,15 @@ fn lab_with(schema: &str) -> Lab {
     lab
 }
 
-/// A transaction that is still open after these statements, whether they succeeded or not.
-fn branch(lab: &mut Lab, statements: &[&str]) -> Branch {
-    let mut branch = lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+/// A transaction that is still open after these statements, whether or not they succeeded.
+fn overlay(lab: &mut Lab, statements: &[&str]) -> Overlay {
+    let mut overlay = lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
     for text in statements {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
-        let answered = branch.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60));
-        assert!(answered.open, "{text}: {answered:?}");
+        let step = overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60));
+        assert!(step.open, "{text}: {step:?}");
     }
-    branch
+    overlay
 }
 
 /// Applies an operation between two inserts in one SQLite transaction. Checks that both inserts survive, and that a replica
@@ -62,7 +62,7 @@ fn apply_between_others(lab: &mut Lab, operation: Operation) -> Applied {
 }
 
 #[test]
-fn deferred_foreign_keys_have_the_outcome_of_plain_sqlite() {
+fn deferred_foreign_keys_behave_like_stock_sqlite() {
     let cases: [(&[&str], bool); 6] = [
         (&["INSERT INTO child VALUES(8)", "INSERT INTO parent VALUES(8)"], true),
         // The counter ends at -1.
@@ -71,7 +71,7 @@ fn deferred_foreign_keys_have_the_outcome_of_plain_sqlite() {
         (&[DEFER, "INSERT INTO item VALUES(7)", "INSERT INTO owner VALUES(7)"], false),
         // One counter ends at +1 and the other at -1. SQLite only checks their sum.
         (&[DEFER, "INSERT INTO item VALUES(8)", "INSERT INTO parent VALUES(7)"], true),
-        // Without an orphan: '007' counts as the parent of 7.
+        // No orphan is involved: '007' matches 7 as a parent key.
         (&["INSERT INTO coded VALUES(8)", "INSERT INTO code VALUES('007'), ('8')"], false),
         (&["INSERT INTO child VALUES(8)"], false),
     ];
@@ -81,9 +81,9 @@ fn deferred_foreign_keys_have_the_outcome_of_plain_sqlite() {
         plain.execute_batch(ORPHANS).unwrap();
         assert_eq!(plain.execute_batch(&text).is_ok(), commits, "plain SQLite: {text}");
 
-        let branch = branch(&mut lab_with(ORPHANS), statements);
-        assert_eq!(branch.check_commit().is_ok(), commits, "{text}");
-        for operation in [sql("shop", statements), script(&text), Operation::Transaction(branch.into_transaction())] {
+        let overlay = overlay(&mut lab_with(ORPHANS), statements);
+        assert_eq!(overlay.check_commit().is_ok(), commits, "{text}");
+        for operation in [sql("shop", statements), script(&text), Operation::Transaction(overlay.into_transaction())] {
             let mut lab = lab_with(ORPHANS);
             let outcome = apply_between_others(&mut lab, operation.clone()).outcome.unwrap();
             let code = outcome.err().map(|rejection| rejection.code);
@@ -93,7 +93,7 @@ fn deferred_foreign_keys_have_the_outcome_of_plain_sqlite() {
 }
 
 #[test]
-fn a_negative_counter_does_not_hide_a_violation_in_the_next_entry() {
+fn negative_counter_does_not_hide_violation_in_next_entry() {
     let mut lab = lab_with(ORPHANS);
     lab.append(sql("shop", &["INSERT INTO child VALUES(7)", "INSERT INTO parent VALUES(7)"]));
     lab.append(sql("shop", &["INSERT INTO child VALUES(8)"]));
@@ -101,16 +101,16 @@ fn a_negative_counter_does_not_hide_a_violation_in_the_next_entry() {
 }
 
 #[test]
-fn a_replayed_statement_that_rolls_back_is_a_conflict() {
+fn rollback_during_replay_is_a_conflict() {
     let mut lab = lab_with(
         "CREATE TABLE t(x); CREATE TABLE flag(x); CREATE TABLE guarded(x); CREATE TABLE later(x);
          CREATE TRIGGER guard BEFORE INSERT ON guarded BEGIN
              SELECT CASE WHEN (SELECT count(*) FROM flag) THEN RAISE(ROLLBACK, 'no') ELSE RAISE(ABORT, 'no') END;
          END;",
     );
-    let branch = branch(&mut lab, &["INSERT INTO guarded VALUES(1)", "INSERT INTO later VALUES(1)"]);
+    let overlay = overlay(&mut lab, &["INSERT INTO guarded VALUES(1)", "INSERT INTO later VALUES(1)"]);
     lab.one(sql("shop", &["INSERT INTO flag VALUES(1)"]));
-    check_code(&apply_between_others(&mut lab, Operation::Transaction(branch.into_transaction())), Code::Conflict);
+    check_code(&apply_between_others(&mut lab, Operation::Transaction(overlay.into_transaction())), Code::Conflict);
     assert_eq!(lab.rows("shop", "SELECT * FROM later").len(), 0);
 }
 
@@ -130,7 +130,7 @@ const FTS5_SHADOWS: &str = "
     CREATE TABLE f_config(k PRIMARY KEY, v) WITHOUT ROWID; INSERT INTO f_config VALUES('version', 4);";
 
 #[test]
-fn a_full_text_merge_that_fails_during_commit_rejects_its_entry() {
+fn failed_fts_merge_at_commit_rejects_its_entry() {
     // Automatic merging is on, and the blocks of two segments are missing.
     let mut lab = lab_with(&dump(
         "fts4",
@@ -145,16 +145,16 @@ fn a_full_text_merge_that_fails_during_commit_rejects_its_entry() {
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) \
                 INSERT INTO f(docid, x) SELECT i, hex(randomblob(100)) FROM n";
     let applied = apply_between_others(&mut lab, sql("shop", &[fill]));
-    assert_eq!((refused(&applied).code, refused(&applied).statement), (Code::SqlError, None));
+    assert_eq!((rejected(&applied).code, rejected(&applied).statement), (Code::SqlError, None));
 }
 
 #[test]
-fn a_full_text_flush_that_fails_during_replay_is_a_conflict() {
+fn failed_fts_flush_during_replay_is_a_conflict() {
     // The second segment collides with a stale row.
     let mut lab = lab_with(&dump("fts5", &format!("{FTS5_SHADOWS} INSERT INTO f_idx VALUES(2, x'', 2);")));
-    let branch = branch(&mut lab, &["INSERT INTO f(rowid, x) VALUES(2, 'two')", "SELECT 1"]);
+    let overlay = overlay(&mut lab, &["INSERT INTO f(rowid, x) VALUES(2, 'two')", "SELECT 1"]);
     results(&lab.one(sql("shop", &["INSERT INTO f(rowid, x) VALUES(1, 'one')"])));
-    check_code(&apply_between_others(&mut lab, Operation::Transaction(branch.into_transaction())), Code::Conflict);
+    check_code(&apply_between_others(&mut lab, Operation::Transaction(overlay.into_transaction())), Code::Conflict);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn nothing_may_depend_on_a_full_text_index_table() {
     );
     let changed = dump("fts5", &FTS5_SHADOWS.replace("block BLOB", "block"));
     let applied = lab_with("CREATE TABLE u(x);").one(script(&changed));
-    assert!(refused(&applied).detail.contains("custom definition"), "{applied:?}");
+    assert!(rejected(&applied).detail.contains("custom definition"), "{applied:?}");
 
     let file = tempfile::NamedTempFile::new().unwrap();
     let schema = "CREATE VIRTUAL TABLE g USING fts4(x); CREATE TABLE pin(id REFERENCES g_stat)";

@@ -1,4 +1,4 @@
-//! Damaged uploads must not stop a replica, whatever they contain.
+//! Corrupt uploads must never stop a replica.
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +39,8 @@ fn rich_file() -> Vec<u8> {
     )
 }
 
-/// Uploads files, and uses those that are accepted. Returns their number. Panics if the replica stops.
+/// Uploads the files and runs statements on the accepted ones. Returns how many were accepted. Panics if the replica
+/// stops.
 fn upload_and_use(files: impl Iterator<Item = Vec<u8>>) -> usize {
     let mut lab = Lab::new();
     let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
@@ -53,19 +54,19 @@ fn upload_and_use(files: impl Iterator<Item = Vec<u8>>) -> usize {
     }
     let applied = lab.catch_up(1_000);
     // An accepted upload replaces its database unconditionally, so it must be installable.
-    applied.iter().step_by(2 + USES.len()).for_each(|upload| _ = made(upload));
+    applied.iter().step_by(2 + USES.len()).for_each(|upload| _ = catalogue_result(upload));
     assert_eq!(applied.len(), lab.log.len());
     lab.log.len() / (2 + USES.len())
 }
 
 #[test]
-fn a_file_that_the_disk_has_changed_is_fetched_again() {
+fn refetches_upload_corrupted_on_disk() {
     let mut lab = Lab::new();
     let file = rich_file();
     let blob = lab.blob(&file);
     lab.append(upload("shop", Some(blob), InsertMode::CreateOnly));
     lab.append(sql("shop", &["SELECT count(*) FROM t"]));
-    let whole = lab.replica(10).fingerprints();
+    let intact = lab.replica(10).fingerprints();
     let path = lab.files.0[&blob.digest].clone();
     for at in [20, 5_000] {
         let mut changed = file.clone();
@@ -75,31 +76,31 @@ fn a_file_that_the_disk_has_changed_is_fetched_again() {
         assert_eq!(
             (applied.len(), needs_blob),
             (0, Some((Slot(1), blob))),
-            "byte {at}: it is to come from another replica"
+            "byte {at}: the file must be fetched from a peer"
         );
     }
     fs::write(&path, &file).unwrap();
     assert_eq!(lab.catch_up(10).len(), 2);
-    assert_eq!(lab.fingerprints(), whole);
+    assert_eq!(lab.fingerprints(), intact);
 }
 
 #[test]
-fn no_uploaded_header_stops_a_replica() {
-    let whole = rich_file();
+fn survives_corrupt_upload_headers() {
+    let intact = rich_file();
     let files = (16..100).flat_map(|at| [0, 1, 3, 0x7f, 0xff].map(|byte| (at, byte))).map(|(at, byte)| {
-        let mut file = whole.clone();
+        let mut file = intact.clone();
         file[at] = byte;
         file
     });
-    assert!(upload_and_use(files) > 50, "not all of them are refused");
+    assert!(upload_and_use(files) > 50, "some files must be accepted");
 }
 
 #[test]
-fn no_damage_in_an_uploaded_file_stops_a_replica() {
-    let whole = rich_file();
+fn survives_corrupt_upload_pages() {
+    let intact = rich_file();
     let mut rng = Rng::new(5);
     let files = (0..150).map(|_| {
-        let mut file = whole.clone();
+        let mut file = intact.clone();
         for _ in 0..=rng.below(3) {
             let page = rng.below(file.len() as u64 / 4096) * 4096;
             let within = [24, 200, 4096][rng.below(3) as usize];
@@ -108,5 +109,5 @@ fn no_damage_in_an_uploaded_file_stops_a_replica() {
         }
         file
     });
-    assert!(upload_and_use(files) > 10, "not all of them are refused");
+    assert!(upload_and_use(files) > 10, "some files must be accepted");
 }

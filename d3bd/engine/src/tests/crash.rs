@@ -1,10 +1,9 @@
-//! Crashes between transactions, with some databases ahead of others, and while a database is created.
+//! Crash recovery tests: between transactions, with some databases ahead of others, and during database creation.
 
 use super::*;
 
-/// Appends entries of all kinds: databases that are created, written, replaced and dropped, repeated keys, rejections,
-/// and media.
-fn eventful(lab: &mut Lab) {
+/// Appends a mixed workload: creates, writes, replacements, drops, duplicate keys, rejections and media.
+fn append_mixed_workload(lab: &mut Lab) {
     let image = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE)"));
     for round in 0..3 {
         for database in ["a", "b"] {
@@ -31,8 +30,8 @@ fn eventful(lab: &mut Lab) {
     }
 }
 
-/// The schemas and rows of all databases and the catalogue, with d3b's own tables. The durable mark and the history are
-/// left out.
+/// Dumps the schemas and rows of all databases and the catalogue, including internal tables except for the durable
+/// mark, history and watermarks.
 pub(super) fn content(lab: &Lab) -> Vec<String> {
     let mut all = Vec::new();
     for file in lab.file_names() {
@@ -53,8 +52,8 @@ pub(super) fn content(lab: &Lab) -> Vec<String> {
     all
 }
 
-/// The rows of a table with their rowids, sorted. For the schema, the numbers of pages are left out. For a virtual
-/// table that cannot be read, the error.
+/// Dumps a table's rows with their rowids, sorted. Page numbers are omitted from the schema. An unreadable virtual
+/// table yields its error.
 pub(super) fn rows_of(connection: &rusqlite::Connection, table: &str) -> Vec<String> {
     let columns = if table == "sqlite_schema" { "rowid, type, name, tbl_name, sql" } else { "rowid, *" };
     let name = table.replace('"', "\"\"");
@@ -78,18 +77,18 @@ pub(super) fn read_rows(connection: &rusqlite::Connection, sql: &str) -> rusqlit
     Ok(all)
 }
 
-/// The lab whose state all other labs must come to.
+/// The reference state to which all other labs must converge.
 fn reference() -> (Lab, Vec<Applied>) {
     let mut lab = Lab::in_memory(Options::default());
-    eventful(&mut lab);
+    append_mixed_workload(&mut lab);
     let applied = lab.catch_up(1000);
     lab.engine().checkpoint().unwrap();
     (lab, applied)
 }
 
-/// Checks that entries which were applied before have the same outcome as then, or none.
+/// Checks that reapplied entries have their original outcome, or none.
 #[track_caller]
-fn check_answers(found: &[Applied], expected: &[Applied]) {
+fn check_outcomes(found: &[Applied], expected: &[Applied]) {
     for applied in found {
         let before = &expected[usize::try_from(applied.slot.0).unwrap() - 1];
         assert_eq!(applied.slot, before.slot);
@@ -102,40 +101,40 @@ fn check_answers(found: &[Applied], expected: &[Applied]) {
 }
 
 #[test]
-fn a_restart_at_any_slot_changes_nothing() {
+fn recovers_from_restart_at_any_slot() {
     let (reference, expected) = reference();
     for stop in 1..reference.log.len() {
         let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
-        check_answers(&lab.pull(stop).applied, &expected);
+        check_outcomes(&lab.pull(stop).applied, &expected);
         if stop % 3 == 0 {
             lab.engine().checkpoint().unwrap();
         }
         let durable = lab.engine().resume_after();
         lab.restart();
         assert_eq!(lab.engine().resume_after(), durable);
-        check_answers(&lab.catch_up(5), &expected);
+        check_outcomes(&lab.catch_up(5), &expected);
         lab.engine().checkpoint().unwrap();
         assert_eq!(content(&lab), content(&reference), "stopped after {stop}");
     }
 }
 
 #[test]
-fn a_crash_at_any_write_changes_nothing() {
+fn recovers_from_crash_at_any_write() {
     let (reference, expected) = reference();
-    let whole = content(&reference);
+    let expected_content = content(&reference);
     for writes in 0.. {
         let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
-        check_answers(&lab.pull(7).applied, &expected);
+        check_outcomes(&lab.pull(7).applied, &expected);
         d3b_sqlite::testing::fail_writes_after(Some(writes));
         let result = lab.try_pull(12);
         let crashed = result.is_err() || lab.engine().load().suspended > 0;
         lab.engine = None;
         d3b_sqlite::testing::fail_writes_after(None);
-        check_answers(&result.map_or(Vec::new(), |progress| progress.applied), &expected);
+        check_outcomes(&result.map_or(Vec::new(), |progress| progress.applied), &expected);
         lab.restart();
-        check_answers(&lab.catch_up(5), &expected);
+        check_outcomes(&lab.catch_up(5), &expected);
         lab.engine().checkpoint().unwrap();
-        assert_eq!(content(&lab), whole, "crashed at write {writes}");
+        assert_eq!(content(&lab), expected_content, "crashed at write {writes}");
         if !crashed {
             assert!(writes > 20, "the batch has writes: {writes}");
             break;
@@ -144,7 +143,7 @@ fn a_crash_at_any_write_changes_nothing() {
 }
 
 #[test]
-fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
+fn recovers_with_databases_ahead_of_or_behind_catalogue() {
     let (reference, expected) = reference();
     let catalogue = format!("{}.sqlite3", DatabaseId::catalogue());
     for (early, late) in [(3, 20), (8, 18), (10, 40), (17, 45), (1, 50)] {
@@ -156,7 +155,7 @@ fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
             copy_directory(&lab.databases(), &old);
             lab.pull(late - early);
             copy_directory(&lab.databases(), &new);
-            // After a power cut each database is at another slot, and synced files still exist.
+            // After a power failure each database may be at a different slot, and synced files still exist.
             let (base, other) = if catalogue_is_ahead { (&old, &new) } else { (&new, &old) };
             let mixed = lab.directory.path().join("mixed");
             copy_directory(&new, &mixed);
@@ -173,7 +172,7 @@ fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
             }
             lab.restart_from(&mixed);
             assert_eq!(lab.engine().resume_after(), Slot::ZERO);
-            check_answers(&lab.catch_up(7), &expected);
+            check_outcomes(&lab.catch_up(7), &expected);
             lab.engine().checkpoint().unwrap();
             assert_eq!(content(&lab), content(&reference), "{early} {late} {catalogue_is_ahead}");
         }
@@ -181,7 +180,7 @@ fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
 }
 
 #[test]
-fn a_half_made_database_is_made_again() {
+fn removes_incomplete_files_at_startup() {
     let mut lab = Lab::new();
     fs::write(lab.databases().join("abc.tmp"), b"half").unwrap();
     fs::write(lab.databases().join("abc.tmp-wal"), b"half").unwrap();
@@ -191,7 +190,7 @@ fn a_half_made_database_is_made_again() {
 }
 
 #[test]
-fn the_mark_moves_with_checkpoints_only() {
+fn durable_mark_advances_only_at_checkpoints() {
     let mut lab = Lab::with_database("shop");
     assert_eq!(lab.engine().resume_after(), Slot::ZERO);
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(1));
@@ -208,9 +207,9 @@ fn the_mark_moves_with_checkpoints_only() {
 }
 
 #[test]
-fn a_damaged_database_is_fenced_and_the_others_go_on() {
+fn fences_corrupt_database_and_serves_the_others() {
     let mut lab = Lab::new();
-    let (broken, _) = made(&lab.one(create("broken")));
+    let (broken, _) = catalogue_result(&lab.one(create("broken")));
     lab.one(create("whole"));
     lab.one(sql("broken", &["CREATE TABLE t(x)"]));
     lab.engine().checkpoint().unwrap();
@@ -247,9 +246,9 @@ fn a_damaged_database_is_fenced_and_the_others_go_on() {
 }
 
 #[test]
-fn a_missing_file_fences_its_database() {
+fn missing_file_fences_its_database() {
     let mut lab = Lab::new();
-    let (gone, _) = made(&lab.one(create("gone")));
+    let (gone, _) = catalogue_result(&lab.one(create("gone")));
     lab.engine().checkpoint().unwrap();
     lab.engine = None;
     fs::remove_file(crate::database::path(&lab.databases(), gone)).unwrap();
@@ -258,33 +257,36 @@ fn a_missing_file_fences_its_database() {
 }
 
 #[test]
-fn the_mark_does_not_pass_unsynced_entries_of_an_earlier_process() {
+fn durable_mark_waits_for_unsynced_entries_of_earlier_process() {
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
     lab.engine().checkpoint().unwrap();
     assert!(!lab.engine().dirty.contains_key(&id));
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     assert!(lab.engine().dirty.contains_key(&id));
-    // The process is killed, but not the machine: the entry is in the write-ahead log, and is not synced.
+    // Only the process is killed, not the machine: the entry is in the WAL but not synced.
     lab.restart();
     lab.catch_up(10);
-    assert!(lab.engine().dirty.contains_key(&id), "the mark would pass an entry that a power cut can take away");
+    assert!(
+        lab.engine().dirty.contains_key(&id),
+        "the durable mark would pass an entry that a power failure could lose"
+    );
     lab.engine().checkpoint().unwrap();
     assert!(!lab.engine().dirty.contains_key(&id));
 }
 
 #[test]
-fn a_checkpoint_covers_what_was_applied_at_its_beginning() {
+fn checkpoint_covers_entries_applied_before_it_started() {
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
-    let begun_at = lab.engine().applied();
+    let started_at = lab.engine().applied();
     let mut work = lab.engine().begin_checkpoint();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     work.run();
-    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), begun_at, "a power cut could take the later entry away");
+    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), started_at, "a power failure could lose the later entry");
     assert!(lab.engine().dirty.contains_key(&id));
-    assert_eq!(lab.engine().resume_after(), begun_at);
-    // Work that never ran has synced nothing.
+    assert_eq!(lab.engine().resume_after(), started_at);
+    // A checkpoint that never ran has synced nothing.
     drop(lab.engine().begin_checkpoint());
     assert!(lab.engine().dirty.contains_key(&id));
     let work = lab.engine().begin_checkpoint();
@@ -293,18 +295,17 @@ fn a_checkpoint_covers_what_was_applied_at_its_beginning() {
     assert!(!lab.engine().dirty.contains_key(&id));
 }
 
-/// SQLite folds a write-ahead log into its database after a commit, and ignores a failed sync. The next sync succeeds,
-/// although data may be lost.
+/// SQLite ignores a failed sync in the automatic checkpoint after a commit. The next sync succeeds even though data may
+/// be lost.
 #[test]
 fn after_a_failed_sync_the_wal_is_checkpointed_and_truncated() {
     let mut lab = Lab::with_database("shop");
-    let made = lab.one(sql("shop", &["CREATE TABLE t(x)"]));
-    let id = made.database.unwrap();
-    lab.open_database(id).fold_at_every_commit().unwrap();
+    let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
+    lab.open_database(id).checkpoint_on_every_commit().unwrap();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     d3b_sqlite::testing::fail_next_sync();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(2)"])));
     let wal = d3b_sqlite::wal_index::log_path(&crate::database::path(&lab.databases(), id));
-    assert_eq!(wal.metadata().unwrap().len(), 0, "nothing depends on the WAL that was not synced");
+    assert_eq!(wal.metadata().unwrap().len(), 0, "nothing may depend on the unsynced WAL");
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
 }

@@ -1,10 +1,10 @@
-//! SQL whose results could differ between replicas: two databases use all of it, and every replica must have the same results.
+//! Runs potentially nondeterministic SQL on two databases and checks that every replica computes the same results.
 
 use super::generated::rng::Rng;
 use super::generated::ways::{Way, apply_elsewhere, apply_otherwise, reference};
 use super::*;
 
-/// Operations that could have different results on each replica. Each is a batch of statements.
+/// Operations whose results could differ between replicas. Each is a batch of statements.
 const OPERATIONS: &[&[&str]] = &[
     // Defaults and generated columns.
     &["CREATE TABLE d(id INTEGER PRIMARY KEY, at DEFAULT CURRENT_TIMESTAMP, day DEFAULT CURRENT_DATE, \
@@ -57,7 +57,7 @@ const OPERATIONS: &[&[&str]] = &[
     ],
     &["UPDATE many SET r = abs(r) % 100 WHERE i IN (SELECT i FROM many ORDER BY random() LIMIT 100)"],
     &["DELETE FROM many"],
-    // SQLite checks the old rows in statements of its own.
+    // SQLite validates existing rows with internal statements.
     &["CREATE TABLE k(a INT, b TEXT)", "INSERT INTO k VALUES(1, 'x'), (2, 'y'), (3, 'z')", "ANALYZE"],
     &["ALTER TABLE k ADD CONSTRAINT c0 CHECK(random() > 0)"],
     &["ALTER TABLE k ADD CONSTRAINT c1 CHECK(randomblob(1) < x'cc')"],
@@ -69,7 +69,7 @@ const OPERATIONS: &[&[&str]] = &[
     &["ALTER TABLE k ALTER COLUMN a SET NOT NULL", "ALTER TABLE k RENAME COLUMN a TO g"],
     &["ALTER TABLE k DROP CONSTRAINT c0", "ALTER TABLE k DROP COLUMN b"],
     &["CREATE INDEX kg ON k(g, abs(g)) WHERE g > 0", "REINDEX kg", "INSERT INTO k(g) VALUES(4)"],
-    // Full-text search reads a view in statements of its own.
+    // Full-text search reads a view with internal statements.
     &[
         "CREATE VIEW v AS SELECT id, hex(randomblob(4)) || ' ' || datetime('now') || ' x' || changes() AS x FROM d",
         "CREATE VIRTUAL TABLE fv USING fts5(x, content='v', content_rowid='id')",
@@ -77,9 +77,9 @@ const OPERATIONS: &[&[&str]] = &[
     ],
     &["SELECT rowid, x FROM fv WHERE fv MATCH 'x0 OR x1 OR x2'"],
     &["INSERT INTO fv(fv) VALUES('integrity-check')"],
-    // A read outside of an entry finds other values.
+    // Dropped because a read outside an entry would see different values.
     &["DROP TABLE fv", "DROP VIEW v"],
-    // Refusals, and statements that end the transaction which they share with others.
+    // Rejections, and statements that roll back the shared transaction.
     &["SELECT datetime('now', 'localtime')"],
     &["INSERT OR ROLLBACK INTO p VALUES(2)"],
     &["INSERT INTO p VALUES(3)", "INSERT OR FAIL INTO p VALUES(4), (2)"],
@@ -91,7 +91,7 @@ const OPERATIONS: &[&[&str]] = &[
 ];
 
 #[test]
-fn the_same_entries_give_the_same_state() {
+fn same_entries_produce_same_state() {
     let mut lab = Lab::in_memory(Options::default());
     for database in ["one", "two"] {
         lab.append(create(database));
@@ -108,16 +108,16 @@ fn the_same_entries_give_the_same_state() {
     }
     let applied = lab.catch_up(1_000);
     let done = applied.iter().filter(|applied| matches!(applied.outcome, Some(Ok(_)))).count();
-    let refused = applied.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
-    assert!(refused > 20 && done > 100, "{refused} refused, {done} done");
+    let rejected = applied.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
+    assert!(rejected > 20 && done > 100, "{rejected} rejected, {done} succeeded");
     let expected = reference(&mut lab, &applied).unwrap();
     for seed in 0..4 {
         for way in [Way::Restarts, Way::Crashes] {
             let files = Files(lab.files.0.clone());
             let found = apply_otherwise(&lab.log, files, &mut Rng::new(seed), way).unwrap();
-            expected.compare(&found).unwrap_or_else(|problem| panic!("{way:?}, seed {seed}: {problem}"));
+            expected.compare(&found).unwrap_or_else(|reason| panic!("{way:?}, seed {seed}: {reason}"));
         }
         let found = apply_elsewhere(&lab, seed).unwrap();
-        expected.compare(&found).unwrap_or_else(|problem| panic!("another process, seed {seed}: {problem}"));
+        expected.compare(&found).unwrap_or_else(|reason| panic!("another process, seed {seed}: {reason}"));
     }
 }

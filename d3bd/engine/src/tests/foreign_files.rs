@@ -1,4 +1,4 @@
-//! Files of other programs, and of other builds of SQLite. `tests/compat/corpus/` has real ones.
+//! Tests of files created by other programs and other SQLite builds. `tests/compat/corpus/` has real examples.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use rusqlite::functions::FunctionFlags;
 use super::*;
 use crate::scrub::{ScrubPace, Scrubbed};
 
-/// Opens a file as its program does: with a function and a collation of its own, and with another `sin`.
-fn open_as_program(path: &Path) -> Connection {
+/// Opens a file as its application does: with custom functions and collations, and a different `sin`.
+fn open_as_application(path: &Path) -> Connection {
     let connection = Connection::open(path).unwrap();
     let flags = FunctionFlags::SQLITE_DETERMINISTIC;
     for name in ["own", "valid", "sin"] {
@@ -23,11 +23,11 @@ fn open_as_program(path: &Path) -> Connection {
 fn upload_file(lab: &mut Lab, path: &Path) {
     check_upload(path, &soon()).unwrap();
     let blob = lab.blob(&fs::read(path).unwrap());
-    made(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+    catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
 }
 
 #[test]
-fn what_is_missing_fails_where_it_is_called() {
+fn missing_features_fail_only_when_used() {
     let mut lab = Lab::new();
     let path = lab.directory.path().join("theirs");
     let schema = "CREATE TABLE plain(x); CREATE TABLE checked(x CHECK(valid(x)));
@@ -39,7 +39,7 @@ fn what_is_missing_fails_where_it_is_called() {
         CREATE VIRTUAL TABLE f USING fts4(x, tokenize=porter); PRAGMA writable_schema=ON;
         UPDATE sqlite_schema SET sql = replace(sql, 'porter', 'mozporter');
         INSERT INTO sqlite_schema VALUES('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING spatial()')";
-    open_as_program(&path).execute_batch(schema).unwrap();
+    open_as_application(&path).execute_batch(schema).unwrap();
     upload_file(&mut lab, &path);
     play(
         &mut lab,
@@ -67,21 +67,21 @@ fn what_is_missing_fails_where_it_is_called() {
         }
     }
     let scrubbed = readers.scrub(lab.id("shop"), &(Arc::new(Unpaced) as _));
-    assert!(matches!(scrubbed, Scrubbed::Sound { .. }), "{scrubbed:?}");
-    assert_eq!(readers.all_complaints(), [].into());
+    assert!(matches!(scrubbed, Scrubbed::Intact { .. }), "{scrubbed:?}");
+    assert_eq!(readers.integrity_warnings(), [].into());
     let download = lab.directory.path().join("download");
     readers.export(&name("shop"), &download, &soon()).unwrap();
     upload_file(&mut lab, &download);
 
-    // What is missing hides no damage from the check. The third page is the table `checked`.
+    // Missing functions must not hide corruption from the check. The third page holds the table `checked`.
     let mut bytes = fs::read(&path).unwrap();
     bytes[2 * 4096 + 7] = 9;
     fs::write(&path, bytes).unwrap();
-    assert!(check_upload(&path, &soon()).unwrap_err().to_string().contains("damaged"));
+    assert!(check_upload(&path, &soon()).unwrap_err().to_string().contains("corrupt"));
 }
 
 #[test]
-fn computed_indexes_fit_on_the_way_in_and_out() {
+fn computed_indexes_are_valid_after_upload_and_download() {
     let mut lab = Lab::new();
     let path = lab.directory.path().join("theirs");
     let download = lab.directory.path().join("download");
@@ -90,7 +90,7 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
         CREATE INDEX long ON t(x) WHERE length(x) > 17;
         CREATE TABLE pragma_index_list(x); CREATE VIRTUAL TABLE r USING rtree(a, b, c);
         CREATE INDEX theirs ON t(x COLLATE backwards)";
-    open_as_program(&path).execute_batch(schema).unwrap();
+    open_as_application(&path).execute_batch(schema).unwrap();
     upload_file(&mut lab, &path);
     let script = "PRAGMA integrity_check => ok
         SELECT x FROM t INDEXED BY sine WHERE sin(x) = sin(2) AND x > 0 => 2.0
@@ -98,40 +98,40 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
     play(&mut lab, script);
     assert_eq!(lab.engine().readers().export(&name("shop"), &download, &soon()).unwrap(), ["digits", "sine", "long"]);
     let sql = "SELECT * FROM pragma_integrity_check, t WHERE sin(x) = sin(2) AND x > 0";
-    assert_eq!(open_as_program(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
+    assert_eq!(open_as_application(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
     upload_file(&mut lab, &download);
     play(&mut lab, script);
 }
 
-/// SQLite gives up after 25 indexes with a missing collation, and remembers them for the next statement.
+/// SQLite gives up after 25 indexes with a missing collation, and remembers them for later statements.
 #[test]
-fn a_missing_collation_does_not_make_outcomes_depend_on_the_past() {
+fn missing_collation_does_not_make_outcomes_history_dependent() {
     let mut lab = Lab::new();
     let path = lab.directory.path().join("theirs");
     let indexes: String = (0..30).map(|number| format!("CREATE INDEX i{number} ON t(x, c);")).collect();
     let schema = "CREATE TABLE o(x); CREATE TABLE t(x, c COLLATE backwards); INSERT INTO t VALUES(1, 'a')";
-    open_as_program(&path).execute_batch(&format!("{schema}; {indexes}")).unwrap();
+    open_as_application(&path).execute_batch(&format!("{schema}; {indexes}")).unwrap();
     upload_file(&mut lab, &path);
     play(&mut lab, &"INSERT INTO o SELECT x FROM t WHERE x = 1 RETURNING x => 1\n".repeat(2));
 }
 
-/// A table hides the table-valued function that has its name.
+/// A table shadows the table-valued function with the same name.
 #[test]
-fn tables_may_have_the_names_of_functions() {
+fn tables_may_shadow_table_valued_functions() {
     let mut lab = Lab::new();
     let path = lab.directory.path().join("theirs");
     let names = d3b::pragma::PRAGMAS.iter().map(|(name, _)| format!("pragma_{name}"));
     let tables: String = names.chain(["dbstat".to_owned()]).map(|name| format!("CREATE TABLE {name}(x);")).collect();
     let schema =
         "CREATE TABLE p(id INTEGER PRIMARY KEY, e F32_BLOB(1)); CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)";
-    open_as_program(&path).execute_batch(&format!("BEGIN; {tables} {schema}; COMMIT")).unwrap();
+    open_as_application(&path).execute_batch(&format!("BEGIN; {tables} {schema}; COMMIT")).unwrap();
     upload_file(&mut lab, &path);
     lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
     play(
         &mut lab,
         "INSERT INTO p VALUES(1, '[1]') && INSERT INTO c VALUES(1) && CREATE INDEX i ON p(libsql_vector_idx(e))
          SELECT id FROM vector_top_k('i', '[1]', 1) => 1
-         CREATE TABLE random AS SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a !> columns with one name
+         CREATE TABLE random AS SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a !> duplicate column names
          ALTER TABLE c ALTER COLUMN p TO p NOT NULL REFERENCES p ON DELETE CASCADE
          CREATE TABLE bytecode(x) && INSERT INTO bytecode VALUES(1)
          PRAGMA database_list => 0|main|

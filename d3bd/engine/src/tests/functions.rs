@@ -6,9 +6,9 @@ use rusqlite::Connection;
 
 use super::*;
 
-/// The functions that were reviewed. Each takes a time that is about linear in its arguments, or counts its work
-/// (`d3b_sqlite::functions`), or SQLite bounds its arguments. None recurses too deep for a thread's stack. When a new SQLite
-/// has new functions, the test fails until they are reviewed too.
+/// The functions that have been reviewed. Each runs in roughly linear time, charges for its work
+/// (`d3b_sqlite::functions`), or has arguments that SQLite bounds, and none overflows the stack. If a new SQLite
+/// version adds functions, the test fails until they are reviewed too.
 const KNOWN: &str = "-> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 ceil ceiling changes char coalesce concat \
     concat_ws cos cosh count cume_dist current_date current_time current_timestamp date datetime degrees dense_rank exp \
     first_value floor format fts3_tokenizer fts5 fts5_get_locale fts5_insttoken fts5_locale fts5_source_id glob \
@@ -25,7 +25,7 @@ const KNOWN: &str = "-> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 
     unhex unicode unistr unistr_quote unixepoch unlikely upper vector vector16 vector1bit vector32 vector64 vector8 \
     vector_distance_cos vector_distance_l2 vector_extract vectorb16 zeroblob";
 
-/// Values that functions seldom get, as SQL expressions.
+/// Unusual argument values, as SQL expressions.
 const UNUSUAL: [&str; 16] = [
     "NULL",
     "-9223372036854775807 - 1",
@@ -45,17 +45,17 @@ const UNUSUAL: [&str; 16] = [
     "'%'",
 ];
 
-/// The maximum number of calls for each function. If it takes any number of arguments, the first calls have three, and
-/// the others four.
+/// Maximum number of calls per function. For variadic functions, the first calls have three arguments and the rest have
+/// four.
 const CALLS_MAX: usize = 64;
 const CALLS_OF_THREE: usize = 40;
 
-/// The functions that always fail, because they need other arguments or are not allowed in writes.
-const SILENT: &str = "bm25 fts3_tokenizer fts5_get_locale fts5_locale fts5_source_id highlight likelihood load_extension match \
+/// The functions that always fail here, because they need other arguments or are not allowed in writes.
+const ALWAYS_FAILING: &str = "bm25 fts3_tokenizer fts5_get_locale fts5_locale fts5_source_id highlight likelihood load_extension match \
     matchinfo offsets optimize rtreecheck snippet sqlite_compileoption_get sqlite_compileoption_used sqlite_log \
     sqlite_source_id sqlite_version";
 
-/// Name, kind (`w` for a window function) and number of arguments (negative for any number).
+/// Name, kind (`w` for a window function) and argument count (negative if variadic).
 type Function = (String, String, i64);
 
 fn functions() -> Vec<Function> {
@@ -71,16 +71,17 @@ fn every_function_was_reviewed() {
     let mut names: Vec<String> = functions().into_iter().map(|(name, ..)| name).collect();
     names.dedup();
     let known: Vec<&str> = KNOWN.split_whitespace().collect();
-    assert_eq!(names, known, "review the time, the memory and the recursion of new functions");
+    assert_eq!(names, known, "review the time, memory and recursion depth of new functions");
 }
 
-/// Calls of a function with different arguments.
-fn calls((name, kind, count): &Function) -> Vec<String> {
+/// Generates calls of a function with different arguments.
+fn calls(function: &Function) -> Vec<String> {
+    let (name, kind, count) = function;
     let all = UNUSUAL.len().pow(u32::try_from(*count).unwrap_or(3).min(3));
     let over = if kind == "w" { " OVER (ORDER BY i ROWS 1 PRECEDING)" } else { "" };
     let call = |number: usize| {
         let count = usize::try_from(*count).unwrap_or(3 + usize::from(number >= CALLS_OF_THREE));
-        // The step and the number of combinations have no common factor, so no combination is repeated.
+        // The stride is coprime with the number of combinations, so no combination repeats.
         let mut rest = number * 1_237 % all;
         let mut value = || {
             let index = rest % UNUSUAL.len();
@@ -94,9 +95,9 @@ fn calls((name, kind, count): &Function) -> Vec<String> {
 }
 
 #[test]
-fn every_function_ends_with_any_arguments() {
+fn every_function_terminates_on_unusual_arguments() {
     let mut lab = Lab::in_memory(Options::default());
-    made(&lab.one(create("shop")));
+    catalogue_result(&lab.one(create("shop")));
     let schema = ["CREATE TABLE h(i INTEGER PRIMARY KEY, v)", "CREATE TABLE n(i)", "INSERT INTO n VALUES(1), (2), (3)"];
     results(&lab.one(sql("shop", &schema)));
     results(&lab.one(sql("shop", &["CREATE TABLE found(call, kind, answer)"])));
@@ -106,17 +107,17 @@ fn every_function_ends_with_any_arguments() {
     let mut names = Vec::new();
     for function in functions() {
         for call in calls(&function) {
-            let answer = "typeof(a), substr(quote(a), 1, 100)";
-            let text = format!("INSERT INTO found SELECT '{}', {answer} FROM (SELECT {call} AS a FROM n)", function.0);
+            let columns = "typeof(a), substr(quote(a), 1, 100)";
+            let text = format!("INSERT INTO found SELECT '{}', {columns} FROM (SELECT {call} AS a FROM n)", function.0);
             lab.append(sql("shop", &[&text]));
             names.push(function.0.clone());
         }
     }
-    let mut answered = BTreeMap::new();
+    let mut successes = BTreeMap::new();
     for (applied, name) in lab.catch_up(64).into_iter().zip(names) {
-        *answered.entry(name).or_insert(0) += usize::from(applied.outcome.unwrap().is_ok());
+        *successes.entry(name).or_insert(0) += usize::from(applied.outcome.unwrap().is_ok());
     }
-    let silent: Vec<&str> = answered.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect();
-    assert_eq!(silent, SILENT.split_whitespace().collect::<Vec<_>>());
+    let failing: Vec<&str> = successes.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect();
+    assert_eq!(failing, ALWAYS_FAILING.split_whitespace().collect::<Vec<_>>());
     assert_eq!(lab.replica(1000).fingerprints(), lab.fingerprints());
 }

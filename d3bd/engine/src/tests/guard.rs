@@ -1,4 +1,4 @@
-//! What the guard allows and refuses.
+//! Tests of the authorizer rules.
 
 use d3b::{Code, Rejection};
 use d3b_sqlite::connection::open_unfinished;
@@ -172,7 +172,7 @@ fn statistics_are_written_by_analyze_only() {
 }
 
 #[test]
-fn reads_write_nothing() {
+fn read_mode_denies_writes() {
     check(Mode::Read, None, &["SELECT * FROM t", "PRAGMA page_count", "SELECT sqlite_version()", "EXPLAIN SELECT 1"]);
     let writes =
         ["INSERT INTO t(x) VALUES(1)", "CREATE TABLE u(x)", "ANALYZE", "DROP TABLE t", "PRAGMA user_version = 5"];
@@ -180,7 +180,7 @@ fn reads_write_nothing() {
 }
 
 #[test]
-fn raw_clients_change_rows_of_tables_only() {
+fn raw_clients_may_only_insert_and_delete_in_tables() {
     check(Mode::WholeRows, None, &["INSERT INTO tables VALUES(1)", "DELETE FROM tables", "SELECT * FROM tables"]);
     let others = ["UPDATE tables SET x = 1", "INSERT INTO t(x) VALUES(1)", "CREATE TABLE u(x)", "DROP TABLE tables"];
     check(Mode::WholeRows, Some(Code::StatementDenied), &others);
@@ -203,9 +203,9 @@ fn long_statements_are_interrupted() {
     check(Mode::Write, Some(Code::TooLarge), &[long]);
 }
 
-/// Tools ask for the columns of every table that they find.
+/// Tools query the columns of every table they find.
 #[test]
-fn tools_find_no_columns_of_hidden_tables() {
+fn internal_tables_appear_to_have_no_columns() {
     let directory = tempfile::TempDir::new().unwrap();
     let (connection, guard) = writer(&directory);
     for text in [

@@ -1,9 +1,9 @@
-//! Hostile SQL must not stop a replica, use d3b's own tables, or make replicas diverge.
+//! Hostile SQL must not stop a replica, access d3b's internal tables, or make replicas diverge.
 
 use super::*;
 
 #[test]
-fn invalid_views_stop_no_replica() {
+fn invalid_views_do_not_stop_the_replica() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE VIEW early AS SELECT * FROM nowhere"])));
     results(&lab.one(sql("shop", &["CREATE VIEW strange AS SELECT no_such_function(x) FROM t"])));
@@ -19,7 +19,7 @@ fn invalid_views_stop_no_replica() {
 }
 
 #[test]
-fn temporary_triggers_are_refused_under_every_name() {
+fn rejects_temp_trigger_with_qualified_name() {
     let mut lab = shop();
     let trigger = "CREATE TRIGGER temp.g AFTER INSERT ON t BEGIN DELETE FROM t; END";
     check_code(&lab.one(sql("shop", &[trigger])), Code::StatementDenied);
@@ -28,7 +28,7 @@ fn temporary_triggers_are_refused_under_every_name() {
 }
 
 #[test]
-fn an_empty_statement_in_front_changes_nothing() {
+fn leading_empty_statement_has_no_effect() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", "CREATE INDEX i ON t(x)", "ANALYZE"])));
     check_code(&lab.one(sql("shop", &[";DELETE FROM sqlite_stat1"])), Code::StatementDenied);
@@ -37,14 +37,14 @@ fn an_empty_statement_in_front_changes_nothing() {
 }
 
 #[test]
-fn answers_do_not_depend_on_the_replica() {
+fn denies_replica_dependent_results() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "CREATE TABLE s(\"at 12:30000\")"])));
     for text in [
-        // The programs of virtual tables contain addresses of the process.
+        // Bytecode for virtual tables contains process memory addresses.
         "EXPLAIN SELECT * FROM f",
         "EXPLAIN INSERT INTO t(x) VALUES(1)",
-        // From the fifth column on, the names are random.
+        // From the fifth duplicate on, the names are random.
         "SELECT * FROM (SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a)",
         "SELECT fts5_source_id()",
         "PRAGMA integrity_check",
@@ -52,7 +52,7 @@ fn answers_do_not_depend_on_the_replica() {
         "SELECT * FROM pragma_integrity_check",
     ] {
         let applied = lab.one(sql("shop", &[text]));
-        assert_eq!(refused(&applied).code, Code::StatementDenied, "{text}: {applied:?}");
+        assert_eq!(rejected(&applied).code, Code::StatementDenied, "{text}: {applied:?}");
     }
     for text in [
         "EXPLAIN QUERY PLAN SELECT * FROM f",
@@ -65,7 +65,7 @@ fn answers_do_not_depend_on_the_replica() {
 }
 
 #[test]
-fn a_value_of_the_wrong_type_violates_a_constraint() {
+fn type_mismatch_is_a_constraint_violation() {
     let mut lab = shop();
     for text in ["INSERT INTO t(id) VALUES('one')", "UPDATE t SET id = 'two'"] {
         results(&lab.one(sql("shop", &["INSERT OR IGNORE INTO t(id) VALUES(1)"])));
@@ -74,9 +74,9 @@ fn a_value_of_the_wrong_type_violates_a_constraint() {
 }
 
 #[test]
-fn cached_statements_do_not_change_the_count_of_steps() {
+fn statement_cache_does_not_change_step_count() {
     let mut lab = shop();
-    // SQLite needs more steps to find names for these columns than to run the query.
+    // SQLite takes more steps to name these columns than to run the query.
     let wide = format!("SELECT count(*) FROM (SELECT {})", ["1 a"; 1_990].join(","));
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO t(x) VALUES(1), (2)"])));
     let fill =
@@ -97,7 +97,7 @@ fn cached_statements_do_not_change_the_count_of_steps() {
 }
 
 #[test]
-fn a_cached_statement_counts_its_steps_from_zero() {
+fn cached_statement_counts_steps_from_zero() {
     let mut lab = shop();
     let count =
         "SELECT count(*) FROM (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 777) SELECT i FROM n)";

@@ -1,4 +1,4 @@
-//! Idempotency keys: each request is executed exactly once.
+//! Tests of idempotency keys and exactly-once execution.
 
 use super::*;
 use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
@@ -8,22 +8,22 @@ const INSERT: &[&str] = &["INSERT INTO t(x) VALUES(1) RETURNING id"];
 /// Succeeds any number of times, unlike `INSERT`.
 const ROW: &[&str] = &["INSERT INTO t DEFAULT VALUES"];
 
-/// How many keys the database of an operation stores.
-fn keys_kept(lab: &Lab, applied: &Applied) -> i64 {
+/// Number of keys stored in an operation's database.
+fn stored_key_count(lab: &Lab, applied: &Applied) -> i64 {
     let path = crate::database::path(&lab.databases(), applied.database.unwrap());
     let connection = open_file(path);
     connection.query_row("SELECT count(*) FROM sqlite_d3b_requests", [], |row| row.get(0)).unwrap()
 }
 
 #[test]
-fn a_repeated_request_gives_the_stored_answer() {
+fn retry_returns_stored_result() {
     let mut lab = shop();
     lab.append_keyed("k", sql("shop", INSERT));
     lab.append_keyed("k", sql("shop", INSERT));
     let applied = lab.catch_up(10);
     assert_eq!(applied[0].outcome, applied[1].outcome);
     assert_eq!(applied[1].executed_at, applied[0].slot);
-    assert_ne!(applied[1].fingerprint, applied[0].fingerprint, "a repeated request changes the fingerprint too");
+    assert_ne!(applied[1].fingerprint, applied[0].fingerprint, "a retried request also advances the fingerprint");
     lab.restart();
     lab.catch_up(10);
     let again = lab.one_keyed("k", sql("shop", INSERT));
@@ -33,19 +33,19 @@ fn a_repeated_request_gives_the_stored_answer() {
 }
 
 #[test]
-fn a_refusal_is_stored_as_well() {
+fn stores_rejections() {
     let mut lab = shop();
     results(&lab.one(sql("shop", INSERT)));
-    let refused_once = lab.one_keyed("k", sql("shop", INSERT));
-    check_code(&refused_once, Code::Constraint);
+    let first = lab.one_keyed("k", sql("shop", INSERT));
+    check_code(&first, Code::Constraint);
     results(&lab.one(sql("shop", &["DELETE FROM t"])));
     let again = lab.one_keyed("k", sql("shop", INSERT));
-    assert_eq!(again.outcome, refused_once.outcome);
+    assert_eq!(again.outcome, first.outcome);
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(0));
 }
 
 #[test]
-fn a_key_belongs_to_one_request() {
+fn rejects_key_reuse_for_different_request() {
     let mut lab = shop();
     results(&lab.one_keyed("k", sql("shop", INSERT)));
     check_code(&lab.one_keyed("k", sql("shop", &["DELETE FROM t"])), Code::KeyReused);
@@ -53,22 +53,22 @@ fn a_key_belongs_to_one_request() {
 }
 
 #[test]
-fn keys_with_a_time_are_refused_when_they_are_expired_or_ahead() {
+fn rejects_expired_and_future_uuid_keys() {
     let mut lab = shop();
     let began = lab.clock_ms;
     results(&lab.one_keyed(&uuid(began - 2 * KEY_AGE_MAX_MS, 1), sql("shop", ROW)));
     lab.clock_ms += 2 * KEY_AGE_MAX_MS;
     let now = lab.clock_ms + 1;
-    // Rows of that time may have been removed.
-    for made in [began - 2 * KEY_AGE_MAX_MS, began - 1, began + 1] {
-        check_code(&lab.one_keyed(&uuid(made, 2), sql("shop", ROW)), Code::KeyExpired);
+    // Rows from that time may have been removed.
+    for key_ms in [began - 2 * KEY_AGE_MAX_MS, began - 1, began + 1] {
+        check_code(&lab.one_keyed(&uuid(key_ms, 2), sql("shop", ROW)), Code::KeyExpired);
     }
     check_code(&lab.one_keyed(&uuid(now + KEY_AHEAD_MAX_MS + 10, 3), sql("shop", ROW)), Code::KeyExpired);
     results(&lab.one_keyed(&uuid(now + KEY_AHEAD_MAX_MS, 4), sql("shop", ROW)));
 }
 
 #[test]
-fn a_clock_that_was_a_year_ahead_once_refuses_no_new_key() {
+fn accepts_new_keys_after_clock_jumped_a_year_ahead() {
     let mut lab = shop();
     let real = lab.clock_ms;
     let before = uuid(real, 1);
@@ -77,7 +77,7 @@ fn a_clock_that_was_a_year_ahead_once_refuses_no_new_key() {
     for _ in 0..20 {
         results(&lab.one(sql("shop", &["SELECT 1"])));
     }
-    // The clocks are right again, but log time never goes back.
+    // The clocks are correct again, but log time never goes back.
     let after = uuid(real + KEY_AHEAD_MAX_MS + 1_000, 2);
     let first = lab.one_keyed(&after, sql("shop", ROW));
     results(&first);
@@ -96,12 +96,12 @@ fn keys_outlive_their_database() {
     lab.one(create("shop"));
     results(&lab.one(sql("shop", &["CREATE TABLE t(id INTEGER PRIMARY KEY, x)"])));
     let again = lab.one_keyed("k", sql("shop", ROW));
-    // Its answer is not for those who have a database with this name now.
+    // The stored result must not leak to the owner of the new database.
     check_code(&again, Code::DatabaseNotFound);
     assert_eq!(again.executed_at, first.slot);
     check_code(&lab.one_keyed("k", sql("shop", &["DELETE FROM t"])), Code::KeyReused);
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(0));
-    // Another database has other keys. The keys of this one survive a second drop.
+    // Keys are per database, and survive a second drop.
     lab.one(create("other"));
     results(&lab.one_keyed("k", sql("other", &["SELECT 1"])));
     lab.one(delete("shop"));
@@ -110,7 +110,7 @@ fn keys_outlive_their_database() {
 }
 
 #[test]
-fn a_key_dated_ahead_is_remembered_as_long_as_it_is_valid() {
+fn retains_future_dated_key_while_it_is_valid() {
     let mut lab = shop();
     let ahead = lab.clock_ms + KEY_AHEAD_MAX_MS;
     let key = uuid(ahead, 1);
@@ -126,7 +126,7 @@ fn a_key_dated_ahead_is_remembered_as_long_as_it_is_valid() {
 }
 
 #[test]
-fn keys_are_forgotten_by_log_time() {
+fn keys_expire_by_log_time() {
     let mut lab = shop();
     for _ in 0..40 {
         lab.append(sql("shop", &["SELECT 1"]));
@@ -135,15 +135,15 @@ fn keys_are_forgotten_by_log_time() {
     lab.clock_ms += 2 * KEY_AGE_MAX_MS;
     let again = lab.one_keyed("k", sql("shop", &["DELETE FROM t"]));
     results(&again);
-    assert_eq!(again.executed_at, again.slot, "the key's time was over");
+    assert_eq!(again.executed_at, again.slot, "the key had expired");
     for _ in 0..10 {
         lab.one(sql("shop", &["SELECT 1"]));
     }
-    assert_eq!(keys_kept(&lab, &again), 12, "the newest one that is expired, and those since");
+    assert_eq!(stored_key_count(&lab, &again), 12, "the newest expired key, and all later ones");
 }
 
 #[test]
-fn an_answer_that_is_too_long_is_not_kept_and_says_so() {
+fn retry_reports_result_too_large_to_store() {
     let mut lab = shop();
     let long = &["INSERT INTO t(x) VALUES(1) RETURNING zeroblob(70000)"];
     let first = lab.one_keyed("k", sql("shop", long));
@@ -155,7 +155,7 @@ fn an_answer_that_is_too_long_is_not_kept_and_says_so() {
 }
 
 #[test]
-fn a_database_that_replaces_another_inherits_its_keys() {
+fn replacement_inherits_keys() {
     let mut lab = shop();
     let file = database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x)");
     let blob = lab.blob(&file);
@@ -171,7 +171,7 @@ fn a_database_that_replaces_another_inherits_its_keys() {
 }
 
 #[test]
-fn a_database_that_replaces_another_inherits_its_media() {
+fn replacement_inherits_media() {
     let mut lab = shop();
     let picture = lab.blob(b"a cat");
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: picture, media_type: "image/jpeg".to_owned() };
@@ -182,12 +182,12 @@ fn a_database_that_replaces_another_inherits_its_media() {
 
     let image = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x)"));
     for blob in [Some(image), None] {
-        assert!(made(&lab.one(upload("shop", blob, InsertMode::Replace))).1);
+        assert!(catalogue_result(&lab.one(upload("shop", blob, InsertMode::Replace))).1);
         assert_eq!(readers.describe().media(&name("shop"), &file_id("cat")).unwrap(), before);
     }
     let mut named = Vec::new();
     lab.engine().media_in_part(None, None, &|| false, &mut |file| named.push(file.digest)).unwrap();
-    assert_eq!(named, [picture.digest], "the file is kept");
+    assert_eq!(named, [picture.digest], "the file is still referenced");
 
     // A dropped database loses its media.
     lab.one(delete("shop"));
@@ -196,7 +196,7 @@ fn a_database_that_replaces_another_inherits_its_media() {
 }
 
 #[test]
-fn a_database_that_does_not_exist_answers_the_same_again() {
+fn retry_on_missing_database_returns_same_outcome() {
     let mut lab = Lab::new();
     let first = lab.one_keyed("k", sql("nowhere", &["SELECT 1"]));
     check_code(&first, Code::DatabaseNotFound);
@@ -208,7 +208,7 @@ fn a_database_that_does_not_exist_answers_the_same_again() {
 }
 
 #[test]
-fn a_repeated_request_is_never_reported_as_expired() {
+fn reapplied_retry_is_never_reported_as_expired() {
     let mut lab = shop();
     lab.engine().checkpoint().unwrap();
     let key = uuid(lab.clock_ms, 1);
@@ -217,11 +217,11 @@ fn a_repeated_request_is_never_reported_as_expired() {
     let again = lab.one_keyed(&key, sql("shop", INSERT));
     assert_ne!(again.executed_at, again.slot);
     lab.clock_ms += KEY_AHEAD_MAX_MS;
-    // These operations remove the key, and are committed before the process dies.
+    // These operations expire the key, and are committed before the restart.
     lab.one(sql("shop", &["SELECT 1"]));
     lab.clock_ms += 2 * KEY_AGE_MAX_MS;
     lab.one(sql("shop", &["SELECT 1"]));
     lab.restart();
     let found = lab.catch_up(10).into_iter().find(|applied| applied.slot == again.slot).unwrap();
-    assert_eq!(found.outcome, None, "whether it was executed before is not known any more");
+    assert_eq!(found.outcome, None, "the original outcome is no longer known");
 }

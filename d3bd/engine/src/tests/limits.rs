@@ -1,11 +1,11 @@
-//! The limits of an operation are the same on every replica. In tests they are low, so that ordinary statements reach them.
+//! Operation limits are identical on every replica. Tests lower them so that ordinary statements reach them.
 
 use super::*;
 
 /// Twenty rows.
 const TWENTY: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20)";
 
-/// Runs each statement as an operation on two engines, which must agree. Returns the codes of the rejected ones.
+/// Runs each statement as an operation on two engines, which must agree. Returns each rejection code, if any.
 #[track_caller]
 fn codes(setup: &[&str], texts: &[&str]) -> Vec<Option<Code>> {
     let mut lab = Lab::with_database("shop");
@@ -26,15 +26,16 @@ fn codes(setup: &[&str], texts: &[&str]) -> Vec<Option<Code>> {
 #[test]
 fn memory_is_bounded() {
     let setup = format!("CREATE TABLE l AS {TWENTY} SELECT i, hex(randomblob(40000)) AS x FROM n");
-    let kept: Vec<String> = (0..60).map(|i| format!("x || {i}")).collect();
-    let kept = format!("SELECT max({}) FROM l WHERE i = 1", kept.join(", "));
-    let found = codes(&[&setup], &["SELECT length(group_concat(x)) FROM l", &kept, "SELECT length(x) FROM l"]);
+    let concatenations: Vec<String> = (0..60).map(|i| format!("x || {i}")).collect();
+    let concatenations = format!("SELECT max({}) FROM l WHERE i = 1", concatenations.join(", "));
+    let found =
+        codes(&[&setup], &["SELECT length(group_concat(x)) FROM l", &concatenations, "SELECT length(x) FROM l"]);
     assert_eq!(found, [Some(Code::TooLarge), Some(Code::TooLarge), None]);
 }
 
 #[test]
 fn work_within_a_step_is_bounded() {
-    // SQLite counts a thousand steps here, and d3b what is done in them.
+    // SQLite counts few steps here, but d3b also charges for the work within them.
     let random =
         "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000) SELECT count(randomblob(50000)) FROM n";
     assert_eq!(codes(&[], &[random]), [Some(Code::TooLarge)]);
@@ -62,9 +63,9 @@ fn written_bytes_are_bounded() {
     assert_eq!(found[5..], [None, Some(Code::TooLarge)]);
 }
 
-/// The budget stands in the entry. So an operation that the disks have no room for has the same outcome everywhere.
+/// The write budget is part of the entry, so an operation that exceeds it has the same outcome on every replica.
 #[test]
-fn a_write_that_the_disks_have_no_room_for_is_refused_on_every_replica() {
+fn rejects_write_over_budget_on_every_replica() {
     const ROWS: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)";
     let mut lab = Lab::with_database("shop");
     let schema =
@@ -89,7 +90,7 @@ fn a_write_that_the_disks_have_no_room_for_is_refused_on_every_replica() {
             Err(rejection) => assert!(!fits && rejection.code == Code::DiskFull, "{text}: {rejection:?}"),
         }
     }
-    // All rows of a small database are in a few pages.
+    // A small database keeps all its rows in a few pages.
     lab.budget = Some(WriteBudget { bytes: 100_000, database: 40_000 });
     results(&lab.one(sql("shop", &["DELETE FROM keyed"])));
     lab.budget = Some(WriteBudget { bytes: 20_000, database: 1 << 20 });
@@ -100,9 +101,9 @@ fn a_write_that_the_disks_have_no_room_for_is_refused_on_every_replica() {
 }
 
 #[test]
-fn triggers_that_fire_triggers_fit_the_stack() {
+fn nested_triggers_do_not_overflow_the_stack() {
     let mut lab = Lab::in_memory(Options::default());
-    made(&lab.one(create("shop")));
+    catalogue_result(&lab.one(create("shop")));
     let table = |i| format!("CREATE TABLE t{i}(x PRIMARY KEY, y)");
     let tables: Vec<String> = (0..=1_000).map(table).collect();
     let trigger = |i| {
@@ -120,7 +121,7 @@ fn triggers_that_fire_triggers_fit_the_stack() {
 }
 
 #[test]
-fn reads_of_the_catalogue_do_not_depend_on_the_replica() {
+fn denies_replica_dependent_catalogue_reads() {
     let mut lab = Lab::with_database("shop");
     for text in ["SELECT * FROM dbstat", "PRAGMA page_count", "SELECT sqlite_version()", "PRAGMA freelist_count"] {
         check_code(&lab.one(sql("schemas", &[text])), Code::StatementDenied);
@@ -129,9 +130,9 @@ fn reads_of_the_catalogue_do_not_depend_on_the_replica() {
 }
 
 #[test]
-fn an_entry_keeps_the_rules_of_its_execution_version() {
+fn applies_entry_under_its_execution_version() {
     let mut lab = Lab::with_options(Options { execution: EXECUTION + 1, ..Options::default() });
-    made(&lab.one(create("shop")));
+    catalogue_result(&lab.one(create("shop")));
     results(&lab.one(sql("shop", &["CREATE TABLE t(at DEFAULT (strftime('%f', 'now')))"])));
     for execution in [EXECUTION, EXECUTION + 1, EXECUTION] {
         lab.execution = execution;
@@ -145,13 +146,13 @@ fn an_entry_keeps_the_rules_of_its_execution_version() {
 }
 
 #[test]
-fn a_statement_on_the_catalogue_is_short_because_all_databases_wait_for_it() {
+fn catalogue_statements_have_lower_step_limit() {
     let mut lab = Lab::new();
     let count = |rows: u32| {
         let numbers = format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {rows})");
         sql("schemas", &[&format!("{numbers} SELECT count(*) FROM n")])
     };
     results(&lab.one(count(20_000)));
-    let rejection = refused(&lab.one(count(200_000)));
+    let rejection = rejected(&lab.one(count(200_000)));
     assert_eq!(rejection.code, Code::TooLarge, "{rejection:?}");
 }

@@ -1,4 +1,4 @@
-//! Memory is charged before it is held, including names and per-value overhead.
+//! Memory is charged before it is allocated, including names and per-value overhead.
 
 use d3b::Client;
 use d3b::script::ScriptText;
@@ -78,39 +78,39 @@ fn long_column_names_count_in_every_row() {
 }
 
 #[test]
-fn a_result_counts_invalid_text_as_it_is_converted() {
+fn charges_invalid_utf8_at_converted_size() {
     let select = "SELECT replace(hex(zeroblob(250000)), '0', CAST(x'ff' AS TEXT))";
     check_code(&shop().one(sql("shop", &[select])), Code::TooLarge);
 }
 
 #[test]
-fn an_error_message_does_not_quote_a_whole_value() {
-    let rejection = refused(&shop().one(sql("shop", &["SELECT json_extract('{}', hex(zeroblob(20000)))"])));
+fn truncates_long_error_messages() {
+    let rejection = rejected(&shop().one(sql("shop", &["SELECT json_extract('{}', hex(zeroblob(20000)))"])));
     assert!(rejection.detail.len() < 17 << 10, "{} bytes", rejection.detail.len());
 }
 
 #[test]
-fn the_rows_of_concurrent_reads_are_charged_to_their_client() {
+fn charges_concurrent_reads_to_their_client() {
     let mut lab = lab_with(&empty_columns());
     let slot = insert(&mut lab, 100);
     let subset = Shape { subset: Some(Subset::default()), ..whole_table() };
-    // Must not share its counter with the client of all other tests.
+    // Must not share a bucket with the client that all other tests use.
     let mut tokens = (0..=u8::MAX).map(|last| soon().of_client(&Client::Address([10, 0, 0, last].into())));
     let token =
         tokens.find(|token| format!("{:?}", token.reservation()) != format!("{:?}", soon().reservation())).unwrap();
-    // Only a counter. It leaves the client 16 MiB, and each page takes about 200 KiB.
+    // This only increments a counter. It leaves the client 16 MiB, and each page takes about 200 KiB.
     let mut earlier_reads = token.reservation();
     earlier_reads.grow(240 << 20).unwrap();
 
     let mut pages = Vec::new();
-    let refusal = loop {
+    let error = loop {
         match read_shape(&mut lab, &subset, &ShapeOffset::Start, &token) {
             Ok(page) => pages.push(page.memory),
-            Err(refusal) => break refusal,
+            Err(error) => break error,
         }
         assert!(pages.len() < 100, "the pages are not charged");
     };
-    assert_eq!(refusal.code, Code::Overloaded);
+    assert_eq!(error.code, Code::Overloaded);
     read_shape(&mut lab, &subset, &ShapeOffset::Start, &soon()).expect("other clients are served");
 
     drop(pages);

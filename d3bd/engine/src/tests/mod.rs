@@ -1,4 +1,4 @@
-//! The engine as a whole, on real files.
+//! Integration tests of the engine on real files, and their harness.
 
 mod alter_column;
 mod catalogue;
@@ -8,6 +8,7 @@ mod checksums;
 mod commit;
 mod corrupt;
 mod crash;
+mod deferred;
 mod determinism;
 #[cfg(target_os = "linux")]
 mod fault_injection;
@@ -25,12 +26,11 @@ mod own_sql;
 mod physical;
 mod planted;
 mod pragmas;
-mod put_off;
+mod process_state;
 mod releases;
 mod repair;
 mod restore;
 mod revoked;
-mod sameness;
 mod scripts;
 mod scrub;
 mod serials;
@@ -61,7 +61,7 @@ use crate::reader::{CancelToken, Demand, Kind};
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
 use generated::rng::Rng;
 
-/// Lowers the limits before the first test begins, so that ordinary statements reach them.
+/// Lowers the limits before any test starts, so that ordinary statements reach them.
 #[used]
 #[cfg_attr(target_vendor = "apple", unsafe(link_section = "__DATA,__mod_init_func"))]
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array"))]
@@ -74,7 +74,7 @@ static BEFORE_MAIN: extern "C" fn() = {
     lower_limits
 };
 
-/// The log time of slot 0 in these tests, in milliseconds since 1970.
+/// The log time of slot 0 in these tests, in milliseconds since the Unix epoch.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
 /// A log entry that owns its bytes.
@@ -102,7 +102,7 @@ impl Entry {
     }
 }
 
-/// Files by digest.
+/// An in-memory map from digests to blob files.
 #[derive(Debug, Default)]
 pub(crate) struct Files(pub HashMap<Digest, PathBuf>);
 
@@ -111,11 +111,11 @@ impl Blobs for Files {
         self.0.get(digest).cloned()
     }
 
-    /// Tests repair the files that they damage.
+    /// Tests repair the files that they corrupt.
     fn set_aside(&self, _digest: &Digest) {}
 }
 
-/// An engine in a temporary directory, with a log.
+/// The test harness: an engine in a temporary directory, with an in-memory log.
 pub(crate) struct Lab {
     pub directory: TempDir,
     pub engine: Option<Engine>,
@@ -124,15 +124,15 @@ pub(crate) struct Lab {
     pub clock_ms: u64,
     /// The execution version of new entries.
     pub execution: u32,
-    /// The replica that answers new entries with a key.
+    /// The origin replica of new keyed entries.
     pub origin: ReplicaId,
-    /// What new entries may write.
+    /// The write budget of new entries.
     pub budget: Option<WriteBudget>,
-    /// The jobs on this database take long: they only run in [`Lab::finish`].
+    /// Jobs on this database are treated as slow, and only run in [`Lab::finish`].
     pub slow: Option<DatabaseId>,
-    /// With it, jobs run and end in a random order, and some stay out for a while.
+    /// If set, jobs run and finish in random order, and some are delayed.
     pub order: Option<Rng>,
-    /// The jobs that are out, and whether each has run.
+    /// The outstanding jobs, and whether each has run.
     jobs: Vec<(Job, bool)>,
     options: Options,
     keys: u64,
@@ -147,7 +147,7 @@ impl Lab {
         Lab::within(TempDir::new().unwrap(), options)
     }
 
-    /// A lab on a file system in memory, for tests that use many labs of a few megabytes each.
+    /// A lab on an in-memory file system, for tests that use many labs of a few megabytes each.
     pub fn in_memory(options: Options) -> Lab {
         Lab::within(directory_in_memory(), options)
     }
@@ -223,7 +223,7 @@ impl Lab {
         })));
     }
 
-    /// Appends a write without a key. Its replica sends no write before `oldest` again.
+    /// Appends a keyless write. Its replica will not retry any write before `oldest`.
     pub fn append_numbered(&mut self, number: u64, oldest: u64, operation: Operation) {
         let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(number) };
         let keyed = KeyedOperation { key: origin.key(), request: Digest([0; 32]), operation };
@@ -246,7 +246,7 @@ impl Lab {
         self.log.push(Entry { slot, time_ms, execution, budget, command, voided: false });
     }
 
-    /// Applies all entries of the log that the engine lacks, `batch` entries at a time.
+    /// Applies all remaining log entries, `batch` at a time.
     pub fn catch_up(&mut self, batch: usize) -> Vec<Applied> {
         let mut all = Vec::new();
         while self.engine().queued().0 < self.log.len() as u64 {
@@ -259,13 +259,13 @@ impl Lab {
         all
     }
 
-    /// Ends all jobs, does the work that was put off, and returns the results.
+    /// Finishes all jobs, flushes deferred work, and returns the results.
     pub fn finish(&mut self) -> Vec<Applied> {
         let queued = self.engine().queued();
         let order = self.order.take();
         let mut all = Vec::new();
         self.slow = None;
-        self.engine().ask_for_all(queued);
+        self.engine().request_flush_all(queued);
         loop {
             let ApplyResult { applied, needs_blob } = self.pull(0);
             assert_eq!(needs_blob, None);
@@ -281,7 +281,7 @@ impl Lab {
         self.engine().readers().resolve(&name(database)).unwrap().unwrap()
     }
 
-    /// Whether a read of a database would see every entry up to a slot. If not, asks for them.
+    /// Whether a read of a database would see every entry up to `slot`. If not, requests them.
     pub fn ask(&mut self, database: &str, slot: u64) -> bool {
         self.engine().readers().progress().ask(Demand::All(Some(&name(database))), Slot(slot))
     }
@@ -295,7 +295,7 @@ impl Lab {
         self.try_pull(batch).unwrap()
     }
 
-    /// Applies one batch. The replica may stop.
+    /// Applies one batch, returning any fatal error.
     pub fn try_pull(&mut self, batch: usize) -> Result<ApplyResult, Fatal> {
         let engine = self.engine.as_mut().expect("the engine is running");
         let from = usize::try_from(engine.queued().0).unwrap();
@@ -335,14 +335,14 @@ impl Lab {
         self.catch_up(1).pop().unwrap()
     }
 
-    /// Stops without a checkpoint and starts again.
+    /// Restarts the engine without a checkpoint.
     pub fn restart(&mut self) {
         self.engine = None;
         self.jobs = Vec::new();
         self.engine = Some(Engine::open(&self.databases(), self.options).unwrap());
     }
 
-    /// Restarts with a copy of the directory, as after a crash.
+    /// Restarts from a copy of the directory, as after a crash.
     pub fn restart_from(&mut self, copy: &Path) {
         self.engine = None;
         self.jobs = Vec::new();
@@ -399,8 +399,7 @@ impl Lab {
         ids.into_iter().map(read).collect()
     }
 
-    /// The file names in the directory, without those that SQLite keeps beside a database, and those of files that are
-    /// being deleted.
+    /// The file names in the directory, excluding sidecar files and files that are being deleted.
     pub fn file_names(&self) -> Vec<String> {
         let mut names: Vec<String> = fs::read_dir(self.databases())
             .unwrap()
@@ -412,14 +411,14 @@ impl Lab {
     }
 }
 
-/// Opens a file of the engine. A plain connection would not update its checksums.
+/// Opens one of the engine's files. A plain connection would not update its checksums.
 pub(crate) fn open_file(path: impl AsRef<Path>) -> rusqlite::Connection {
     d3b_sqlite::vfs::register();
     rusqlite::Connection::open_with_flags_and_vfs(path, Default::default(), d3b_sqlite::vfs::VFS).unwrap()
 }
 
-/// A directory on a file system in memory, if the machine has one. On a disk, many tests would spend most of their time
-/// with syncs.
+/// A directory on an in-memory file system, if available. On a disk, many tests would spend most of their time in
+/// fsync.
 pub(crate) fn directory_in_memory() -> TempDir {
     TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
@@ -431,12 +430,12 @@ fn shop() -> Lab {
     lab
 }
 
-/// How many rows the table has that [`shop`] made.
+/// The row count of the table that [`shop`] creates.
 fn count(lab: &mut Lab) -> Value {
     lab.value("shop", "SELECT count(*) FROM t")
 }
 
-/// A UUIDv7 with a time.
+/// A UUIDv7 with the given timestamp.
 fn uuid(time_ms: u64, last: u64) -> String {
     let hex = format!("{time_ms:012x}");
     format!("{}-{}-7000-8000-0000000000{last:02x}", &hex[..8], &hex[8..])
@@ -446,7 +445,7 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
-        // Another thread deletes the files of dropped databases.
+        // A background thread may be deleting the files of dropped databases.
         if let Err(error) = fs::copy(entry.path(), to.join(entry.file_name())) {
             assert!(!entry.path().exists(), "{error}");
         }
@@ -503,7 +502,7 @@ pub(crate) fn create(database: &str) -> Operation {
     upload(database, None, InsertMode::CreateOnly)
 }
 
-/// Drops a database as a replica does on which it is out of service.
+/// Drops a database and discards its keys, as a replica does when the database is out of service.
 pub(crate) fn discard(database: &str) -> Operation {
     Operation::Catalogue(CatalogueChange::Delete { name: name(database), discard_keys: true })
 }
@@ -521,7 +520,7 @@ pub(crate) fn results(applied: &Applied) -> Vec<StatementResult> {
 }
 
 #[track_caller]
-pub(crate) fn made(applied: &Applied) -> (DatabaseId, bool) {
+pub(crate) fn catalogue_result(applied: &Applied) -> (DatabaseId, bool) {
     match &applied.outcome {
         Some(Ok(OperationResult::Catalogue { id, replaced, .. })) => (*id, *replaced),
         other => panic!("{other:?}"),
@@ -529,7 +528,7 @@ pub(crate) fn made(applied: &Applied) -> (DatabaseId, bool) {
 }
 
 #[track_caller]
-pub(crate) fn refused(applied: &Applied) -> Rejection {
+pub(crate) fn rejected(applied: &Applied) -> Rejection {
     match &applied.outcome {
         Some(Err(rejection)) => rejection.clone(),
         other => panic!("{other:?}"),
@@ -538,10 +537,10 @@ pub(crate) fn refused(applied: &Applied) -> Rejection {
 
 #[track_caller]
 pub(crate) fn check_code(applied: &Applied, expected: Code) {
-    assert_eq!(refused(applied).code, expected, "{applied:?}");
+    assert_eq!(rejected(applied).code, expected, "{applied:?}");
 }
 
-/// The bytes of a database file that plain SQLite has created.
+/// The bytes of a database file created by stock SQLite.
 pub(crate) fn database_file(schema: &str) -> Vec<u8> {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("made.sqlite3");
@@ -559,8 +558,9 @@ pub(crate) fn check_upload(path: &Path, token: &CancelToken) -> Result<(), crate
     crate::check_upload(path, tempfile::NamedTempFile::new().unwrap().path(), token)
 }
 
-/// Sends statements to the database `shop`, each as a read or a write as a replica would. Each line has a statement, and may go on
-/// with ` => ` and its rows, or with ` !> ` and a part of its error. `&&` joins a batch.
+/// Runs a script against the database `shop`, routing each statement as a read or a write as a replica would. Each line
+/// holds a statement, optionally followed by ` => ` and the expected rows, or ` !> ` and part of the expected error.
+/// `&&` joins statements into a batch.
 #[track_caller]
 fn play(lab: &mut Lab, script: &str) {
     struct Lines(Vec<String>);

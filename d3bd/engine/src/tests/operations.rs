@@ -1,9 +1,9 @@
-//! SQL operations are atomic, and do not affect others in the same transaction.
+//! SQL operations are atomic, and isolated from others in the same transaction.
 
 use super::*;
 
 #[test]
-fn a_statement_returns_its_result() {
+fn statement_returns_its_result() {
     let mut lab = shop();
     let applied = lab.one(sql("shop", &["INSERT INTO t(x) VALUES(5), (6) RETURNING id, x"]));
     let result = results(&applied).pop().unwrap();
@@ -20,10 +20,10 @@ fn a_statement_returns_its_result() {
 }
 
 #[test]
-fn all_statements_take_effect_or_none() {
+fn batch_is_atomic() {
     let mut lab = shop();
     let applied = lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", "INSERT INTO t(x) VALUES(1)"]));
-    let rejection = refused(&applied);
+    let rejection = rejected(&applied);
     assert_eq!(rejection.code, Code::Constraint);
     assert_eq!(rejection.statement, Some(1));
     assert_eq!(rejection.sqlite_code, Some(rusqlite::ffi::SQLITE_CONSTRAINT_UNIQUE));
@@ -31,7 +31,7 @@ fn all_statements_take_effect_or_none() {
 }
 
 #[test]
-fn an_unmet_expectation_undoes_the_batch() {
+fn failed_expectation_rolls_back_batch() {
     let mut lab = shop();
     let mut statements =
         vec![statement("INSERT INTO t(x) VALUES(1)", vec![]), statement("DELETE FROM t WHERE x = 9", vec![])];
@@ -40,7 +40,7 @@ fn an_unmet_expectation_undoes_the_batch() {
     let batch = |statements| Operation::Sql { db: name("shop"), statements, deferred_foreign_keys: false, media: None };
     let applied = lab.one(batch(statements.clone()));
     check_code(&applied, Code::ExpectationFailed);
-    assert_eq!(refused(&applied).statement, Some(1));
+    assert_eq!(rejected(&applied).statement, Some(1));
     assert_eq!(count(&mut lab), Value::Integer(0));
     statements[1] = statement("SELECT * FROM t", vec![]);
     statements[1].expect = Some(Expectation::RowsReturned(1));
@@ -81,7 +81,7 @@ fn deferred_foreign_keys_are_checked_at_the_end_of_each_operation() {
     lab.append(sql("shop", &["INSERT INTO strict_child VALUES(10)"]));
     let applied = lab.catch_up(10);
     check_code(&applied[0], Code::Constraint);
-    assert_eq!(refused(&applied[0]).sqlite_code, Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY));
+    assert_eq!(rejected(&applied[0]).sqlite_code, Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY));
     results(&applied[1]);
     results(&applied[2]);
     check_code(&applied[3], Code::Constraint);
@@ -90,7 +90,7 @@ fn deferred_foreign_keys_are_checked_at_the_end_of_each_operation() {
     assert_eq!(lab.value("shop", "SELECT group_concat(id) FROM child"), Value::Text("2".to_owned()));
 }
 
-/// Appends entries of which some roll back the transaction that they share with others.
+/// Appends entries, some of which roll back the shared transaction.
 fn append_rollbacks(lab: &mut Lab) {
     lab.append(sql(
         "shop",
@@ -105,7 +105,7 @@ fn append_rollbacks(lab: &mut Lab) {
 }
 
 #[test]
-fn an_operation_that_ends_the_transaction_fails_alone() {
+fn transaction_rollback_fails_only_its_operation() {
     let mut lab = shop();
     append_rollbacks(&mut lab);
     let applied = lab.catch_up(100);
@@ -113,14 +113,14 @@ fn an_operation_that_ends_the_transaction_fails_alone() {
         results(&applied[1 + 4 * round]);
         check_code(&applied[2 + 4 * round], Code::Constraint);
         check_code(&applied[3 + 4 * round], Code::Constraint);
-        assert_eq!(refused(&applied[3 + 4 * round]).statement, Some(1));
+        assert_eq!(rejected(&applied[3 + 4 * round]).statement, Some(1));
         results(&applied[4 + 4 * round]);
     }
     assert_eq!(count(&mut lab), Value::Integer(8));
 }
 
 #[test]
-fn batch_boundaries_change_nothing() {
+fn results_do_not_depend_on_batch_boundaries() {
     let mut lab = shop();
     append_rollbacks(&mut lab);
     lab.append(sql("shop", &["ANALYZE"]));
@@ -144,7 +144,7 @@ fn batch_boundaries_change_nothing() {
 }
 
 #[test]
-fn a_full_sequence_is_an_outcome() {
+fn rejects_autoincrement_reaching_max_rowid() {
     let mut lab = Lab::with_database("shop");
     lab.one(sql("shop", &["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, x)"]));
     results(&lab.one(sql("shop", &["INSERT INTO s(id, x) VALUES(9223372036854775806, 1)"])));
@@ -153,7 +153,7 @@ fn a_full_sequence_is_an_outcome() {
     lab.append(sql("shop", &["INSERT INTO s(x) VALUES(4)"]));
     lab.append(sql("shop", &["UPDATE s SET x = x + 1"]));
     let applied = lab.catch_up(10);
-    assert!(matches!(applied[0].outcome, Some(Err(_))), "the greatest rowid is not given out: {:?}", applied[0]);
+    assert!(matches!(applied[0].outcome, Some(Err(_))), "the maximum rowid must not be assigned: {:?}", applied[0]);
     results(&applied[1]);
     assert!(matches!(applied[2].outcome, Some(Err(_))));
     results(&applied[3]);
@@ -161,7 +161,7 @@ fn a_full_sequence_is_an_outcome() {
 }
 
 #[test]
-fn a_long_operation_fails_alone() {
+fn step_limit_fails_only_its_operation() {
     let mut lab = shop();
     let long = "INSERT INTO t(x) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000000) \
                 SELECT i FROM n WHERE i < 0";
@@ -187,7 +187,7 @@ fn deep_json_is_an_outcome() {
 }
 
 #[test]
-fn a_result_over_the_bound_is_refused_and_undone() {
+fn oversized_result_is_rejected_and_rolled_back() {
     let mut lab = shop();
     let big = "INSERT INTO t(x) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 80) \
                SELECT i FROM n RETURNING x, zeroblob(20000)";
@@ -196,7 +196,7 @@ fn a_result_over_the_bound_is_refused_and_undone() {
 }
 
 #[test]
-fn media_changes_with_the_sql_or_not_at_all() {
+fn media_change_is_atomic_with_sql() {
     let mut lab = shop();
     let blob = BlobReference { digest: Digest::of(b"meow"), size: 4 };
     let change = || MediaChange::Upload { file_id: file_id("cat"), blob, media_type: "image/jpeg".to_owned() };
@@ -212,7 +212,7 @@ fn media_changes_with_the_sql_or_not_at_all() {
     let cat = MediaChange::Delete { file_id: file_id("cat") };
     results(&lab.one(with_media(sql("shop", &["DELETE FROM t"]), cat)));
     lab.engine()
-        .media_in_part(None, None, &|| false, &mut |file| panic!("{file:?} is referred to by nothing"))
+        .media_in_part(None, None, &|| false, &mut |file| panic!("{file:?} should no longer be referenced"))
         .unwrap();
     let huge = BlobReference { digest: blob.digest, size: u64::MAX };
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: huge, media_type: String::new() };
@@ -237,7 +237,7 @@ fn media_is_in_the_fingerprint() {
 }
 
 #[test]
-fn garbage_and_gaps() {
+fn handles_malformed_entries_and_gaps() {
     let mut lab = shop();
     lab.append_bytes(Some(b"\x01garbage".to_vec()));
     lab.append_bytes(Some(Vec::new()));
@@ -294,14 +294,14 @@ fn users_cannot_use_reserved_names() {
         "CREATE TABLE c AS SELECT * FROM (SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a)",
     ] {
         let applied = lab.one(sql("shop", &[text]));
-        assert_eq!(refused(&applied).code, Code::StatementDenied, "{text}");
+        assert_eq!(rejected(&applied).code, Code::StatementDenied, "{text}");
     }
     assert_eq!(lab.value("shop", "SELECT count(*) FROM sqlite_schema WHERE name = 'c'"), Value::Integer(0));
     results(&lab.one(sql("shop", &["CREATE TABLE c AS SELECT 1 AS a, 2 AS b", "ALTER TABLE c RENAME TO d3b_c"])));
 }
 
 #[test]
-fn a_used_up_sequence_is_an_outcome() {
+fn exhausted_sequence_is_an_outcome() {
     let mut lab = Lab::with_database("shop");
     lab.one(sql("shop", &["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, x)", "INSERT INTO s(x) VALUES(1)"]));
     results(&lab.one(sql("shop", &["UPDATE sqlite_sequence SET seq = 9223372036854775807"])));
@@ -309,12 +309,12 @@ fn a_used_up_sequence_is_an_outcome() {
     lab.append(sql("shop", &["INSERT INTO s(x) VALUES(3)"]));
     lab.append(sql("shop", &["UPDATE s SET x = x + 1"]));
     let applied = lab.catch_up(10);
-    assert_eq!(refused(&applied[1]).sqlite_code, Some(rusqlite::ffi::SQLITE_FULL));
+    assert_eq!(rejected(&applied[1]).sqlite_code, Some(rusqlite::ffi::SQLITE_FULL));
     assert_eq!(lab.value("shop", "SELECT x FROM s"), Value::Integer(3));
 }
 
 #[test]
-fn transaction_control_is_refused() {
+fn denies_transaction_control() {
     let mut lab = shop();
     for text in ["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT s", "RELEASE d3b_operation", "ROLLBACK TO d3b_operation"] {
         check_code(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", text])), Code::StatementDenied);
@@ -323,7 +323,7 @@ fn transaction_control_is_refused() {
 }
 
 #[test]
-fn the_long_log_of_a_database_that_is_not_open_is_emptied_ahead_of_a_checkpoint() {
+fn checkpoint_truncates_large_wal_of_closed_database() {
     let mut lab = Lab::with_options(Options { connections_max: 1, ..Options::default() });
     for (database, bytes) in [("open", 100_000), ("short", 1), ("closed", 100_000)] {
         lab.append(create(database));
@@ -338,8 +338,8 @@ fn the_long_log_of_a_database_that_is_not_open_is_emptied_ahead_of_a_checkpoint(
     let mut work = lab.engine().begin_checkpoint();
     work.run();
     assert_eq!(log_bytes(&lab, &applied[5]), 0);
-    assert!(log_bytes(&lab, &applied[3]) > 0, "it is not worth the time");
-    assert!(log_bytes(&lab, &applied[1]) > 0, "its writer goes on with it");
+    assert!(log_bytes(&lab, &applied[3]) > 0, "a small WAL is not checkpointed");
+    assert!(log_bytes(&lab, &applied[1]) > 0, "the WAL of an open database is left to its writer");
     lab.engine().end_checkpoint(work).unwrap();
     for database in ["closed", "short", "open"] {
         assert_eq!(lab.value(database, "SELECT count(*) FROM t"), Value::Integer(1));
@@ -347,7 +347,7 @@ fn the_long_log_of_a_database_that_is_not_open_is_emptied_ahead_of_a_checkpoint(
 }
 
 #[test]
-fn databases_that_are_not_used_take_no_files() {
+fn idle_databases_hold_no_file_descriptors() {
     let mut lab = Lab::new();
     for database in ["busy", "idle"] {
         lab.append(create(database));
@@ -365,7 +365,7 @@ fn databases_that_are_not_used_take_no_files() {
     let idle = &applied[3];
     lab.engine().close_unused();
     lab.engine().close_unused();
-    assert!(open_files(&lab, idle) > 0, "what is not durable yet stays open");
+    assert!(open_files(&lab, idle) > 0, "a database stays open until it is durable");
     lab.engine().checkpoint().unwrap();
     lab.append(sql("busy", &["INSERT INTO t VALUES(2)"]));
     lab.catch_up(1);

@@ -1,4 +1,4 @@
-//! The results do not depend on the order of jobs, nor on which work is put off.
+//! Results do not depend on job order or on which work is deferred.
 
 use super::crash::content;
 use super::generated::rng::Rng;
@@ -6,7 +6,7 @@ use super::*;
 
 const DATABASES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// Statements whose results would show if operations affected each other.
+/// Statements whose results would reveal interference between operations.
 const TEXTS: &[&str] = &[
     "INSERT INTO t(x) VALUES(random())",
     "INSERT INTO t(x) VALUES(datetime('now'))",
@@ -24,7 +24,7 @@ const TEXTS: &[&str] = &[
     "INSERT INTO late DEFAULT VALUES",
 ];
 
-/// Appends entries for several databases, and changes of the catalogue.
+/// Appends entries for several databases, including catalogue changes.
 fn busy(lab: &mut Lab, seed: u64) {
     let mut rng = Rng::new(seed);
     let image = lab.blob(&database_file(
@@ -39,7 +39,7 @@ fn busy(lab: &mut Lab, seed: u64) {
     for _ in 0..400 {
         let database = rng.one_of(&DATABASES);
         lab.origin = ReplicaId(1 + rng.below(3) as u32);
-        // Databases that were read are only eager for a while.
+        // Advance the clock, because a database that was read is only applied eagerly for a while.
         lab.clock_ms += rng.below(500);
         match rng.below(40) {
             0 => lab.append(upload(database, Some(image), InsertMode::Replace)),
@@ -57,7 +57,7 @@ fn busy(lab: &mut Lab, seed: u64) {
     }
 }
 
-/// A lab with the log of another one, random options, and a random order of jobs.
+/// A lab with another lab's log, random options and a random job order.
 fn shuffled(other: &Lab, seed: u64) -> Lab {
     let mut rng = Rng::new(seed);
     let options = Options {
@@ -84,8 +84,8 @@ fn results_do_not_depend_on_the_order_of_jobs() {
         let mut lab = Lab::in_memory(Options::default());
         busy(&mut lab, seed);
         let expected = all_of(&mut lab, 1);
-        let refused = expected.0.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
-        assert!((50..350).contains(&refused), "{refused}");
+        let rejected = expected.0.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
+        assert!((50..350).contains(&rejected), "{rejected}");
         for (way, batch) in [1000, 1000, 17, 60, 5, 60].into_iter().enumerate() {
             let mut other = shuffled(&lab, 10 * seed + way as u64);
             let options = other.options;
@@ -99,7 +99,7 @@ fn results_do_not_depend_on_the_order_of_jobs() {
 }
 
 /// A lab with three databases.
-fn beside_each_other() -> Lab {
+fn three_databases() -> Lab {
     let mut lab = Lab::new();
     for database in ["a", "b", "c"] {
         lab.append(create(database));
@@ -110,8 +110,8 @@ fn beside_each_other() -> Lab {
 }
 
 #[test]
-fn a_rollback_in_one_job_does_not_affect_others() {
-    let mut lab = beside_each_other();
+fn rollback_in_one_job_does_not_affect_others() {
+    let mut lab = three_databases();
     lab.append(sql(
         "b",
         &["CREATE TRIGGER r BEFORE INSERT ON t WHEN new.x = 2 BEGIN SELECT RAISE(ROLLBACK, 'no'); END"],
@@ -122,17 +122,17 @@ fn a_rollback_in_one_job_does_not_affect_others() {
         }
     }
     let applied = lab.catch_up(100);
-    let refusals: Vec<Slot> =
+    let rejected_slots: Vec<Slot> =
         applied.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).map(|applied| applied.slot).collect();
-    assert_eq!(refusals, [applied[8].slot]);
+    assert_eq!(rejected_slots, [applied[8].slot]);
     assert_eq!(lab.value("a", "SELECT count(*) FROM t"), Value::Integer(5));
     assert_eq!(lab.value("b", "SELECT group_concat(x) FROM t"), Value::Text("0,1,3,4".to_owned()));
     assert_eq!(lab.value("c", "SELECT count(*) FROM t"), Value::Integer(5));
 }
 
 #[test]
-fn damage_in_one_job_fences_its_database_and_the_others_go_on() {
-    let mut lab = beside_each_other();
+fn corruption_in_one_job_fences_only_its_database() {
+    let mut lab = three_databases();
     let id = lab.one(sql("b", &["SELECT 1"])).database.unwrap();
     lab.engine().checkpoint().unwrap();
     lab.engine = None;
@@ -156,8 +156,8 @@ fn damage_in_one_job_fences_its_database_and_the_others_go_on() {
 }
 
 #[test]
-fn a_database_that_replaces_another_finds_the_keys_of_the_same_run() {
-    let mut lab = beside_each_other();
+fn replacement_inherits_keys_from_the_same_batch() {
+    let mut lab = three_databases();
     lab.append_keyed("once", sql("a", &["INSERT INTO t VALUES(1)"]));
     lab.append(upload("a", None, InsertMode::Replace));
     lab.append_keyed("once", sql("a", &["INSERT INTO t VALUES(1)"]));
@@ -167,12 +167,12 @@ fn a_database_that_replaces_another_finds_the_keys_of_the_same_run() {
 }
 
 #[test]
-fn a_crash_while_jobs_are_out_changes_nothing() {
+fn recovers_from_crash_with_jobs_in_flight() {
     let mut reference = Lab::in_memory(Options::default());
     busy(&mut reference, 7);
     reference.catch_up(1000);
     reference.engine().checkpoint().unwrap();
-    let whole = content(&reference);
+    let expected = content(&reference);
     for seed in 0..6 {
         let mut lab = shuffled(&reference, seed);
         for step in 1..30 {
@@ -186,13 +186,13 @@ fn a_crash_while_jobs_are_out_changes_nothing() {
         }
         lab.catch_up(100);
         lab.engine().checkpoint().unwrap();
-        assert!(content(&lab) == whole, "seed {seed}");
+        assert!(content(&lab) == expected, "seed {seed}");
     }
 }
 
 #[test]
-fn large_answers_end_a_job_early() {
-    let mut lab = beside_each_other();
+fn large_results_end_a_job_early() {
+    let mut lab = three_databases();
     for _ in 0..10 {
         for database in ["a", "b", "c"] {
             lab.append(sql(database, &["SELECT zeroblob(500000)", "DELETE FROM t"]));
@@ -200,16 +200,16 @@ fn large_answers_end_a_job_early() {
     }
     let pulls = std::iter::repeat_with(|| lab.pull(100).applied.len());
     let sizes: Vec<usize> = pulls.take_while(|some| *some > 0).collect();
-    // Each of three jobs ends when its own answers are too large.
+    // Each of the three jobs ends when its own results are too large.
     assert!(sizes.iter().all(|size| (1..=9).contains(size)) && sizes.iter().sum::<usize>() == 30, "{sizes:?}");
 }
 
 #[test]
-fn readers_see_what_they_are_told() {
+fn readers_see_at_least_the_published_slot() {
     for seed in 0..4 {
         let mut reference = Lab::in_memory(Options::default());
         busy(&mut reference, seed);
-        // After each slot, the last slot that has changed each database.
+        // For each slot, the last slot that changed each database.
         let last_slots = |lab: &mut Lab| {
             let readers = lab.engine().readers();
             DATABASES.map(|database| {
@@ -232,15 +232,15 @@ fn readers_see_what_they_are_told() {
                 let slot = lab.engine().queued().0;
                 assert!(
                     (0..200).any(|_| lab.pull(0).needs_blob.is_none() && lab.ask(database, slot)),
-                    "a read waits for ever"
+                    "a read never becomes ready"
                 );
             }
             for (at, seen) in last_slots(&mut lab).into_iter().enumerate() {
-                let told = lab.engine().readers().progress().committed(&name(DATABASES[at]));
-                let possible = &history[told.0 as usize..=lab.engine().queued().0 as usize];
+                let committed = lab.engine().readers().progress().committed(&name(DATABASES[at]));
+                let possible = &history[committed.0 as usize..=lab.engine().queued().0 as usize];
                 assert!(
                     possible.iter().any(|then| then[at] == seen),
-                    "seed {seed}: {seen:?} is older than slot {told}"
+                    "seed {seed}: {seen:?} is older than slot {committed}"
                 );
             }
         }
@@ -248,16 +248,16 @@ fn readers_see_what_they_are_told() {
 }
 
 #[test]
-fn the_durable_mark_waits_for_the_recovery_from_a_failed_sync() {
-    let mut lab = beside_each_other();
+fn durable_mark_waits_for_failed_sync_recovery() {
+    let mut lab = three_databases();
     let mut checkpoint = lab.engine().begin_checkpoint();
-    // A link to itself cannot be opened as a write-ahead log.
+    // A symlink to itself cannot be opened as a WAL.
     let log = d3b_sqlite::wal_index::log_path(&crate::database::path(&lab.databases(), lab.id("a")));
     fs::remove_file(&log).and_then(|()| std::os::unix::fs::symlink(&log, &log)).unwrap();
     checkpoint.run();
     fs::remove_file(&log).unwrap();
     assert_eq!(lab.engine().end_checkpoint(checkpoint).unwrap(), Slot::ZERO);
-    assert_eq!(lab.engine().checkpoint().unwrap(), Slot::ZERO, "a second sync proves nothing");
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot::ZERO, "a second sync does not prove durability");
     lab.finish();
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(6));
 }

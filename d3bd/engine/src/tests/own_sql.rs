@@ -1,15 +1,15 @@
-//! What SQLite runs by itself inside a user's statement: SQL of its own, and SQL functions that it calls from elsewhere. It must
-//! be as deterministic as the statement.
+//! Audits the SQL that SQLite runs internally during a user statement, and the SQL functions that it calls indirectly.
+//! They must be as deterministic as the statement itself.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// The functions of SQLite that [`own_sql`] finds, each with a digest, in groups with the reason why replicas do not differ by
-/// them.
+/// The SQLite functions that [`own_sql`] finds, each with a digest, grouped by the reason why they cannot make replicas
+/// diverge.
 const REVIEWED: &str = include_str!("own_sql.txt");
 
-/// Calls that prepare SQL, call an SQL function, or take random bytes or the time.
+/// Calls that prepare SQL, invoke an SQL function, or read randomness or the clock.
 const CALLS: &[&str] = &[
     "sqlite3NestedParse(",
     "sqlite3RunParser(",
@@ -28,7 +28,7 @@ const CALLS: &[&str] = &[
     "sqlite3StmtCurrentTime(",
 ];
 
-/// How strings with SQL begin.
+/// Prefixes of string literals that contain SQL.
 const VERBS: &[&str] = &[
     "\"ALTER ",
     "\"ANALYZE ",
@@ -44,7 +44,7 @@ const VERBS: &[&str] = &[
     "\"UPDATE ",
 ];
 
-/// Files of SQLite that are not compiled, and the options that would change that.
+/// SQLite source files that are not compiled in, and the options that would enable them.
 const ABSENT: &[(&str, &str)] = &[
     ("carray.c", "ENABLE_CARRAY"),
     ("geopoly.c", "ENABLE_GEOPOLY"),
@@ -56,7 +56,8 @@ const ABSENT: &[(&str, &str)] = &[
     ("vdbevtab.c", "ENABLE_BYTECODE_VTAB"),
 ];
 
-/// The functions of SQLite with SQL or one of the calls, each with its lines that have a string or such a call.
+/// Finds the SQLite functions that contain SQL or one of the [`CALLS`], each with its lines that contain a string or
+/// such a call.
 fn own_sql(source: &str) -> BTreeMap<&str, String> {
     let mut found: BTreeMap<&str, (bool, String)> = BTreeMap::new();
     let mut file = "";
@@ -73,7 +74,7 @@ fn own_sql(source: &str) -> BTreeMap<&str, String> {
             if !in_comment {
                 code += before;
             }
-            // Such a mark in a string begins no comment.
+            // A comment marker inside a string does not start a comment.
             in_comment = !in_comment && code.matches('"').count().is_multiple_of(2);
             rest = after;
         }
@@ -81,7 +82,7 @@ fn own_sql(source: &str) -> BTreeMap<&str, String> {
             code += rest;
         }
         if line.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            // The head of a function, or a declaration.
+            // A function header or a declaration.
             if let Some((head, _)) = line.split_once('(') {
                 function = head.rsplit(|c: char| !(c.is_alphanumeric() || c == '_')).next().unwrap_or(function);
             }
@@ -98,7 +99,7 @@ fn own_sql(source: &str) -> BTreeMap<&str, String> {
 }
 
 #[test]
-fn all_that_sqlite_runs_by_itself_was_reviewed() {
+fn all_internal_sql_was_reviewed() {
     let options = rusqlite::Connection::open_in_memory().unwrap();
     for (file, option) in ABSENT {
         let used = options.query_row("SELECT sqlite_compileoption_used(?)", [option], |row| row.get::<_, bool>(0));
@@ -120,14 +121,14 @@ fn all_that_sqlite_runs_by_itself_was_reviewed() {
     let gone: Vec<_> = reviewed.keys().filter(|function| !found.contains_key(*function)).collect();
     assert!(
         new.is_empty() && gone.is_empty(),
-        "SQLite has changed. Can replicas differ by what these functions run? If not, note them in own_sql.txt:\n{}\n\
-         These have no SQL any more: {gone:?}",
+        "SQLite has changed. Check that these functions cannot make replicas diverge, then record them in \
+         own_sql.txt:\n{}\nThese no longer contain SQL: {gone:?}",
         new.iter().map(|(function, digest)| format!("{function} {digest}\n")).collect::<String>()
     );
 }
 
 #[test]
-fn alter_table_checks_the_old_rows() {
+fn alter_table_validates_existing_rows() {
     let mut lab = Lab::with_database("shop");
     let schema = ["CREATE TABLE t(a INT)", "CREATE TABLE s(a INT) STRICT"];
     results(&lab.one(sql("shop", &schema)));
@@ -146,7 +147,7 @@ fn alter_table_checks_the_old_rows() {
     ] {
         check_code(&lab.one(sql("shop", &[text])), Code::SqlError);
     }
-    // Only SQLite may ask, and only then.
+    // Only SQLite itself may run this pragma, and only during ALTER TABLE.
     for text in
         ["PRAGMA quick_check", "PRAGMA quick_check(t)", "INSERT INTO t(a) SELECT 1 FROM pragma_quick_check('t')"]
     {
@@ -155,7 +156,7 @@ fn alter_table_checks_the_old_rows() {
 }
 
 #[test]
-fn the_work_of_alter_table_is_limited() {
+fn alter_table_is_subject_to_work_limit() {
     let mut lab = Lab::with_database("shop");
     let rows = "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000) SELECT i FROM n";
     results(&lab.one(sql("shop", &["CREATE TABLE t(a)", rows])));
@@ -165,17 +166,17 @@ fn the_work_of_alter_table_is_limited() {
     }
 }
 
-/// The guard does not see the functions in the constraints of an uploaded file.
+/// The authorizer does not see functions in the constraints of an uploaded file.
 #[test]
 fn uploaded_constraints_cannot_depend_on_the_replica() {
     let mut lab = Lab::new();
     let schema = "CREATE TABLE t(a, CHECK(sqlite_version() <> a)); CREATE INDEX i ON t(a); CREATE TABLE r(a CHECK(random() <> a));
         INSERT INTO t VALUES(1), (7), (8), (9); ANALYZE";
     let file = lab.blob(&database_file(schema));
-    made(&lab.one(upload("shop", Some(file), InsertMode::CreateOnly)));
-    let rejection = refused(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
-    assert!(rejection.detail.contains("tells of one replica"), "{rejection:?}");
-    // SQLite takes the function of sqlite_version() for ifnull() when it plans this.
+    catalogue_result(&lab.one(upload("shop", Some(file), InsertMode::CreateOnly)));
+    let rejection = rejected(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
+    assert!(rejection.detail.contains("differs between replicas"), "{rejection:?}");
+    // While planning this, SQLite uses the implementation of sqlite_version() as a placeholder for ifnull().
     results(&lab.one(sql("shop", &["INSERT INTO r SELECT a FROM t WHERE a > ifnull(NULL, 5)"])));
     assert_eq!(lab.value("shop", "SELECT count(*) FROM r"), Value::Integer(3));
 }

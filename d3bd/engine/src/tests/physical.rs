@@ -8,10 +8,10 @@ use super::*;
 use crate::reader::overlay::StepStamp;
 
 #[test]
-fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers() {
+fn commit_that_read_schema_succeeds_despite_different_page_numbers() {
     let mut lab = shop();
     let mut other = lab.replica(1);
-    // Shifts the page numbers of later tables on one replica, as a repair may.
+    // Shift the page numbers of later tables on one replica, as a repair might.
     other.engine = None;
     let file = open_file(crate::database::path(&other.databases(), lab.id("shop")));
     file.execute_batch("CREATE TABLE pad(x)").unwrap();
@@ -20,13 +20,13 @@ fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers()
     other.restart();
     lab.one(sql("shop", &["CREATE TABLE later(x)"]));
 
-    let mut branch = lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+    let mut overlay = lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
     for text in ["SELECT * FROM sqlite_master", "INSERT INTO t(x) VALUES('paid')"] {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
-        branch.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();
+        overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();
     }
     lab.one(sql("shop", &["INSERT INTO later VALUES(1)"]));
-    results(&lab.one(Operation::Transaction(branch.into_transaction())));
+    results(&lab.one(Operation::Transaction(overlay.into_transaction())));
     let mut other = other.with_log_of(&lab);
     results(other.catch_up(10).last().unwrap());
     assert_eq!(other.fingerprints(), lab.fingerprints());
@@ -49,13 +49,13 @@ fn no_replicated_statement_sees_a_page_number() {
          INSERT INTO made DEFAULT VALUES
          SELECT count(*) > 0, count(x), (SELECT count(rootpage) FROM copy), (SELECT count(rootpage) FROM made) FROM t => 1|0|0|0
          INSERT INTO t(x) SELECT 1 AS sqlite_master FROM copy NATURAL JOIN made !> rootpage differs
-         INSERT INTO t(x) SELECT 1 AS dbstat FROM copy JOIN made USING(name) !> how one replica stores
+         INSERT INTO t(x) SELECT 1 AS dbstat FROM copy JOIN made USING(name) !> replica-local storage
          SELECT 1 && SELECT count(*) > 0 FROM copy JOIN made USING(name) => 1",
     );
 }
 
 #[test]
-fn the_views_of_an_upload_are_checked_by_name_too() {
+fn upload_check_covers_joins_in_views() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let schema = "CREATE TABLE t(x); CREATE VIEW v AS SELECT 1 AS sqlite_master FROM t NATURAL JOIN t AS u";
     fs::write(file.path(), database_file(schema)).unwrap();
@@ -68,7 +68,7 @@ fn drop_table_still_moves_root_pages() {
     let mut lab = Lab::new();
     let schema = "PRAGMA auto_vacuum = FULL; CREATE TABLE first(x); CREATE TABLE last(x); INSERT INTO last VALUES(5)";
     let blob = lab.blob(&database_file(schema));
-    made(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
     play(
         &mut lab,
         "PRAGMA auto_vacuum => 1\n DROP TABLE first\n PRAGMA integrity_check => ok\n SELECT x FROM last => 5",

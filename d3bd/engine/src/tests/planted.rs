@@ -12,49 +12,47 @@ use d3b::mutants::{ENV_VAR, Mutant};
 /// The fastest test that finds a bug.
 fn finder(planted: Mutant) -> &'static str {
     match planted {
-        Mutant::AppliedSlotOutsideTransaction | Mutant::KeysOutsideTransaction => "tests::crash::a_crash_at_any_write",
-        Mutant::KeysExpireByWallClock => "tests::keys::a_repeated_request_gives_the_stored_answer",
-        Mutant::WallClockInSql => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
+        Mutant::AppliedSlotOutsideTransaction | Mutant::KeysOutsideTransaction => {
+            "tests::crash::recovers_from_crash_at_any_write"
+        }
+        Mutant::KeysExpireByWallClock => "tests::keys::retry_returns_stored_result",
+        Mutant::WallClockInSql => "tests::process_state::in_memory_schema_order_does_not_affect_results",
         Mutant::WallClockSeedsRng => "tests::generated::generated_logs",
         Mutant::ConnectionStateKept => "tests::operations::sql_cannot_see_other_operations",
-        Mutant::SchemaKeptInMemory => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
-        Mutant::KeysLostOnReplace => "tests::keys::a_database_that_replaces_another_inherits_its_keys",
-        Mutant::CreatedRowsOutsideChain => "tests::sameness::the_rows_of_create_table_as_are_in_the_fingerprint",
-        Mutant::ModulesKeptInMemory => "tests::sameness::settings_of_full_text_search_in_memory_do_not_matter",
-        Mutant::VirtualTablesFlushLate => "tests::sameness::buffers_of_full_text_search_are_in_the_fingerprint",
-        Mutant::RolledBackBatchNotReplayed => "tests::operations::an_operation_that_ends_the_transaction_fails_alone",
+        Mutant::SchemaKeptInMemory => "tests::process_state::in_memory_schema_order_does_not_affect_results",
+        Mutant::KeysLostOnReplace => "tests::keys::replacement_inherits_keys",
+        Mutant::CreatedRowsOutsideChain => "tests::process_state::fingerprint_covers_create_table_as_rows",
+        Mutant::ModulesKeptInMemory => "tests::process_state::cached_fts_settings_do_not_affect_results",
+        Mutant::VirtualTablesFlushLate => "tests::process_state::fingerprint_covers_fts_buffers",
+        Mutant::RolledBackBatchNotReplayed => "tests::operations::transaction_rollback_fails_only_its_operation",
         Mutant::DeferredKeysUnchecked => {
             "tests::operations::deferred_foreign_keys_are_checked_at_the_end_of_each_operation"
         }
-        Mutant::NamesResolvedAsOfNow => "tests::crash::databases_may_be_ahead_of_the_catalogue_and_behind_it",
+        Mutant::NamesResolvedAsOfNow => "tests::crash::recovers_with_databases_ahead_of_or_behind_catalogue",
         Mutant::PreviousProcessAssumedSynced => {
-            "tests::crash::the_mark_does_not_pass_unsynced_entries_of_an_earlier_process"
+            "tests::crash::durable_mark_waits_for_unsynced_entries_of_earlier_process"
         }
-        Mutant::StepCounterNotReset => "tests::hostile::a_cached_statement_counts_its_steps_from_zero",
-        Mutant::MaxRowidAllowed => "tests::operations::a_full_sequence_is_an_outcome",
+        Mutant::StepCounterNotReset => "tests::hostile::cached_statement_counts_steps_from_zero",
+        Mutant::MaxRowidAllowed => "tests::operations::rejects_autoincrement_reaching_max_rowid",
         Mutant::DroppedFilesRemovedUnderSnapshot
         | Mutant::StaleWatermarkInSnapshot
-        | Mutant::CopyChangesSchemaVersion => "tests::snapshot::a_replica_from_a_snapshot_comes_to_the_same_state",
-        Mutant::WatermarkPassesJob => "tests::slow::a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing",
+        | Mutant::CopyChangesSchemaVersion => "tests::snapshot::replica_from_snapshot_converges",
+        Mutant::WatermarkPassesJob => "tests::slow::slow_operation_is_applied_exactly_once_across_crash",
         Mutant::PendingChangeOvertaken | Mutant::ReplacedBeforeItsEntries => {
-            "tests::slow::a_busy_database_is_dropped_and_replaced"
+            "tests::slow::drops_and_replaces_busy_database"
         }
         Mutant::ResultsNotCompared | Mutant::ReadsNotReplayed => {
-            "tests::transactions::only_what_the_client_saw_can_conflict"
+            "tests::transactions::only_observed_results_can_conflict"
         }
-        Mutant::SerialsIgnored => "tests::serials::a_repeated_write_without_a_key_is_executed_once",
-        Mutant::SerialsRecheckedOnReplay => {
-            "tests::slow::a_write_without_a_key_that_was_under_way_is_executed_after_a_crash"
-        }
-        Mutant::StaleSerialsInSnapshot => {
-            "tests::snapshot::a_write_that_was_repeated_during_a_snapshot_is_executed_once"
-        }
-        Mutant::DeferredNotAwaited => "tests::order::readers_see_what_they_are_told",
-        Mutant::OpenTransactionNotAwaited => "tests::put_off::a_read_waits_for_the_commit",
-        Mutant::WatermarkPassesDeferred => "tests::put_off::a_crash_loses_nothing",
-        Mutant::OldCopyAccepted => "tests::repair::a_copy_takes_the_place_of_a_damaged_database_while_entries_wait",
-        Mutant::ShapePartsReadAtLatest => "tests::shapes::a_copy_in_parts_is_of_one_slot",
-        Mutant::RejectionsNotStored => "tests::keys::a_refusal_is_stored_as_well",
+        Mutant::SerialsIgnored => "tests::serials::retried_keyless_write_is_executed_once",
+        Mutant::SerialsRecheckedOnReplay => "tests::slow::in_flight_keyless_write_is_executed_after_crash",
+        Mutant::StaleSerialsInSnapshot => "tests::snapshot::write_retried_during_snapshot_is_executed_once",
+        Mutant::DeferredNotAwaited => "tests::order::readers_see_at_least_the_published_slot",
+        Mutant::OpenTransactionNotAwaited => "tests::deferred::read_waits_for_commit",
+        Mutant::WatermarkPassesDeferred => "tests::deferred::crash_loses_no_deferred_work",
+        Mutant::OldCopyAccepted => "tests::repair::peer_copy_replaces_corrupt_database_while_entries_wait",
+        Mutant::ShapePartsReadAtLatest => "tests::shapes::paginated_copy_is_consistent_at_one_slot",
+        Mutant::RejectionsNotStored => "tests::keys::stores_rejections",
         _ => panic!("no test is assigned to {planted:?}"),
     }
 }
@@ -64,10 +62,10 @@ const LAYERS: &[&str] = &[
     "tests::slow",
     "tests::crash",
     "tests::keys",
-    "tests::sameness",
+    "tests::process_state",
     "tests::operations",
     "tests::catalogue",
-    "tests::put_off",
+    "tests::deferred",
     "tests::hostile",
     "tests::snapshot",
     "tests::generated",

@@ -1,11 +1,11 @@
-//! The table of PRAGMAs, against the bundled SQLite.
+//! Checks the PRAGMA table against the bundled SQLite and the documentation.
 
 use d3b::pragma::{PRAGMAS, Pragma, PragmaRule};
 
 use super::*;
 
 #[test]
-fn the_table_and_its_page_have_every_pragma() {
+fn table_and_docs_cover_every_pragma() {
     let plain = rusqlite::Connection::open_in_memory().unwrap();
     let sql = "SELECT group_concat(name, ' ' ORDER BY name) FROM pragma_pragma_list WHERE name <> 'lock_proxy_file'";
     let known: String = plain.query_row(sql, [], |row| row.get(0)).unwrap();
@@ -20,13 +20,13 @@ fn the_table_and_its_page_have_every_pragma() {
             PragmaRule::Setting(_) | PragmaRule::Command(_) => "| Ignored",
             PragmaRule::Only(..) | PragmaRule::Denied(_) => "| Rejected",
         };
-        let mut page = include_str!("../../../../docs/reference/sql.md").lines();
-        assert!(page.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
+        let mut docs = include_str!("../../../../docs/reference/sql.md").lines();
+        assert!(docs.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
     }
 }
 
 #[test]
-fn substitutes_have_the_columns_of_sqlite() {
+fn substitutes_have_same_columns_as_sqlite() {
     let plain = rusqlite::Connection::open_in_memory().unwrap();
     let columns =
         |sql: &str| plain.prepare(sql).unwrap().columns().map(|column| column.name().to_owned()).collect::<Vec<_>>();
@@ -38,10 +38,10 @@ fn substitutes_have_the_columns_of_sqlite() {
 }
 
 #[test]
-fn pragmas_are_answered_and_leave_nothing_behind() {
+fn pragmas_succeed_and_leave_no_state_behind() {
     let mut lab = shop();
-    let asked = PRAGMAS.iter().filter(|(_, rule)| !matches!(rule, PragmaRule::Denied(_)));
-    play(&mut lab, &asked.map(|(name, _)| format!("PRAGMA {name}\n")).collect::<String>());
+    let allowed = PRAGMAS.iter().filter(|(_, rule)| !matches!(rule, PragmaRule::Denied(_)));
+    play(&mut lab, &allowed.map(|(name, _)| format!("PRAGMA {name}\n")).collect::<String>());
     play(
         &mut lab,
         "PRAGMA journal_mode = DELETE => wal

@@ -1,10 +1,10 @@
-//! A damaged database is replaced by the copy of another replica, and indexes that do not match their tables are made anew.
+//! Tests of repair: replacing a corrupt database with a peer's copy, and rebuilding mismatched indexes.
 
 use super::scrub::{change_file, shop_path};
 use super::*;
 
-/// Makes the indexes of a table wrong, as a release of SQLite does that computes other values for an expression.
-fn spoil_index(lab: &mut Lab) {
+/// Makes a table's indexes inconsistent, as if a new SQLite version evaluated an expression differently.
+fn corrupt_index(lab: &mut Lab) {
     let (_, path) = shop_path(lab);
     lab.engine = None;
     let connection = open_file(&path);
@@ -19,13 +19,13 @@ fn spoil_index(lab: &mut Lab) {
 }
 
 #[test]
-fn a_write_makes_indexes_anew_that_do_not_match() {
+fn write_rebuilds_mismatched_indexes() {
     let mut lab = Lab::with_database("shop");
     for text in ["CREATE TABLE t(x)", "CREATE INDEX i ON t(x + 1)", "INSERT INTO t VALUES(1), (2), (3)"] {
         results(&lab.one(sql("shop", &[text])));
     }
     lab.engine().checkpoint().unwrap();
-    spoil_index(&mut lab);
+    corrupt_index(&mut lab);
     lab.append(sql("shop", &["INSERT INTO t VALUES(4)"]));
     lab.append(sql("shop", &["DELETE FROM t WHERE x = 2"]));
     let applied = lab.catch_up(100);
@@ -34,7 +34,7 @@ fn a_write_makes_indexes_anew_that_do_not_match() {
     assert!(lab.engine().corrupt().is_empty());
 }
 
-/// A lab whose database is damaged and not served, another one that has it whole, and the id of the database.
+/// Returns a lab with a corrupt, fenced database, a second lab with an intact copy, and the database's ID.
 fn corrupt() -> (Lab, Lab, DatabaseId) {
     let mut lab = shop();
     let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 300) SELECT i, 'x' || i FROM n";
@@ -43,9 +43,10 @@ fn corrupt() -> (Lab, Lab, DatabaseId) {
     lab.engine().checkpoint().unwrap();
     let healthy = lab.replica(100);
     let id = lab.engine().readers().resolve(&name("shop")).unwrap().unwrap();
-    // The leaves of the table. What comes first in the file is the schema.
+    // Corrupt a leaf page of the table. Search from the end, because the schema comes first in the file.
     change_file(&mut lab, id, |bytes| {
-        let leaf = bytes.windows(4).rposition(|window| window == b"x150").expect("it is in the table") / 4096 * 4096;
+        let leaf =
+            bytes.windows(4).rposition(|window| window == b"x150").expect("the value is in the table") / 4096 * 4096;
         bytes[leaf..leaf + 64].fill(0xa5);
     });
     lab.append(sql("shop", &["UPDATE t SET x = x || 'y'"]));
@@ -55,7 +56,7 @@ fn corrupt() -> (Lab, Lab, DatabaseId) {
     (lab, healthy, id)
 }
 
-/// Copies the database of a lab that has applied as much of the log of another one as `upto` says.
+/// Copies the database from `healthy`, after it has applied the first `upto` entries of `lab`'s log.
 fn copy_from(healthy: Lab, lab: &Lab, id: DatabaseId, after: Slot, upto: usize) -> (Lab, PathBuf) {
     let mut healthy = healthy.with_log_of(lab);
     healthy.log.truncate(upto);
@@ -66,7 +67,7 @@ fn copy_from(healthy: Lab, lab: &Lab, id: DatabaseId, after: Slot, upto: usize) 
 }
 
 #[test]
-fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
+fn peer_copy_replaces_corrupt_database_while_entries_wait() {
     for ahead in 0..=3 {
         let (mut lab, healthy, id) = corrupt();
         let after = lab.engine().begin_repair(id).unwrap().unwrap();
@@ -77,8 +78,8 @@ fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
         lab.append(sql("other", &["CREATE TABLE o(x)"]));
         let applied = lab.pull(100).applied;
         assert_eq!(applied.len(), 1, "the other database does not wait");
-        assert_eq!(lab.engine().checkpoint().unwrap(), after, "the mark stays below what waits");
-        // The copy may contain some of the entries that wait here.
+        assert_eq!(lab.engine().checkpoint().unwrap(), after, "the durable mark stays below the waiting entries");
+        // The copy may already contain some of the waiting entries.
         let (healthy, copy) = copy_from(healthy, &lab, id, after, after.0 as usize + ahead);
         assert_eq!(lab.engine().end_repair(id, after.previous(), Some(&copy)).unwrap(), None, "that copy is too old");
         assert!(lab.engine().end_repair(id, after, Some(&copy)).unwrap().is_some());
@@ -100,9 +101,9 @@ fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
     }
 }
 
-/// In the mode in which SQLite creates files, a writer would wait for all readers.
+/// In SQLite's default rollback journal mode, a writer would wait for all readers.
 #[test]
-fn a_reader_of_a_repaired_database_does_not_stop_its_writer() {
+fn reader_does_not_block_writer_after_repair() {
     let (mut lab, healthy, id) = corrupt();
     let after = lab.engine().begin_repair(id).unwrap().unwrap();
     let (_, copy) = copy_from(healthy, &lab, id, after, after.0 as usize);
@@ -116,7 +117,7 @@ fn a_reader_of_a_repaired_database_does_not_stop_its_writer() {
 }
 
 #[test]
-fn a_repair_is_given_up_for_a_change_of_the_database() {
+fn drop_or_replace_abandons_repair() {
     for change in [delete("shop"), upload("shop", None, InsertMode::Replace)] {
         let (mut lab, healthy, id) = corrupt();
         let after = lab.engine().begin_repair(id).unwrap().unwrap();
@@ -127,6 +128,6 @@ fn a_repair_is_given_up_for_a_change_of_the_database() {
         assert!(matches!(applied[1].outcome, Some(Ok(_))), "{applied:?}");
         let (_, copy) = copy_from(healthy, &lab, id, after, after.0 as usize);
         assert_eq!(lab.engine().end_repair(id, after, Some(&copy)).unwrap(), None);
-        assert_eq!(lab.engine().begin_repair(id).unwrap(), None, "it is gone");
+        assert_eq!(lab.engine().begin_repair(id).unwrap(), None, "the database no longer exists");
     }
 }

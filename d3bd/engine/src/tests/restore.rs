@@ -1,11 +1,11 @@
-//! Restoring backups into an empty engine.
+//! Tests of restoring backups into an empty engine.
 
 use d3b::restore::{RestoreManifest, RestoredDatabase};
 
 use super::crash::content;
 use super::*;
 
-/// A lab with two databases, keys and media, and one that was dropped.
+/// A lab with two databases, idempotency keys, media, and one dropped database.
 fn old_cluster() -> Lab {
     let mut lab = Lab::in_memory(Options::default());
     // Two clusters never use the same key for different requests.
@@ -51,18 +51,18 @@ fn count(lab: &mut Lab, database: &str) -> Value {
 }
 
 #[test]
-fn a_restored_backup_has_all_rows_and_keys() {
+fn restores_all_rows_and_keys() {
     let mut old = old_cluster();
     let mut lab = Lab::in_memory(Options::default());
     let manifest = back_up(&mut old, &mut lab);
-    made(&lab.one_keyed("the restore", restore(manifest)));
+    catalogue_result(&lab.one_keyed("the restore", restore(manifest)));
     let rows = |lab: &mut Lab, sql| lab.rows("schemas", sql);
     let shown = "SELECT name, owner, fileid, created FROM tables ORDER BY name";
     assert_eq!(rows(&mut lab, shown), rows(&mut old, shown));
     for database in ["a", "b"] {
         let all = "SELECT rowid, x FROM t";
         assert_eq!(lab.rows(database, all), old.rows(database, all));
-        // A repeated request gets the stored answer.
+        // A retried request gets the stored result.
         let insert = sql(database, &["INSERT INTO t(x) VALUES('one') RETURNING id, x"]);
         let again = lab.one_keyed(database, insert.clone());
         let before = old.one_keyed(database, insert);
@@ -82,7 +82,7 @@ fn a_restored_backup_has_all_rows_and_keys() {
 }
 
 #[test]
-fn a_backup_of_what_was_restored_can_be_restored() {
+fn restores_backup_of_restored_cluster() {
     let mut old = old_cluster();
     let mut middle = Lab::in_memory(Options::default());
     middle.keys = 2_000;
@@ -91,7 +91,7 @@ fn a_backup_of_what_was_restored_can_be_restored() {
     results(&middle.one_keyed("later", sql("a", &["INSERT INTO t(x) VALUES('later')"])));
     let mut lab = Lab::in_memory(Options::default());
     let manifest = back_up(&mut middle, &mut lab);
-    made(&lab.one(restore(manifest)));
+    catalogue_result(&lab.one(restore(manifest)));
     let insert = "INSERT INTO t(x) VALUES('one') RETURNING id, x";
     let again = lab.one_keyed("a", sql("a", &[insert]));
     assert_eq!(again.executed_at, old.one_keyed("a", sql("a", &[insert])).executed_at);
@@ -100,31 +100,31 @@ fn a_backup_of_what_was_restored_can_be_restored() {
 }
 
 #[test]
-fn only_an_empty_catalogue_is_restored_into() {
+fn restore_requires_empty_catalogue() {
     let mut old = old_cluster();
     let mut lab = Lab::in_memory(Options::default());
     let manifest = back_up(&mut old, &mut lab);
-    made(&lab.one(create("live")));
+    catalogue_result(&lab.one(create("live")));
     let files = std::mem::take(&mut lab.files);
     // It is rejected before any file is needed.
     check_code(&lab.one(restore(manifest)), Code::Exists);
     assert_eq!(lab.file_names().len(), 2);
-    made(&lab.one(delete("live")));
+    catalogue_result(&lab.one(delete("live")));
     lab.files = files;
-    made(&lab.one(restore(manifest)));
+    catalogue_result(&lab.one(restore(manifest)));
     check_code(&lab.one(restore(manifest)), Code::Exists);
     // The files of the dropped databases still exist when the backup is restored again.
     for database in ["a", "b"] {
-        made(&lab.one(delete(database)));
+        catalogue_result(&lab.one(delete(database)));
     }
-    made(&lab.one(restore(manifest)));
+    catalogue_result(&lab.one(restore(manifest)));
     lab.engine().checkpoint().unwrap();
     assert_eq!(count(&mut lab, "a"), Value::Integer(2));
     assert_eq!(lab.file_names().len(), 3);
 }
 
 #[test]
-fn a_restore_waits_for_its_files() {
+fn restore_waits_for_its_files() {
     let mut old = old_cluster();
     let mut lab = Lab::in_memory(Options::default());
     let manifest = back_up(&mut old, &mut lab);
@@ -141,7 +141,7 @@ fn a_restore_waits_for_its_files() {
 }
 
 #[test]
-fn a_backup_with_a_bad_file_is_refused_and_leaves_nothing() {
+fn rejects_invalid_backup_without_leftovers() {
     let mut old = old_cluster();
     let mut lab = Lab::in_memory(Options::default());
     let good = back_up(&mut old, &mut lab);
@@ -179,26 +179,26 @@ fn a_backup_with_a_bad_file_is_refused_and_leaves_nothing() {
     for (number, (bytes, code)) in bad.into_iter().enumerate() {
         let manifest = lab.blob(&bytes);
         let applied = lab.one(restore(manifest));
-        assert_eq!(refused(&applied).code, code, "{number}: {applied:?}");
+        assert_eq!(rejected(&applied).code, code, "{number}: {applied:?}");
         assert_eq!(lab.file_names().len(), 1, "{number}");
         assert_eq!(lab.value("schemas", "SELECT count(*) FROM tables"), Value::Integer(0), "{number}");
     }
     let good = lab.blob(&good.encode());
-    made(&lab.one(restore(good)));
+    catalogue_result(&lab.one(restore(good)));
 }
 
 #[test]
-fn a_restore_survives_a_crash() {
+fn restore_survives_crash() {
     let mut old = old_cluster();
     let mut lab = Lab::in_memory(Options::default());
     let manifest = back_up(&mut old, &mut lab);
     lab.append(restore(manifest));
     lab.append(sql("a", &["INSERT INTO t(x) VALUES(random())"]));
     lab.append_keyed("b", sql("b", &["INSERT INTO t(x) VALUES('one') RETURNING id, x"]));
-    let whole = lab.replica(3);
-    // After the crash some files exist, also with later entries, and the catalogue does not know them.
+    let complete = lab.replica(3);
+    // After the crash, some files exist, possibly with later entries applied, but the catalogue does not list them.
     let installed: Vec<String> =
-        whole.file_names().into_iter().filter(|name| !name.contains(&DatabaseId::catalogue().to_string())).collect();
+        complete.file_names().into_iter().filter(|name| !name.contains(&DatabaseId::catalogue().to_string())).collect();
     assert_eq!(installed.len(), 2);
     for keep in [vec![], vec![0], vec![1], vec![0, 1]] {
         let mut crashed = Lab::in_memory(Options::default()).with_log_of(&lab);
@@ -207,13 +207,13 @@ fn a_restore_survives_a_crash() {
             let file: &String = &installed[*index];
             for suffix in ["", "-wal", "-sums"] {
                 let name = format!("{file}{suffix}");
-                if whole.databases().join(&name).exists() {
-                    fs::copy(whole.databases().join(&name), crashed.databases().join(&name)).unwrap();
+                if complete.databases().join(&name).exists() {
+                    fs::copy(complete.databases().join(&name), crashed.databases().join(&name)).unwrap();
                 }
             }
         }
         crashed.restart();
         crashed.catch_up(3);
-        assert_eq!(content(&crashed), content(&whole), "{keep:?}");
+        assert_eq!(content(&crashed), content(&complete), "{keep:?}");
     }
 }

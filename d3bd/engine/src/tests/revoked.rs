@@ -1,4 +1,4 @@
-//! Entries of authors who have lost their rights since a replica has let them in.
+//! Tests of entries whose authors lost their rights after a replica admitted the request.
 
 use d3b::access::{NewToken, PasswordHash, Proof};
 use d3b::{AccessChange, AccountName, Author, Identity, Rights, Role};
@@ -28,7 +28,7 @@ fn password(text: &str) -> Proof {
 }
 
 impl Lab {
-    /// Appends an operation of an account. Its replica had applied the log up to the slot `known`.
+    /// Appends an operation by an account, admitted by a replica that had applied the log up to slot `known`.
     fn append_by(&mut self, name: &str, proof: Proof, known: u64, operation: Operation) {
         let author =
             Author { identity: Identity::Account(account(name)), address: None, proof, checked_at: Slot(known) };
@@ -72,11 +72,11 @@ fn change(password: Option<&str>, rights: Option<Rights>) -> AccessChange {
 }
 
 #[test]
-fn what_an_account_has_lost_holds_from_the_next_entry() {
+fn revocation_applies_from_the_next_entry() {
     let delete = AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") };
     let drop = AccessChange::DeleteAccount { name: account("ann") };
     let old = password("ann");
-    for (loss, proof, expected) in [
+    for (revocation, proof, expected) in [
         (delete, token("t"), Some(Code::Unauthorized)),
         (change(Some("new"), None), token("t"), Some(Code::Unauthorized)),
         (change(Some("new"), None), old.clone(), Some(Code::Unauthorized)),
@@ -87,8 +87,8 @@ fn what_an_account_has_lost_holds_from_the_next_entry() {
         let mut lab = guarded();
         let known = lab.last();
         lab.append_by("ann", proof.clone(), known, sql("shop", INSERT));
-        by_root(&mut lab, loss);
-        // The replica that lets them in has not applied the loss.
+        by_root(&mut lab, revocation);
+        // The admitting replica has not applied the revocation.
         let operations = [
             sql("shop", INSERT),
             sql("nowhere", INSERT),
@@ -112,7 +112,7 @@ fn what_an_account_has_lost_holds_from_the_next_entry() {
 }
 
 #[test]
-fn a_deleted_token_makes_no_new_one() {
+fn deleted_token_cannot_create_tokens() {
     let mut lab = guarded();
     let known = lab.last();
     by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
@@ -126,7 +126,7 @@ fn a_deleted_token_makes_no_new_one() {
 }
 
 #[test]
-fn an_expired_token_is_refused_by_log_time() {
+fn token_expires_by_log_time() {
     let mut lab = guarded();
     let known = lab.last();
     let expires_ms = Some(lab.clock_ms + 2);
@@ -139,43 +139,43 @@ fn an_expired_token_is_refused_by_log_time() {
 }
 
 #[test]
-fn a_refused_request_can_be_sent_again_with_other_credentials() {
+fn denied_request_can_be_retried_with_other_credentials() {
     let mut lab = guarded();
     let known = lab.last();
     by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));
-    let refused = lab.log.last().unwrap().command.clone().unwrap();
+    let rejected = lab.log.last().unwrap().command.clone().unwrap();
     lab.catch_up(10);
-    let command = command::decode(&refused).unwrap();
+    let command = command::decode(&rejected).unwrap();
     let author = Author { proof: password("ann"), ..command.author.clone().unwrap() };
     lab.append_bytes(Some(command::encode(&Command { author: Some(author), ..command })));
     results(lab.catch_up(10).last().unwrap());
 }
 
 #[test]
-fn a_new_password_ends_all_tokens_but_those_that_are_kept() {
-    for (author, proof, kept, ended) in [
+fn password_change_revokes_tokens_except_listed_ones() {
+    for (author, proof, keep_ids, revoked) in [
         ("root", password("root"), vec![], 1),
         ("ann", password("ann"), vec![], 1),
         ("ann", password("ann"), vec!["t"], 0),
     ] {
         let mut lab = guarded();
-        let kept = kept.into_iter().map(str::to_owned).collect();
+        let keep_ids = keep_ids.into_iter().map(str::to_owned).collect();
         let change = AccessChange::ChangeAccount {
             name: account("ann"),
             password: Some(hash("new")),
-            keep_tokens: kept,
+            keep_tokens: keep_ids,
             rights: None,
         };
         let known = lab.last();
         lab.append_by(author, proof, known, Operation::Access(change));
-        assert_eq!(results(&lab.catch_up(1)[0])[0].rows_affected, ended);
-        assert_eq!(lab.engine().readers().accounts().unwrap().tokens.len() as u64, 1 - ended);
+        assert_eq!(results(&lab.catch_up(1)[0])[0].rows_affected, revoked);
+        assert_eq!(lab.engine().readers().accounts().unwrap().tokens.len() as u64, 1 - revoked);
     }
 }
 
 #[test]
-fn a_new_account_does_not_own_the_databases_of_an_old_one() {
+fn recreated_account_does_not_inherit_databases() {
     let mut lab = guarded();
     let known = lab.last();
     // `upload` names ann as the owner.
@@ -190,9 +190,10 @@ fn a_new_account_does_not_own_the_databases_of_an_old_one() {
     check_code(lab.catch_up(10).last().unwrap(), Code::Forbidden);
 }
 
-/// The catalogue may be ahead of other databases after a crash. It then has newer accounts than their entries were judged by.
+/// After a crash the catalogue may be ahead of other databases, with newer accounts than their entries were authorized
+/// against.
 #[test]
-fn entries_that_are_applied_again_are_judged_as_before() {
+fn reapplied_entries_get_the_same_authorization_verdict() {
     let mut lab = guarded();
     lab.engine().checkpoint().unwrap();
     lab.restart();
@@ -238,7 +239,7 @@ fn only_an_admin_of_all_databases_changes_sinks() {
 }
 
 #[test]
-fn a_replay_refuses_the_entries_that_were_refused_before() {
+fn replay_denies_previously_denied_entries() {
     let mut lab = guarded();
     let known = lab.last();
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));

@@ -1,4 +1,4 @@
-//! Scripts: their files, their limits, and what they may do to the schema.
+//! Tests of scripts: their blobs, their limits, and what they may do to the schema.
 
 use d3b::script::ScriptText;
 
@@ -9,7 +9,7 @@ fn script(text: &str) -> Operation {
 }
 
 #[test]
-fn only_its_database_waits_for_a_sound_file() {
+fn only_its_database_waits_for_an_intact_script_blob() {
     let mut lab = Lab::with_database("shop");
     lab.one(create("other"));
     let text = b"CREATE TABLE t AS SELECT 1";
@@ -30,7 +30,7 @@ fn only_its_database_waits_for_a_sound_file() {
 }
 
 #[test]
-fn limits_grow_with_the_length() {
+fn limits_scale_with_script_size() {
     let mut lab = Lab::with_database("shop");
     results(&lab.one(script("CREATE TABLE t(x)")));
     check_code(&lab.one(script(&"INSERT INTO t VALUES(zeroblob(10000));".repeat(300))), Code::TooLarge);
@@ -40,7 +40,7 @@ fn limits_grow_with_the_length() {
 }
 
 #[test]
-fn a_script_cannot_damage_the_schema() {
+fn script_cannot_corrupt_the_schema() {
     let mut lab = Lab::with_database("shop");
     results(&lab.one(script("CREATE TABLE t(x); CREATE VIRTUAL TABLE f USING fts5(x)")));
     let before = lab.rows("shop", "SELECT * FROM sqlite_schema");
@@ -78,7 +78,7 @@ fn a_script_cannot_damage_the_schema() {
 }
 
 #[test]
-fn nothing_of_its_connection_outlives_a_script() {
+fn connection_state_does_not_outlive_script() {
     let mut lab = Lab::with_database("shop");
     let statistics = "INSERT INTO sqlite_stat1 VALUES('c', NULL, '9')";
     results(&lab.one(script("CREATE TABLE p(id PRIMARY KEY); CREATE TABLE c(p REFERENCES p CHECK(p > 0)); ANALYZE")));

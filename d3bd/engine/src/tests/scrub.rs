@@ -1,4 +1,4 @@
-//! Scrubbing of intact and damaged databases.
+//! Tests of scrubbing intact and corrupt databases.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::database;
 use crate::reader::scrub::{ScrubPace, Scrubbed};
 
-/// Reads at full speed, or ends the scrubbing at once.
+/// Either reads at full speed or cancels immediately.
 struct FixedPace(bool);
 
 impl ScrubPace for FixedPace {
@@ -41,8 +41,8 @@ fn lab() -> Lab {
     lab
 }
 
-fn scrub(lab: &mut Lab, goes_on: bool) -> Vec<Scrubbed> {
-    let pace: Arc<dyn ScrubPace> = Arc::new(FixedPace(goes_on));
+fn scrub(lab: &mut Lab, should_continue: bool) -> Vec<Scrubbed> {
+    let pace: Arc<dyn ScrubPace> = Arc::new(FixedPace(should_continue));
     let readers = lab.engine().readers();
     readers.ids().unwrap().into_iter().map(|id| readers.scrub(id, &pace)).collect()
 }
@@ -64,7 +64,7 @@ pub(super) fn change_file(lab: &mut Lab, id: DatabaseId, change: impl FnOnce(&mu
 pub(super) fn corrupt_file(lab: &mut Lab, id: DatabaseId, change: impl FnOnce(&mut Vec<u8>)) {
     let path = database::path(&lab.databases(), id);
     lab.engine = None;
-    // The content of the write-ahead log would hide the change.
+    // Pages in the WAL would hide the change.
     let connection = open_file(&path);
     connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     drop(connection);
@@ -75,11 +75,11 @@ pub(super) fn corrupt_file(lab: &mut Lab, id: DatabaseId, change: impl FnOnce(&m
 }
 
 #[test]
-fn the_same_log_gives_the_same_digests_however_it_is_applied() {
+fn digests_do_not_depend_on_batching() {
     let mut one = lab();
     let expected = scrub(&mut one, true);
     assert_eq!(expected.len(), 2);
-    assert!(expected.iter().all(|scrubbed| matches!(scrubbed, Scrubbed::Sound { .. })), "{expected:?}");
+    assert!(expected.iter().all(|scrubbed| matches!(scrubbed, Scrubbed::Intact { .. })), "{expected:?}");
     for batch in [1, 3, 50] {
         let mut other = one.replica(batch);
         assert_eq!(scrub(&mut other, true), expected);
@@ -91,39 +91,39 @@ fn the_same_log_gives_the_same_digests_however_it_is_applied() {
 }
 
 #[test]
-fn a_changed_value_changes_the_digest() {
+fn changed_value_changes_the_digest() {
     let mut lab = lab();
     let before = scrub(&mut lab, true);
     let (id, _) = shop_path(&mut lab);
     change_file(&mut lab, id, |bytes| {
         let word = b"precious";
-        let at = bytes.windows(word.len()).position(|window| window == word).expect("it is in the file");
+        let at = bytes.windows(word.len()).position(|window| window == word).expect("the value is in the file");
         bytes[at] = b'P';
     });
     let after = scrub(&mut lab, true);
-    assert!(matches!(after[1], Scrubbed::Sound { .. }), "SQLite does not see it: {:?}", after[1]);
+    assert!(matches!(after[1], Scrubbed::Intact { .. }), "SQLite cannot detect this: {:?}", after[1]);
     assert_ne!(after[1], before[1]);
     assert_eq!(after[0], before[0]);
 }
 
 #[test]
-fn a_database_with_a_broken_structure_is_fenced() {
+fn fences_structurally_corrupt_database() {
     let mut lab = lab();
     let (id, _) = shop_path(&mut lab);
     change_file(&mut lab, id, |bytes| bytes[4096 * 2..4096 * 3].fill(0xa5));
-    let Scrubbed::Broken { problem, .. } = scrub(&mut lab, true).remove(1) else { panic!("it is broken") };
-    lab.engine().set_corrupt(id, problem).unwrap();
+    let Scrubbed::Corrupt { reason, .. } = scrub(&mut lab, true).remove(1) else { panic!("expected corruption") };
+    lab.engine().set_corrupt(id, reason).unwrap();
     for _ in 0..2 {
-        let refused = lab.engine().readers().describe().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
-        assert_eq!(refused.code, Code::DatabaseFenced);
+        let rejected = lab.engine().readers().describe().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
+        assert_eq!(rejected.code, Code::DatabaseFenced);
         lab.restart();
     }
     assert!(lab.engine().set_corrupt(DatabaseId::catalogue(), "broken".to_owned()).is_err());
 }
 
-/// What SQLite's manual allows, and SQLite's own check complains about.
+/// Inconsistencies that SQLite's documentation allows but its integrity check reports.
 #[test]
-fn what_users_cause_is_reported_and_is_no_damage() {
+fn user_caused_inconsistency_is_a_warning_not_corruption() {
     let cases: [(&[&str], &str, &str); 4] = [
         (
             &["CREATE VIRTUAL TABLE lagging USING fts4(content='t', x)", "INSERT INTO t(x) VALUES('late')"],
@@ -134,32 +134,32 @@ fn what_users_cause_is_reported_and_is_no_damage() {
         (&["CREATE VIRTUAL TABLE v USING fts5(x, content='t', content_rowid='id')"], "", ""),
         (&["CREATE VIRTUAL TABLE v USING fts5(x, content='')", "INSERT INTO v(rowid, x) VALUES(1, 'word')"], "", ""),
     ];
-    for (statements, problem, hint) in cases {
+    for (statements, reason, hint) in cases {
         let mut lab = lab();
         statements.iter().for_each(|text| drop(results(&lab.one(sql("shop", &[text])))));
         lab.engine().checkpoint().unwrap();
-        assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Sound { .. }), "{statements:?}");
+        assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Intact { .. }), "{statements:?}");
         let readers = lab.engine().readers();
-        let complaint = readers.describe().database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
-        assert_eq!(readers.all_complaints().get("shop"), complaint.as_ref());
-        if !problem.is_empty() {
-            let complaint = complaint.expect("SQLite complains");
-            assert!(complaint.problem.contains(problem) && complaint.hint.contains(hint), "{complaint:?}");
+        let warning = readers.describe().database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
+        assert_eq!(readers.integrity_warnings().get("shop"), warning.as_ref());
+        if !reason.is_empty() {
+            let warning = warning.expect("expected an integrity warning");
+            assert!(warning.problem.contains(reason) && warning.hint.contains(hint), "{warning:?}");
             results(&lab.one(sql("shop", &["INSERT INTO lagging(lagging) VALUES('rebuild')"])));
             scrub(&mut lab, true);
-            assert!(lab.engine().readers().all_complaints().is_empty());
+            assert!(lab.engine().readers().integrity_warnings().is_empty());
         }
     }
 }
 
 #[test]
-fn the_pace_can_end_the_scrubbing() {
+fn pace_can_cancel_scrub() {
     let mut lab = lab();
-    assert!(matches!(scrub(&mut lab, false)[1], Scrubbed::Unread(_)));
+    assert!(matches!(scrub(&mut lab, false)[1], Scrubbed::Skipped(_)));
 }
 
 #[test]
-fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
+fn comparison_pins_state_at_its_slot_without_side_effects() {
     let mut lab = Lab::with_tables(Options { open_entries_max: 100, ..Options::default() }, ["shop", "other"]);
     let readers = lab.engine().readers();
     let snapshots = readers.comparisons.subscribe();
@@ -174,7 +174,7 @@ fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
     let id = stopped.id("shop");
     let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
     let expected = stopped.engine().readers().scrub(id, &pace);
-    assert!(matches!(expected, Scrubbed::Sound { slot: Slot(5), .. }), "{expected:?}");
+    assert!(matches!(expected, Scrubbed::Intact { slot: Slot(5), .. }), "{expected:?}");
     snapshots.try_iter().for_each(|snapshot| assert_eq!(snapshot.scrub(&readers, &pace), expected));
     assert_eq!(readers.comparisons.in_flight(), 0);
 }

@@ -1,8 +1,8 @@
-//! Writes without idempotency keys, which their replica may repeat.
+//! Tests of keyless writes, which their replica may retry.
 
 use super::*;
 
-/// How many rows the database has that say which requests were executed.
+/// Number of rows in the database's idempotency key table.
 fn stored(lab: &mut Lab) -> i64 {
     let file = lab.file_names().into_iter().find(|name| !name.contains(&DatabaseId::catalogue().to_string())).unwrap();
     let connection = open_file(lab.databases().join(file));
@@ -10,7 +10,7 @@ fn stored(lab: &mut Lab) -> i64 {
 }
 
 #[test]
-fn a_repeated_write_without_a_key_is_executed_once() {
+fn retried_keyless_write_is_executed_once() {
     let mut lab = shop();
     let before = stored(&mut lab);
     let insert = sql("shop", &["INSERT INTO t(x) VALUES(random())"]);
@@ -19,15 +19,15 @@ fn a_repeated_write_without_a_key_is_executed_once() {
         lab.catch_up(1).pop().unwrap().outcome.is_some()
     };
     assert!(send(&mut lab, 1, 1) && send(&mut lab, 3, 1));
-    assert!(!send(&mut lab, 1, 1), "the first answer counts");
-    assert_eq!(stored(&mut lab), before, "nothing was left behind");
+    assert!(!send(&mut lab, 1, 1), "the duplicate is skipped");
+    assert_eq!(stored(&mut lab), before, "no rows were stored");
     lab.restart();
     lab.catch_up(100);
-    assert!(!send(&mut lab, 3, 1), "the entries were taken in again");
+    assert!(!send(&mut lab, 3, 1), "the entries were reprocessed");
     lab.engine().checkpoint().unwrap();
     lab.restart();
-    assert!(!send(&mut lab, 3, 1), "the numbers were stored with the mark");
-    assert!(send(&mut lab, 2, 1), "it was overtaken, but never executed");
-    assert!(send(&mut lab, 5, 5) && !send(&mut lab, 4, 4), "nobody waits for write 4 any more");
+    assert!(!send(&mut lab, 3, 1), "the serials were stored with the durable mark");
+    assert!(send(&mut lab, 2, 1), "write 2 arrived late, but was never executed");
+    assert!(send(&mut lab, 5, 5) && !send(&mut lab, 4, 4), "the sender has stopped waiting for write 4");
     assert_eq!(count(&mut lab), Value::Integer(4));
 }

@@ -1,11 +1,11 @@
-//! Shapes: a copy that is read in parts and then follows the changes equals the table at each slot.
+//! Tests of shapes: a copy that is read in pages and then follows the changes must equal the table at each slot.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use d3b::shape::{Shape, ShapeFilter, ShapeGrant, ShapeOffset, Subset};
 
-use super::generated::{Generator, Making};
+use super::generated::{Generator, LogBuilder};
 use super::*;
 use crate::reader::shape::{ShapePage, ShapePlan, ShapeReader};
 
@@ -20,7 +20,7 @@ fn shape(table: &str, filter: &str) -> Shape {
     Shape { table: table.to_owned(), filter, ..Shape::default() }
 }
 
-/// A database that keeps its changes.
+/// A database with the change feed enabled.
 fn lab_with(statements: &[&str]) -> Lab {
     let mut lab = Lab::in_memory(Options::default());
     lab.one(create("shop"));
@@ -29,7 +29,7 @@ fn lab_with(statements: &[&str]) -> Lab {
     lab
 }
 
-/// A client's copy.
+/// A subscriber's copy.
 struct LiveCopy {
     db: DatabaseName,
     plan: ShapePlan,
@@ -63,7 +63,7 @@ impl LiveCopy {
         Ok(self.offset == ShapeOffset::Following(page.newest))
     }
 
-    /// The rows as they are now, read at once.
+    /// The current rows, read in a single page.
     fn table(&self, lab: &mut Lab) -> Result<RowsByKey, Rejection> {
         let page = self.page(lab, &ShapeOffset::Start, usize::MAX)?;
         Ok(page.changes.into_iter().filter_map(|change| change.new).map(|row| (row.key, row.values)).collect())
@@ -71,7 +71,7 @@ impl LiveCopy {
 }
 
 #[test]
-fn a_copy_in_parts_is_of_one_slot() {
+fn paginated_copy_is_consistent_at_one_slot() {
     for (definition, filter) in [
         ("t(a INTEGER PRIMARY KEY, b TEXT, c REAL)", ""),
         ("t(a, b TEXT COLLATE NOCASE, c REAL)", "b <> 'x1' AND c < '3'"),
@@ -115,36 +115,36 @@ fn a_copy_in_parts_is_of_one_slot() {
     }
 }
 
-/// Random SQL with triggers, foreign keys, conflicts, savepoints, transactions and changes of the schema.
+/// Random SQL with triggers, foreign keys, conflicts, savepoints, transactions and schema changes.
 #[test]
-fn copies_of_generated_tables_follow() {
+fn copies_of_generated_tables_stay_in_sync() {
     let mut compared = 0;
-    let mut begun_anew = 0;
+    let mut refetches = 0;
     for seed in 0..3 {
         let mut lab = Lab::in_memory(Options::default());
-        let mut making = Making::new(&mut lab, seed);
+        let mut builder = LogBuilder::new(&mut lab, seed);
         let mut generator = Generator::new(seed);
-        generator.begin(&mut making);
+        generator.begin(&mut builder);
         let mut copies: BTreeMap<(&str, String), LiveCopy> = BTreeMap::new();
         for round in 0..150 {
-            generator.step(&mut making);
+            generator.step(&mut builder);
             for db in ["a", "app"].into_iter().filter(|_| round % 10 == 0) {
-                making.lab.one(Operation::KeepChanges { db: name(db), keep: true });
-                let schema = making.lab.engine().readers().describe().schema(&name(db));
+                builder.lab.one(Operation::KeepChanges { db: name(db), keep: true });
+                let schema = builder.lab.engine().readers().describe().schema(&name(db));
                 for table in schema.into_iter().flat_map(|schema| schema.objects).filter(|it| it.r#type == "table") {
-                    // A filter makes each changed row pass through the twin of the table.
+                    // A filter forces each changed row through the scratch table.
                     if let Ok(copy) =
-                        LiveCopy::new(making.lab, db, &shape(&table.name, ["", "2"][table.name.len() % 2]))
+                        LiveCopy::new(builder.lab, db, &shape(&table.name, ["", "2"][table.name.len() % 2]))
                     {
                         copies.entry((db, table.name)).or_insert(copy);
                     }
                 }
             }
             copies.retain(|_, copy| {
-                match (0..4).try_fold(false, |is_all, _| if is_all { Ok(true) } else { copy.step(making.lab) }) {
+                match (0..4).try_fold(false, |is_all, _| if is_all { Ok(true) } else { copy.step(builder.lab) }) {
                     Ok(is_all) => {
                         assert!(
-                            !is_all || copy.rows == copy.table(making.lab).unwrap(),
+                            !is_all || copy.rows == copy.table(builder.lab).unwrap(),
                             "seed {seed}: {:?}",
                             copy.plan
                         );
@@ -155,18 +155,18 @@ fn copies_of_generated_tables_follow() {
                         let is_expected =
                             matches!(rejection.code, Code::SlotCompacted | Code::Precondition | Code::DatabaseNotFound);
                         assert!(is_expected, "seed {seed}: {rejection:?} for {:?}", copy.plan);
-                        begun_anew += 1;
+                        refetches += 1;
                         false
                     }
                 }
             });
         }
     }
-    assert!(compared > 200 && begun_anew > 5, "{compared} comparisons, {begun_anew} new beginnings");
+    assert!(compared > 200 && refetches > 5, "{compared} comparisons, {refetches} refetches");
 }
 
 #[test]
-fn what_cannot_follow_begins_anew() {
+fn requires_refetch_when_changes_are_unavailable() {
     let large = "INSERT INTO t VALUES(randomblob(30000))";
     for (operations, code) in [
         (vec![sql("shop", &["ALTER TABLE t ADD y"])], Code::SlotCompacted),
@@ -190,17 +190,17 @@ fn what_cannot_follow_begins_anew() {
 }
 
 #[test]
-fn a_shape_that_does_not_fit_is_refused() {
+fn rejects_invalid_shapes() {
     let mut lab = lab_with(&["CREATE TABLE t(x)", "INSERT INTO t VALUES(1)", "CREATE VIEW v AS SELECT 1"]);
     for (table, filter, cause) in [
-        ("u", "", "no table u"),
-        ("sqlite_d3b_state", "", "no table"),
-        ("v", "", "no ordinary table"),
+        ("u", "", "table u does not exist"),
+        ("sqlite_d3b_state", "", "does not exist"),
+        ("v", "", "not an ordinary table"),
         ("t", r#""y" = 1"#, "no such column"),
         ("t", "x > random()", "non-deterministic functions prohibited in filters"),
         ("t", "x > changes()", "prohibited"),
         ("t", "x < CURRENT_DATE", "prohibited"),
-        ("t", "x < datetime('now')", "present time"),
+        ("t", "x < datetime('now')", "current time"),
         ("t", "max(x) > 1", "misuse of aggregate"),
     ] {
         let read = LiveCopy::new(&mut lab, "shop", &shape(table, filter)).and_then(|copy| copy.table(&mut lab));
@@ -210,7 +210,7 @@ fn a_shape_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn a_grant_hides_other_rows_and_columns() {
+fn grant_hides_other_rows_and_columns() {
     let rows = "INSERT INTO t VALUES(1, 'ann', '[1]', 's'), (2, 'bob', 'no JSON', 's'), (3, 'ann', '[3]', 's')";
     let mut lab = lab_with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, owner, data, secret)", rows]);
     let grant: ShapeGrant = "shop/t(data) WHERE owner = 'ann'".parse().unwrap();
@@ -276,7 +276,7 @@ fn errors_and_row_order_reveal_no_hidden_values() {
         assert_eq!(first.keys().collect::<Vec<_>>(), ["1"], "{filter} {order}");
     }
     for grant in ["shop/t(note) WHERE json_extract('{}', secret)", "shop/t(renamed)"] {
-        let said = format!("{:?}", read(granted(grant, "", None)).unwrap_err());
-        assert!(!said.contains("hidden") && !said.contains("secret"), "{said}");
+        let error = format!("{:?}", read(granted(grant, "", None)).unwrap_err());
+        assert!(!error.contains("hidden") && !error.contains("secret"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! The sinks in the catalogue, and the changes that they read.
+//! Tests of the sinks in the catalogue and the changes that they read.
 
 use d3b::sink::{SINKS_EXECUTION, SinkChange, SinkProgress, SinkSource, SinkTarget, StoredSink};
 
@@ -19,7 +19,7 @@ fn sinks(lab: &mut Lab) -> Vec<StoredSink> {
     SinkReader(&lab.engine().readers()).all().unwrap()
 }
 
-/// What the first sink would send next.
+/// The page that the first sink would send next.
 fn page(lab: &mut Lab) -> SinkPage {
     let sink = sinks(lab).remove(0);
     let id = lab.id("shop");
@@ -27,7 +27,7 @@ fn page(lab: &mut Lab) -> SinkPage {
     SinkReader(&lab.engine().readers()).page(&sink.db, id, sink.progress.next, usize::MAX).unwrap()
 }
 
-/// A lab with a sink of the database `shop`, and the id of the sink.
+/// A lab with a sink on the database `shop`, and the sink's ID.
 fn shop_with_sink() -> (Lab, u64) {
     let mut lab = shop();
     lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
@@ -36,7 +36,7 @@ fn shop_with_sink() -> (Lab, u64) {
 }
 
 #[test]
-fn a_sink_never_goes_back() {
+fn sink_position_never_decreases() {
     let (mut lab, id) = shop_with_sink();
     check_code(&lab.one(add("shop", "http://a")), Code::Exists);
     check_code(&lab.one(add("nowhere", "http://a")), Code::DatabaseNotFound);
@@ -57,7 +57,7 @@ fn a_sink_never_goes_back() {
 }
 
 #[test]
-fn the_backlog_is_bounded_and_what_falls_out_is_a_gap() {
+fn backlog_is_bounded_and_overflow_is_a_gap() {
     let (mut lab, _) = shop_with_sink();
     let from = sinks(&mut lab)[0].progress.next;
     let id = lab.id("shop");
@@ -69,12 +69,12 @@ fn the_backlog_is_bounded_and_what_falls_out_is_a_gap() {
     let slots: Vec<Slot> = (0..30).map(|_| lab.one(insert()).slot).collect();
     assert!((100_000..=128 << 10).contains(&backlog(&mut lab).bytes));
     let SinkPage { gap, page } = page(&mut lab);
-    let kept: Vec<Slot> = slots.into_iter().filter(|slot| *slot > gap.unwrap()).collect();
-    assert_eq!(page.entries.iter().map(|entry| entry.slot).collect::<Vec<_>>(), kept);
+    let retained: Vec<Slot> = slots.into_iter().filter(|slot| *slot > gap.unwrap()).collect();
+    assert_eq!(page.entries.iter().map(|entry| entry.slot).collect::<Vec<_>>(), retained);
 }
 
 #[test]
-fn a_sink_follows_a_replaced_database_but_not_a_later_one_of_that_name() {
+fn sink_follows_replacement_but_not_recreated_database() {
     let (mut lab, id) = shop_with_sink();
     let replaced = lab.one(upload("shop", None, InsertMode::Replace)).slot;
     assert_eq!(page(&mut lab).gap, Some(replaced));
@@ -85,11 +85,11 @@ fn a_sink_follows_a_replaced_database_but_not_a_later_one_of_that_name() {
     lab.one(report(id, dropped));
     assert_eq!(sinks(&mut lab)[0].source, SinkSource::Dropped(dropped));
     lab.one(report(id, dropped.next()));
-    assert_eq!(sinks(&mut lab), [], "its receiver knows of the drop");
+    assert_eq!(sinks(&mut lab), [], "the sink is removed once its receiver has been notified of the drop");
 }
 
 #[test]
-fn a_restored_sink_is_paused_before_a_gap() {
+fn restored_sink_is_paused_at_a_gap() {
     let (mut old, id) = shop_with_sink();
     old.one(report(id, Slot(1_000)));
     let mut lab = Lab::in_memory(Options::default());

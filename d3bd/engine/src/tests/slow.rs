@@ -1,4 +1,4 @@
-//! Long operations: other databases do not wait for them, and the results are the same.
+//! Slow operations do not block other databases or change any results.
 
 use d3b_sqlite::testing::FullDisk;
 
@@ -6,18 +6,18 @@ use super::crash::content;
 use super::*;
 use crate::database;
 
-/// A statement with nearly as many steps as an operation may take.
+/// A statement that nearly reaches the step limit.
 const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 700000) \
     SELECT i FROM n WHERE i % 70000 = 0";
 
-/// The rows that it inserts.
+/// Number of rows that it inserts.
 const LONG_ROWS: i64 = 10;
 
 fn two_databases() -> Lab {
     Lab::with_tables(Options::default(), ["busy", "shop"])
 }
 
-/// A lab in which the jobs on a database take long.
+/// A lab in which the jobs on one database are slow.
 fn slow_on(database: &str) -> Lab {
     let mut lab = two_databases();
     lab.slow = Some(lab.id(database));
@@ -36,13 +36,13 @@ fn other_databases_do_not_wait_for_a_long_operation() {
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("busy", &["SELECT count(*) FROM t"]));
     let applied = lab.pull(100).applied;
-    assert_eq!(slots(&applied), [7], "only the result of the other database is there");
+    assert_eq!(slots(&applied), [7], "only the other database has a result");
     assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(8)));
     assert!(lab.ask("shop", 8) && !lab.ask("busy", 5));
     let readers = lab.engine().readers();
     assert!(!readers.progress().ask(Demand::All(None), Slot(5)));
     assert!(readers.progress().ask(Demand::Quick(Some(&name("busy"))), Slot(8)), "a stale read does not wait");
-    // Entries for the busy database are queued, and others are applied.
+    // Entries for the busy database are queued, while others are applied.
     lab.append(sql("busy", &["DELETE FROM t"]));
     lab.append(sql("shop", &["SELECT x FROM t"]));
     let mut applied = lab.pull(100).applied;
@@ -56,9 +56,9 @@ fn other_databases_do_not_wait_for_a_long_operation() {
     assert!(lab.ask("busy", 10) && readers.progress().ask(Demand::All(None), Slot(10)));
 }
 
-/// So what is dropped elsewhere can make room.
+/// This lets a drop of another database free space.
 #[test]
-fn a_database_without_room_waits_alone_and_goes_on_by_itself() {
+fn full_disk_suspends_only_its_database_until_space_is_free() {
     let mut lab = two_databases();
     let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
     let full = FullDisk::of(database::path(&lab.databases(), busy));
@@ -66,20 +66,20 @@ fn a_database_without_room_waits_alone_and_goes_on_by_itself() {
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("busy", &["SELECT count(*) FROM t"]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
-    assert_eq!(lab.engine().load().without_room, 1);
+    assert_eq!(lab.engine().load().waiting_for_space, 1);
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     assert_eq!(slots(&lab.pull(100).applied), [8]);
-    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below what waits");
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the durable mark stays below the waiting entry");
     drop(full);
     let applied = lab.finish();
     assert_eq!(slots(&applied), [5, 7]);
     assert_eq!(results(&applied[1])[0].rows, [[Value::Integer(1)]]);
-    assert_eq!(lab.engine().load().without_room, 0);
+    assert_eq!(lab.engine().load().waiting_for_space, 0);
 }
 
-/// Only so can the drop make room.
+/// Otherwise the drop could never free space.
 #[test]
-fn a_database_without_room_can_be_dropped() {
+fn database_waiting_for_space_can_be_dropped() {
     for batch in [1, 100] {
         let mut lab = two_databases();
         let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
@@ -89,12 +89,12 @@ fn a_database_without_room_can_be_dropped() {
         lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
         let applied = lab.catch_up(batch);
         assert!(applied[1..].iter().all(|applied| matches!(applied.outcome, Some(Ok(_)))), "{applied:?}");
-        assert_eq!((lab.engine().load().without_room, lab.engine().checkpoint().unwrap()), (0, Slot(7)));
+        assert_eq!((lab.engine().load().waiting_for_space, lab.engine().checkpoint().unwrap()), (0, Slot(7)));
     }
 }
 
 #[test]
-fn the_step_limit_is_an_outcome() {
+fn step_limit_is_an_outcome() {
     let mut lab = slow_on("busy");
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("busy", &[LONG, LONG, LONG]));
@@ -106,13 +106,13 @@ fn the_step_limit_is_an_outcome() {
 }
 
 #[test]
-fn a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing() {
+fn slow_operation_is_applied_exactly_once_across_crash() {
     let mut lab = slow_on("busy");
     lab.append_keyed("long", sql("busy", &[LONG]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append_keyed("long", sql("busy", &[LONG]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
-    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below what is under way");
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the durable mark stays below the running entry");
     lab.restart();
     assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(4)));
     let applied = lab.catch_up(100);
@@ -123,7 +123,7 @@ fn a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing() {
 }
 
 #[test]
-fn a_write_without_a_key_that_was_under_way_is_executed_after_a_crash() {
+fn in_flight_keyless_write_is_executed_after_crash() {
     let mut lab = slow_on("busy");
     lab.append_numbered(1, 1, sql("busy", &[LONG]));
     lab.append_numbered(2, 1, sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -131,15 +131,19 @@ fn a_write_without_a_key_that_was_under_way_is_executed_after_a_crash() {
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4));
     lab.restart();
     lab.append_numbered(1, 1, sql("busy", &[LONG]));
-    let answered: Vec<bool> = lab.catch_up(100).iter().map(|applied| applied.outcome.is_some()).collect();
-    assert_eq!(answered, [true, false, false], "write 2 was applied by the first process, and write 1 came twice");
+    let has_outcome: Vec<bool> = lab.catch_up(100).iter().map(|applied| applied.outcome.is_some()).collect();
+    assert_eq!(
+        has_outcome,
+        [true, false, false],
+        "write 2 was applied by the first process, and write 1 is a duplicate"
+    );
     for (database, rows) in [("busy", LONG_ROWS), ("shop", 1)] {
         assert_eq!(lab.value(database, "SELECT count(*) FROM t"), Value::Integer(rows));
     }
 }
 
 #[test]
-fn a_busy_database_is_dropped_and_replaced() {
+fn drops_and_replaces_busy_database() {
     let mut lab = slow_on("busy");
     lab.append_keyed("long", sql("busy", &[LONG]));
     lab.append(upload("busy", None, InsertMode::Replace));
@@ -150,7 +154,7 @@ fn a_busy_database_is_dropped_and_replaced() {
     lab.append(create("busy"));
     lab.append(sql("busy", &["CREATE TABLE t(x)"]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
-    // To replace or drop a database, the engine needs the keys of all its operations. Other databases do not wait.
+    // A replacement or drop needs the keys of all the database's operations, but other databases do not wait.
     let mut applied = lab.pull(100).applied;
     assert_eq!(slots(&applied), [13]);
     assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(13)));
@@ -166,7 +170,7 @@ fn a_busy_database_is_dropped_and_replaced() {
 }
 
 #[test]
-fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
+fn log_completes_snapshot_taken_during_slow_operation() {
     let mut lab = slow_on("busy");
     lab.append(sql("busy", &[LONG]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -180,24 +184,25 @@ fn check_snapshot_is_continued(mut lab: Lab) {
     assert_eq!(source.slot(), Slot(4));
     let copies = lab.directory.path().join("copies");
     fs::create_dir(&copies).unwrap();
-    let place = |id: DatabaseId| crate::database::path(&copies, id);
+    let path = |id: DatabaseId| crate::database::path(&copies, id);
     let mut pace = |_: u64| Ok(());
-    let (_, listed) = source.copy_catalogue(&place(DatabaseId::catalogue()), &mut pace).unwrap();
+    let (_, listed) = source.copy_catalogue(&path(DatabaseId::catalogue()), &mut pace).unwrap();
     for one in &listed {
-        source.copy(one, &place(one.id()), |_| false, &mut pace).unwrap();
+        source.copy(one, &path(one.id()), |_| false, &mut pace).unwrap();
     }
     drop(source);
     lab.catch_up(100);
     lab.engine().checkpoint().unwrap();
-    let whole = content(&lab);
+    let expected = content(&lab);
     lab.restart_from(&copies);
     assert_eq!(lab.engine().resume_after(), Slot(4));
     lab.catch_up(100);
     lab.engine().checkpoint().unwrap();
-    assert_eq!(content(&lab), whole);
+    assert_eq!(content(&lab), expected);
 }
 
-/// A lab in which the file of the database `large` takes long to build, if the entry at slot 5 creates it with the key `once`.
+/// A lab in which the file of the database `large` is slow to build, provided that slot 5 creates it with the key
+/// `once`.
 fn slow_on_upload() -> Lab {
     let mut lab = two_databases();
     lab.slow = Some(DatabaseId::derive(&name("large"), "once\x005"));
@@ -217,12 +222,12 @@ fn other_databases_and_the_catalogue_do_not_wait_while_a_file_is_built() {
     assert_eq!(lab.engine().readers().resolve(&name("large")).unwrap(), None, "reads do not see it yet");
     let applied = lab.finish();
     assert_eq!(slots(&applied), [5, 7]);
-    made(&applied[0]);
+    catalogue_result(&applied[0]);
     assert_eq!(results(&applied[1])[0].rows, [[Value::Integer(200_000)]]);
 }
 
 #[test]
-fn a_snapshot_taken_before_a_replacement_is_built_is_continued_by_the_log() {
+fn log_completes_snapshot_taken_before_replacement_is_built() {
     let mut lab = slow_on("busy");
     let old = lab.id("busy");
     lab.append_keyed("long", sql("busy", &[LONG]));
@@ -234,14 +239,14 @@ fn a_snapshot_taken_before_a_replacement_is_built_is_continued_by_the_log() {
 }
 
 #[test]
-fn a_crash_while_a_large_file_is_copied_changes_nothing() {
+fn recovers_from_crash_while_copying_large_file() {
     let mut lab = slow_on_upload();
     let image = lab.blob(&database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x"));
     lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
     assert_eq!(slots(&lab.pull(100).applied), [6, 7]);
-    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below the upload");
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the durable mark stays below the upload");
     lab.restart();
     let applied = lab.catch_up(100);
     assert_eq!((slots(&applied), applied[2].executed_at), (vec![5, 6, 7], Slot(5)));
@@ -249,7 +254,7 @@ fn a_crash_while_a_large_file_is_copied_changes_nothing() {
 }
 
 #[test]
-fn an_upload_waits_alone_for_a_missing_or_damaged_file() {
+fn missing_or_corrupt_blob_blocks_only_its_upload() {
     let mut lab = two_databases();
     let bytes = database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x");
     let image = lab.blob(&bytes);
@@ -262,11 +267,11 @@ fn an_upload_waits_alone_for_a_missing_or_damaged_file() {
     fs::write(&path, vec![7; bytes.len()]).unwrap();
     assert_eq!(lab.pull(0).needs_blob, Some((Slot(5), image)));
     fs::write(&path, bytes).unwrap();
-    made(&lab.finish()[0]);
+    catalogue_result(&lab.finish()[0]);
 }
 
 #[test]
-fn all_keys_of_a_dropped_database_are_kept() {
+fn preserves_all_keys_of_dropped_database() {
     let mut lab = two_databases();
     for number in 0..3_000 {
         lab.append_keyed(&format!("insert {number}"), sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -283,7 +288,7 @@ fn all_keys_of_a_dropped_database_are_kept() {
 }
 
 #[test]
-fn the_queue_of_a_busy_database_is_bounded() {
+fn queue_of_busy_database_is_bounded() {
     let mut lab = slow_on("busy");
     let text = format!("INSERT INTO t VALUES('{}')", "x".repeat(10_000));
     (0..200).for_each(|_| lab.append(sql("busy", &[&text])));
@@ -296,7 +301,7 @@ fn the_queue_of_a_busy_database_is_bounded() {
 }
 
 #[test]
-fn the_stop_of_a_replica_is_no_outcome() {
+fn shutdown_interrupt_is_not_an_outcome() {
     let mut lab = slow_on("busy");
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("busy", &[LONG]));
@@ -311,9 +316,9 @@ fn the_stop_of_a_replica_is_no_outcome() {
 }
 
 #[test]
-fn a_client_with_many_long_operations_leaves_threads_for_others() {
+fn one_client_cannot_occupy_all_jobs() {
     let mut lab = Lab::with_options(Options { jobs_max: 2, ..Options::default() });
-    let ids = ["a", "b", "c"].map(|database| made(&lab.one(create(database))).0);
+    let ids = ["a", "b", "c"].map(|database| catalogue_result(&lab.one(create(database))).0);
     for (database, host) in [("a", 1), ("b", 1), ("c", 2)] {
         lab.append(sql(database, &["CREATE TABLE t(x)"]));
         let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();

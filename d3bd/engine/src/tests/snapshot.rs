@@ -1,4 +1,4 @@
-//! Snapshots that are taken while the log goes on, and replicas that begin with them.
+//! Tests of snapshots taken concurrently with writes, and of replicas that start from them.
 
 use super::crash::content;
 use super::*;
@@ -6,7 +6,7 @@ use crate::SnapshotError;
 use crate::database::Database;
 use crate::reader::snapshot::Copied;
 
-/// Appends entries that create, write, change, replace and drop databases. Each database takes a few steps to copy.
+/// Appends entries that create, write, alter, replace and drop databases. Each database takes several steps to copy.
 fn busy(lab: &mut Lab) {
     let schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE); \
                   CREATE TABLE fill(x); INSERT INTO fill VALUES(zeroblob(40000))";
@@ -16,7 +16,7 @@ fn busy(lab: &mut Lab) {
             lab.append(upload(database, Some(image), InsertMode::Replace));
             let insert = sql(database, &["INSERT INTO t(x) VALUES('one') RETURNING id"]);
             lab.append_keyed(&format!("{round}{database}"), insert);
-            // The replica repeats these writes, which have no keys, until the next round ends.
+            // The replica retries these keyless writes until the end of the next round.
             let number = round * 3 + u64::from(database.as_bytes()[0] - b'a') + 1;
             for number in [number, number.saturating_sub(2).max(1), number] {
                 lab.append_numbered(number, number.saturating_sub(6), sql(database, &["INSERT INTO fill VALUES(1)"]));
@@ -40,11 +40,11 @@ struct TakenSnapshot {
     slot: Slot,
     copies: Vec<Copied>,
     directory: TempDir,
-    /// The number of boundaries between two steps.
+    /// Number of step boundaries during the snapshot.
     boundaries: usize,
 }
 
-/// Takes a snapshot of a lab, and calls `at_boundary` between any two steps.
+/// Takes a snapshot of a lab, calling `at_boundary` between steps.
 fn take(lab: &mut Lab, at_boundary: &mut dyn FnMut(usize, &mut Lab)) -> Result<TakenSnapshot, SnapshotError> {
     let source = lab.engine().begin_snapshot().unwrap();
     let directory = directory_in_memory();
@@ -71,7 +71,7 @@ fn take(lab: &mut Lab, at_boundary: &mut dyn FnMut(usize, &mut Lab)) -> Result<T
 }
 
 /// A new replica that has installed a snapshot and applied the log after it.
-fn take_over(taken: &TakenSnapshot, log: &Lab) -> Lab {
+fn install_snapshot(taken: &TakenSnapshot, log: &Lab) -> Lab {
     let mut fresh = Lab::in_memory(Options::default()).with_log_of(log);
     fresh.restart_from(taken.directory.path());
     assert_eq!(fresh.engine().resume_after(), taken.slot);
@@ -84,7 +84,7 @@ fn take_over(taken: &TakenSnapshot, log: &Lab) -> Lab {
     fresh
 }
 
-/// The schema versions of all files. SQL can read them.
+/// The schema versions of all files, which are visible to SQL.
 fn schema_versions(lab: &Lab) -> Vec<i64> {
     let version = |file: &String| {
         let connection = open_file(lab.databases().join(file));
@@ -108,26 +108,26 @@ fn reference() -> Lab {
 }
 
 #[test]
-fn a_write_that_was_repeated_during_a_snapshot_is_executed_once() {
+fn write_retried_during_snapshot_is_executed_once() {
     let mut lab = shop();
     let insert = sql("shop", &["INSERT INTO t(x) VALUES(random())"]);
     lab.append_numbered(1, 1, insert.clone());
     lab.catch_up(10);
     let taken = take(&mut lab, &mut |boundary, lab| {
         if boundary == 0 {
-            // The checkpoint forgets the first of these.
-            for _ in 0..=crate::catalogue::serials::REPETITIONS_KEPT {
+            // The checkpoint prunes the first of these duplicates.
+            for _ in 0..=crate::catalogue::serials::RETAINED_DUPLICATES {
                 lab.append_numbered(1, 1, insert.clone());
             }
             lab.catch_up(1000);
             lab.engine().checkpoint().unwrap();
         }
     });
-    assert_eq!(count(&mut take_over(&taken.unwrap(), &lab)), Value::Integer(1));
+    assert_eq!(count(&mut install_snapshot(&taken.unwrap(), &lab)), Value::Integer(1));
 }
 
 #[test]
-fn a_replica_from_a_snapshot_comes_to_the_same_state() {
+fn replica_from_snapshot_converges() {
     let reference = reference();
     for begin in [9, 27, 62] {
         // At every boundary some entries are applied and made durable.
@@ -140,8 +140,12 @@ fn a_replica_from_a_snapshot_comes_to_the_same_state() {
             })
             .unwrap();
             assert!(taken.boundaries > 20, "{}", taken.boundaries);
-            check_same(&take_over(&taken, &reference), &reference, &format!("from {begin}, {entries} at a time"));
-            // The next checkpoint removes the files of dropped databases that the snapshot has kept.
+            check_same(
+                &install_snapshot(&taken, &reference),
+                &reference,
+                &format!("from {begin}, {entries} at a time"),
+            );
+            // The next checkpoint deletes the dropped databases' files that the snapshot had pinned.
             lab.catch_up(1000);
             lab.engine().checkpoint().unwrap();
             check_same(&lab, &reference, "the source");
@@ -150,7 +154,7 @@ fn a_replica_from_a_snapshot_comes_to_the_same_state() {
 }
 
 #[test]
-fn the_log_may_go_on_between_any_two_steps() {
+fn log_may_advance_between_any_two_steps() {
     let reference = reference();
     for begin in [17, 39] {
         for at in 0.. {
@@ -163,7 +167,7 @@ fn the_log_may_go_on_between_any_two_steps() {
                 }
             })
             .unwrap();
-            check_same(&take_over(&taken, &reference), &reference, &format!("from {begin}, at boundary {at}"));
+            check_same(&install_snapshot(&taken, &reference), &reference, &format!("from {begin}, at boundary {at}"));
             if at >= taken.boundaries {
                 break;
             }
@@ -215,25 +219,25 @@ fn known_databases_are_not_copied_and_abandoned_copies_stop() {
 }
 
 #[test]
-fn a_damaged_database_is_not_copied() {
+fn does_not_copy_corrupt_database() {
     // A fenced database is not copied, even if its file is intact again.
     let mut lab = Lab::new();
-    let (gone, _) = made(&lab.one(create("gone")));
+    let (gone, _) = catalogue_result(&lab.one(create("gone")));
     lab.engine().checkpoint().unwrap();
     lab.engine = None;
     let path = crate::database::path(&lab.databases(), gone);
-    let whole = fs::read(&path).unwrap();
+    let intact = fs::read(&path).unwrap();
     fs::remove_file(&path).unwrap();
     lab.restart();
     check_code(&lab.one(sql("gone", &["SELECT 1"])), Code::DatabaseFenced);
-    fs::write(&path, whole).unwrap();
+    fs::write(&path, intact).unwrap();
     let taken = take(&mut lab, &mut |_, _| ());
     assert!(matches!(taken, Err(SnapshotError::Corrupt { database, .. }) if database == gone));
-    // After it is dropped, a snapshot is possible.
+    // Once it is dropped, a snapshot succeeds.
     lab.one(delete("gone"));
     take(&mut lab, &mut |_, _| ()).unwrap();
 
-    // The copy also finds damage that was not known.
+    // Copying also detects previously unknown corruption.
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
     lab.one(sql(

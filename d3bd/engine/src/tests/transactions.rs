@@ -1,36 +1,36 @@
-//! Interactive transactions: on a branch, and then as an entry of the log.
+//! Tests of interactive transactions: run on an overlay, then committed as a log entry.
 
 use std::time::Duration;
 
 use d3b::{Counters, Rejection, ResultParts, Ticket, Transaction};
 
 use super::*;
-use crate::reader::overlay::{Answered, Branch, StepStamp};
+use crate::reader::overlay::{Overlay, StepResult, StepStamp};
 
-/// Time and randomness of the statements on branches.
-const MOMENT: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };
+/// The clock and seed for statements on overlays.
+const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-fn begin(lab: &mut Lab) -> Branch {
-    lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap()
+fn begin(lab: &mut Lab) -> Overlay {
+    lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap()
 }
 
-fn run(branch: &mut Branch, sql: &str) -> Answered {
-    branch.run(statement(sql, vec![]), ResultParts::ALL, MOMENT, TIME_MAX)
-}
-
-#[track_caller]
-fn rows(branch: &mut Branch, sql: &str) -> Vec<Vec<Value>> {
-    run(branch, sql).result.unwrap().rows
+fn run(overlay: &mut Overlay, sql: &str) -> StepResult {
+    overlay.run(statement(sql, vec![]), ResultParts::ALL, STAMP, TIME_MAX)
 }
 
 #[track_caller]
-fn refusal(answered: Answered) -> Rejection {
-    answered.result.unwrap_err()
+fn rows(overlay: &mut Overlay, sql: &str) -> Vec<Vec<Value>> {
+    run(overlay, sql).result.unwrap().rows
 }
 
-fn commit(lab: &mut Lab, branch: Branch) -> Applied {
-    lab.one(Operation::Transaction(branch.into_transaction()))
+#[track_caller]
+fn error_of(step: StepResult) -> Rejection {
+    step.result.unwrap_err()
+}
+
+fn commit(lab: &mut Lab, overlay: Overlay) -> Applied {
+    lab.one(Operation::Transaction(overlay.into_transaction()))
 }
 
 #[track_caller]
@@ -39,63 +39,63 @@ fn check_committed(applied: &Applied) {
 }
 
 #[test]
-fn a_transaction_is_seen_by_others_when_it_is_committed() {
+fn transaction_becomes_visible_at_commit() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "INSERT INTO t(x) VALUES('a'), ('b')").result.unwrap();
-    run(&mut branch, "CREATE TABLE more AS SELECT * FROM t").result.unwrap();
-    assert_eq!(rows(&mut branch, "SELECT count(*) FROM more"), [[Value::Integer(2)]]);
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(x) VALUES('a'), ('b')").result.unwrap();
+    run(&mut overlay, "CREATE TABLE more AS SELECT * FROM t").result.unwrap();
+    assert_eq!(rows(&mut overlay, "SELECT count(*) FROM more"), [[Value::Integer(2)]]);
     assert_eq!(count(&mut lab), Value::Integer(0));
-    check_committed(&commit(&mut lab, branch));
+    check_committed(&commit(&mut lab, overlay));
     assert_eq!(count(&mut lab), Value::Integer(2));
     assert_eq!(lab.value("shop", "SELECT count(*) FROM more"), Value::Integer(2));
 }
 
 #[test]
-fn a_value_read_from_a_diverged_replica_is_not_committed() {
+fn value_read_from_diverged_replica_is_not_committed() {
     let mut lab = shop();
     lab.one(sql("shop", &["INSERT INTO t(id, x) VALUES(1, 10)"]));
     let mut diverged = lab.replica(10);
     let path = crate::database::path(&diverged.databases(), diverged.id("shop"));
     let (tamperer, _guard) = d3b_sqlite::connection::open_writer(&path).unwrap();
     tamperer.execute("UPDATE t SET x = 90", []).unwrap();
-    let mut branch = begin(&mut diverged);
-    assert_eq!(rows(&mut branch, "SELECT x FROM t"), [[Value::Integer(90)]]);
-    run(&mut branch, "UPDATE t SET x = 91").result.unwrap();
-    check_code(&commit(&mut lab, branch), Code::Conflict);
+    let mut overlay = begin(&mut diverged);
+    assert_eq!(rows(&mut overlay, "SELECT x FROM t"), [[Value::Integer(90)]]);
+    run(&mut overlay, "UPDATE t SET x = 91").result.unwrap();
+    check_code(&commit(&mut lab, overlay), Code::Conflict);
     assert_eq!(lab.value("shop", "SELECT x FROM t"), Value::Integer(10));
 }
 
 #[test]
-fn a_dropped_branch_leaves_nothing() {
+fn dropped_overlay_has_no_effect() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "INSERT INTO t(x) VALUES('a')").result.unwrap();
-    drop(branch);
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(x) VALUES('a')").result.unwrap();
+    drop(overlay);
     assert_eq!(count(&mut lab), Value::Integer(0));
 }
 
 #[test]
-fn only_what_the_client_saw_can_conflict() {
+fn only_observed_results_can_conflict() {
     let mut lab = shop();
     lab.one(sql("shop", &["INSERT INTO t(id, x) VALUES(1, 10), (2, 20)"]));
-    let mut branches: Vec<Branch> = (0..3).map(|_| begin(&mut lab)).collect();
-    for (branch, text) in branches.iter_mut().zip(["x", "id", "x + 0"]) {
-        rows(branch, &format!("SELECT {text} FROM t WHERE id = 1"));
-        run(branch, "UPDATE t SET x = x + 1 WHERE id = 2").result.unwrap();
+    let mut overlays: Vec<Overlay> = (0..3).map(|_| begin(&mut lab)).collect();
+    for (overlay, text) in overlays.iter_mut().zip(["x", "id", "x + 0"]) {
+        rows(overlay, &format!("SELECT {text} FROM t WHERE id = 1"));
+        run(overlay, "UPDATE t SET x = x + 1 WHERE id = 2").result.unwrap();
     }
     lab.one(sql("shop", &["UPDATE t SET x = 11 WHERE id = 1"]));
-    let outcomes: Vec<Applied> = branches.into_iter().map(|branch| commit(&mut lab, branch)).collect();
+    let outcomes: Vec<Applied> = overlays.into_iter().map(|overlay| commit(&mut lab, overlay)).collect();
     for lost in [&outcomes[0], &outcomes[2]] {
         check_code(lost, Code::Conflict);
-        assert_eq!(refused(lost).sqlite_code, Some(rusqlite::ffi::SQLITE_BUSY));
+        assert_eq!(rejected(lost).sqlite_code, Some(rusqlite::ffi::SQLITE_BUSY));
     }
     check_committed(&outcomes[1]);
     assert_eq!(lab.value("shop", "SELECT x FROM t WHERE id = 2"), Value::Integer(21));
 }
 
 #[test]
-fn what_an_error_says_counts_as_seen() {
+fn error_messages_count_as_observed() {
     let mut lab = shop();
     let setup = [
         "CREATE TABLE u(name UNIQUE, mail UNIQUE, age CONSTRAINT old CHECK(age < 99) CONSTRAINT odd CHECK(age % 2))",
@@ -105,36 +105,36 @@ fn what_an_error_says_counts_as_seen() {
         "INSERT INTO purse VALUES(5)",
     ];
     lab.one(sql("shop", &setup));
-    for (text, meanwhile) in [
-        // The same code, and another column, constraint or value.
+    for (text, concurrent) in [
+        // The same error code, but a different column, constraint or value.
         ("INSERT INTO u(name, mail) VALUES('ann', 'new')", "UPDATE u SET name = 'anna', mail = 'new'"),
         ("INSERT INTO u(age) SELECT 95 + cents FROM purse", "UPDATE purse SET cents = 1"),
         ("DELETE FROM purse", "UPDATE purse SET cents = 7"),
-        // An error, and none.
+        // An error that no longer occurs.
         ("SELECT * FROM later", "CREATE TABLE later(x)"),
         ("INSERT INTO later(x, y) VALUES(1, 2)", "ALTER TABLE later ADD COLUMN y"),
     ] {
         for changes in [false, true] {
-            let mut branch = begin(&mut lab);
-            let seen = refusal(run(&mut branch, text));
-            run(&mut branch, "INSERT INTO t(x) VALUES(NULL)").result.unwrap();
+            let mut overlay = begin(&mut lab);
+            let seen = error_of(run(&mut overlay, text));
+            run(&mut overlay, "INSERT INTO t(x) VALUES(NULL)").result.unwrap();
             if changes {
-                results(&lab.one(sql("shop", &[meanwhile])));
-                check_code(&commit(&mut lab, branch), Code::Conflict);
+                results(&lab.one(sql("shop", &[concurrent])));
+                check_code(&commit(&mut lab, overlay), Code::Conflict);
             } else {
                 results(&lab.one(sql("shop", &["CREATE TABLE other(x)", "DROP TABLE other"])));
-                assert_eq!(commit(&mut lab, branch).outcome, Some(Ok(OperationResult::Results(vec![]))), "{seen:?}");
+                assert_eq!(commit(&mut lab, overlay).outcome, Some(Ok(OperationResult::Results(vec![]))), "{seen:?}");
             }
         }
     }
 }
 
 #[test]
-fn what_was_not_sent_may_change() {
+fn unobserved_results_may_change() {
     let mut lab = shop();
     lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", "CREATE INDEX i ON t(x)"]));
     let [names, rows] = [(true, false), (false, true)].map(|(summary, rows)| ResultParts { rows, summary });
-    for (text, meanwhile, shown, commits) in [
+    for (text, concurrent, shown, commits) in [
         ("INSERT INTO t(x) VALUES('mine')", "INSERT INTO t(x) VALUES(2)", ResultParts::ALL, false),
         ("INSERT INTO t(x) VALUES('mine')", "INSERT INTO t(x) VALUES(3)", rows, true),
         ("INSERT INTO t(x) VALUES('mine') RETURNING id", "INSERT INTO t(x) VALUES(4)", rows, false),
@@ -145,55 +145,55 @@ fn what_was_not_sent_may_change() {
         ("SELECT x FROM t", "INSERT INTO t(x) VALUES(8)", rows, false),
         ("EXPLAIN QUERY PLAN SELECT x FROM t WHERE x = 1", "DROP INDEX i", ResultParts::ALL, true),
     ] {
-        let mut branch = begin(&mut lab);
-        // Each answer with a summary repeats the last rowid.
+        let mut overlay = begin(&mut lab);
+        // Every result with a summary includes the last rowid.
         for (text, shown) in [(text, shown), ("CREATE TABLE made(x)", ResultParts::NOTHING)] {
-            branch.run(statement(text, vec![]), shown, MOMENT, TIME_MAX).result.unwrap();
+            overlay.run(statement(text, vec![]), shown, STAMP, TIME_MAX).result.unwrap();
         }
-        results(&lab.one(sql("shop", &[meanwhile])));
-        let committed = commit(&mut lab, branch);
+        results(&lab.one(sql("shop", &[concurrent])));
+        let committed = commit(&mut lab, overlay);
         assert_eq!(
             committed.outcome == Some(Ok(OperationResult::Results(vec![]))),
             commits,
-            "{text}, {meanwhile}: {committed:?}"
+            "{text}, {concurrent}: {committed:?}"
         );
         lab.one(sql("shop", &["DROP TABLE IF EXISTS made", "DELETE FROM t WHERE x = 'mine'"]));
     }
 }
 
 #[test]
-fn a_transaction_knows_what_its_connection_knew() {
+fn transaction_inherits_connection_counters() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE log(a DEFAULT (last_insert_rowid()), b, c)"]));
     let counters = Counters { last_insert_rowid: 42, changes: 3, total_changes: 9 };
-    let mut branch = lab.engine().readers().branch(&name("shop"), true, counters, EXECUTION).unwrap();
-    run(&mut branch, "CREATE TABLE other(x)").result.unwrap();
-    let answered = run(&mut branch, "INSERT INTO log(b, c) VALUES(changes(), total_changes())").result.unwrap();
-    assert_eq!(answered.counters, Counters { last_insert_rowid: 1, changes: 1, total_changes: 10 });
-    let answered = run(&mut branch, "DELETE FROM t").result.unwrap();
-    assert_eq!(answered.counters, Counters { last_insert_rowid: 1, changes: 0, total_changes: 10 });
-    run(&mut branch, "INSERT INTO log(b, c) VALUES(changes(), total_changes())").result.unwrap();
+    let mut overlay = lab.engine().readers().overlay(&name("shop"), true, counters, EXECUTION).unwrap();
+    run(&mut overlay, "CREATE TABLE other(x)").result.unwrap();
+    let step = run(&mut overlay, "INSERT INTO log(b, c) VALUES(changes(), total_changes())").result.unwrap();
+    assert_eq!(step.counters, Counters { last_insert_rowid: 1, changes: 1, total_changes: 10 });
+    let step = run(&mut overlay, "DELETE FROM t").result.unwrap();
+    assert_eq!(step.counters, Counters { last_insert_rowid: 1, changes: 0, total_changes: 10 });
+    run(&mut overlay, "INSERT INTO log(b, c) VALUES(changes(), total_changes())").result.unwrap();
     lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1), (2)"]));
     lab.one(sql("shop", &["DELETE FROM t"]));
-    check_committed(&commit(&mut lab, branch));
+    check_committed(&commit(&mut lab, overlay));
     let expected = [[42, 3, 9], [1, 0, 10]].map(|row| row.map(Value::Integer).to_vec());
     assert_eq!(lab.rows("shop", "SELECT * FROM log"), expected);
 }
 
-/// The clock of the replica that holds a transaction may be wrong, or the next leader's clock behind.
+/// The clock of the transaction's replica may be wrong, or the next leader's clock may be behind.
 #[test]
-fn no_time_after_that_of_the_commit_is_stored() {
+fn never_stores_time_later_than_commit() {
     let mut lab = shop();
     let year_ms = 365 * 86_400_000;
     let insert = "INSERT INTO t(x) VALUES(strftime('%Y'))";
     let mut early = |text: &str| {
-        let mut branch = begin(&mut lab);
-        let moment = StepStamp { time_ms: lab.clock_ms + year_ms, seed: 7 };
-        branch.run(statement(text, vec![]), ResultParts::ALL, moment, TIME_MAX).result.unwrap();
-        run(&mut branch, "INSERT INTO t(x) SELECT 'later ' || strftime('%Y')").result.unwrap();
-        // Otherwise what was read needs no check.
+        let mut overlay = begin(&mut lab);
+        let stamp = StepStamp { time_ms: lab.clock_ms + year_ms, seed: 7 };
+        overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, TIME_MAX).result.unwrap();
+        run(&mut overlay, "INSERT INTO t(x) SELECT 'later ' || strftime('%Y')").result.unwrap();
+        // An intervening write, so that the reads must be validated.
         lab.one(sql("shop", &["CREATE TABLE IF NOT EXISTS other(x)"]));
-        commit(&mut lab, branch)
+        commit(&mut lab, overlay)
     };
     check_committed(&early(insert));
     check_code(&early("SELECT strftime('%Y')"), Code::Conflict);
@@ -202,32 +202,32 @@ fn no_time_after_that_of_the_commit_is_stored() {
     assert_eq!(lab.value("shop", "SELECT substr(x, 7) FROM t WHERE id = 2"), alone);
 }
 
-/// SQLite chooses the rowid after the greatest one at random. So no row may have the greatest, also if the statement that
-/// inserts it fails and keeps a part of its effects.
+/// SQLite chooses rowids at random after the maximum, so no row may have it, even if the inserting statement fails with
+/// partial effects.
 #[test]
-fn a_failed_insert_of_the_greatest_rowid_has_no_consequences() {
+fn failed_insert_of_max_rowid_has_no_effect() {
     let mut lab = shop();
     lab.one(sql("shop", &["INSERT INTO t(id, x) VALUES(1, 'a')"]));
     for conflict in ["ABORT", "FAIL"] {
-        let mut branch = begin(&mut lab);
+        let mut overlay = begin(&mut lab);
         let insert = format!("INSERT OR {conflict} INTO t(id, x) VALUES(9223372036854775807, 'b'), (1, 'c')");
-        assert_eq!(refusal(run(&mut branch, &insert)).code, Code::Constraint);
-        assert_eq!(rows(&mut branch, "SELECT max(id) FROM t"), [[Value::Integer(1)]], "{conflict}");
-        run(&mut branch, "UPDATE t SET x = 'd'").result.unwrap();
-        run(&mut branch, &insert).result.unwrap_err();
-        check_committed(&commit(&mut lab, branch));
+        assert_eq!(error_of(run(&mut overlay, &insert)).code, Code::Constraint);
+        assert_eq!(rows(&mut overlay, "SELECT max(id) FROM t"), [[Value::Integer(1)]], "{conflict}");
+        run(&mut overlay, "UPDATE t SET x = 'd'").result.unwrap();
+        run(&mut overlay, &insert).result.unwrap_err();
+        check_committed(&commit(&mut lab, overlay));
     }
 }
 
 #[test]
-fn savepoints_and_failed_statements_are_those_of_sqlite() {
+fn savepoints_and_failed_statements_behave_like_sqlite() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
+    let mut overlay = begin(&mut lab);
     let mut script = |steps: &[(&str, bool)]| {
         for (sql, succeeds) in steps {
-            let answered = run(&mut branch, sql);
-            assert_eq!(answered.result.is_ok(), *succeeds, "{sql}: {answered:?}");
-            assert!(answered.open, "{sql}");
+            let step = run(&mut overlay, sql);
+            assert_eq!(step.result.is_ok(), *succeeds, "{sql}: {step:?}");
+            assert!(step.open, "{sql}");
         }
     };
     script(&[
@@ -249,33 +249,33 @@ fn savepoints_and_failed_statements_are_those_of_sqlite() {
         ("RELEASE sqlite_d3b_operation", false),
         ("INSERT INTO sqlite_d3b_state VALUES(1)", false),
     ]);
-    check_committed(&commit(&mut lab, branch));
+    check_committed(&commit(&mut lab, overlay));
     assert_eq!(lab.value("shop", "SELECT group_concat(id || x) FROM t"), Value::Text("1a,3c".to_owned()));
 }
 
 #[test]
-fn what_ends_a_transaction_in_sqlite_ends_it_here() {
+fn or_rollback_ends_the_transaction() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "INSERT INTO t(id, x) VALUES(1, 'a')").result.unwrap();
-    let answered = run(&mut branch, "INSERT OR ROLLBACK INTO t(id, x) VALUES(1, 'b')");
-    assert!(!answered.open);
-    assert_eq!(refusal(answered).code, Code::Constraint);
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(id, x) VALUES(1, 'a')").result.unwrap();
+    let step = run(&mut overlay, "INSERT OR ROLLBACK INTO t(id, x) VALUES(1, 'b')");
+    assert!(!step.open);
+    assert_eq!(error_of(step).code, Code::Constraint);
 }
 
 #[test]
 fn deferred_foreign_keys_are_checked_at_the_commit() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"]));
-    let mut branch = begin(&mut lab);
-    assert_eq!(refusal(run(&mut branch, "INSERT INTO c VALUES(1)")).code, Code::Constraint);
-    run(&mut branch, "PRAGMA defer_foreign_keys = ON").result.unwrap();
-    run(&mut branch, "INSERT INTO c VALUES(1)").result.unwrap();
-    assert_eq!(branch.check_commit().unwrap_err().code, Code::Constraint);
-    run(&mut branch, "INSERT INTO t(id) VALUES(1)").result.unwrap();
-    branch.check_commit().unwrap();
-    lab.append(Operation::Transaction(branch.into_transaction()));
-    // In the same batch the next operation has its own rules again.
+    let mut overlay = begin(&mut lab);
+    assert_eq!(error_of(run(&mut overlay, "INSERT INTO c VALUES(1)")).code, Code::Constraint);
+    run(&mut overlay, "PRAGMA defer_foreign_keys = ON").result.unwrap();
+    run(&mut overlay, "INSERT INTO c VALUES(1)").result.unwrap();
+    assert_eq!(overlay.check_commit().unwrap_err().code, Code::Constraint);
+    run(&mut overlay, "INSERT INTO t(id) VALUES(1)").result.unwrap();
+    overlay.check_commit().unwrap();
+    lab.append(Operation::Transaction(overlay.into_transaction()));
+    // The next operation in the same batch gets the default rules again.
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)", "INSERT INTO t(id) VALUES(2)"]));
     let applied = lab.catch_up(10);
     check_committed(&applied[0]);
@@ -283,12 +283,12 @@ fn deferred_foreign_keys_are_checked_at_the_commit() {
 }
 
 #[test]
-fn a_transaction_without_foreign_keys_may_violate_them() {
+fn transaction_may_disable_foreign_keys() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"]));
-    let mut branch = lab.engine().readers().branch(&name("shop"), false, Counters::default(), EXECUTION).unwrap();
-    run(&mut branch, "INSERT INTO c VALUES(1)").result.unwrap();
-    lab.append(Operation::Transaction(branch.into_transaction()));
+    let mut overlay = lab.engine().readers().overlay(&name("shop"), false, Counters::default(), EXECUTION).unwrap();
+    run(&mut overlay, "INSERT INTO c VALUES(1)").result.unwrap();
+    lab.append(Operation::Transaction(overlay.into_transaction()));
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)"]));
     let applied = lab.catch_up(10);
     check_committed(&applied[0]);
@@ -296,39 +296,41 @@ fn a_transaction_without_foreign_keys_may_violate_them() {
 }
 
 #[test]
-fn time_randomness_and_counters_are_those_that_the_client_saw() {
+fn commit_reproduces_time_randomness_and_counters() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE log(at DEFAULT CURRENT_TIMESTAMP, r DEFAULT (random()), n, id)"]));
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "INSERT INTO t(id, x) VALUES(41, 1)").result.unwrap();
-    run(&mut branch, "INSERT INTO log(n, id) VALUES(changes() + total_changes(), last_insert_rowid())").result.unwrap();
-    let seen = rows(&mut branch, "SELECT * FROM log");
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(id, x) VALUES(41, 1)").result.unwrap();
+    run(&mut overlay, "INSERT INTO log(n, id) VALUES(changes() + total_changes(), last_insert_rowid())")
+        .result
+        .unwrap();
+    let seen = rows(&mut overlay, "SELECT * FROM log");
     assert_eq!(seen[0][0], Value::Text("2000-01-01 00:00:00".to_owned()));
     lab.one(sql("shop", &["INSERT INTO t(x) VALUES(99)"]));
-    check_committed(&commit(&mut lab, branch));
+    check_committed(&commit(&mut lab, overlay));
     assert_eq!(lab.rows("shop", "SELECT * FROM log"), seen);
 }
 
 #[test]
-fn a_database_that_was_replaced_is_another_one() {
+fn commit_fails_after_database_is_replaced_or_dropped() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "CREATE TABLE new(x)").result.unwrap();
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "CREATE TABLE new(x)").result.unwrap();
     lab.one(upload("shop", None, InsertMode::Replace));
-    check_code(&commit(&mut lab, branch), Code::Conflict);
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "CREATE TABLE new(x)").result.unwrap();
+    check_code(&commit(&mut lab, overlay), Code::Conflict);
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "CREATE TABLE new(x)").result.unwrap();
     lab.one(delete("shop"));
-    check_code(&commit(&mut lab, branch), Code::DatabaseNotFound);
+    check_code(&commit(&mut lab, overlay), Code::DatabaseNotFound);
 }
 
 #[test]
-fn a_transaction_that_was_given_up_cannot_be_committed_later() {
+fn aborted_transaction_cannot_be_committed_later() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
-    run(&mut branch, "INSERT INTO t(x) VALUES(1)").result.unwrap();
-    let transaction = branch.into_transaction();
-    let given_up = Transaction { steps: vec![], ..transaction.clone() };
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(x) VALUES(1)").result.unwrap();
+    let transaction = overlay.into_transaction();
+    let aborted = Transaction { steps: vec![], ..transaction.clone() };
     let request = Digest::of(b"the transaction");
     let mut send = |transaction: Transaction| {
         let operation = Operation::Transaction(transaction);
@@ -343,33 +345,33 @@ fn a_transaction_that_was_given_up_cannot_be_committed_later() {
         })));
         lab.catch_up(1).pop().unwrap()
     };
-    for transaction in [given_up, transaction] {
+    for transaction in [aborted, transaction] {
         check_code(&send(transaction), Code::TransactionNotFound);
     }
     assert_eq!(count(&mut lab), Value::Integer(0));
 }
 
 #[test]
-fn a_branch_is_bounded() {
+fn overlay_size_and_time_are_bounded() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE big(x)"]));
-    let mut branch = begin(&mut lab);
+    let mut overlay = begin(&mut lab);
     let insert = "INSERT INTO big SELECT zeroblob(1000000) FROM (VALUES(1),(2),(3),(4),(5),(6),(7),(8),(9),(10))";
-    let answered = (0..20).map(|_| run(&mut branch, insert)).find(|answered| answered.result.is_err()).unwrap();
-    assert!(!answered.open);
-    assert_eq!(refusal(answered).code, Code::TooLarge);
-    drop(branch);
-    let mut branch = begin(&mut lab);
+    let step = (0..20).map(|_| run(&mut overlay, insert)).find(|step| step.result.is_err()).unwrap();
+    assert!(!step.open);
+    assert_eq!(error_of(step).code, Code::TooLarge);
+    drop(overlay);
+    let mut overlay = begin(&mut lab);
     let endless = "WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s) SELECT count(*) FROM s";
-    let answered = branch.run(statement(endless, vec![]), ResultParts::ALL, MOMENT, Duration::from_millis(20));
-    assert_eq!(refusal(answered).code, Code::RequestTimeout);
+    let step = overlay.run(statement(endless, vec![]), ResultParts::ALL, STAMP, Duration::from_millis(20));
+    assert_eq!(error_of(step).code, Code::RequestTimeout);
 }
 
 #[test]
 fn users_cannot_read_the_pages_of_a_database() {
     let mut lab = shop();
-    let mut branch = begin(&mut lab);
+    let mut overlay = begin(&mut lab);
     let pages = "SELECT data FROM sqlite_dbpage";
-    assert_eq!(refusal(run(&mut branch, pages)).code, Code::StatementDenied);
+    assert_eq!(error_of(run(&mut overlay, pages)).code, Code::StatementDenied);
     check_code(&lab.one(sql("shop", &[pages])), Code::StatementDenied);
 }

@@ -1,4 +1,4 @@
-//! VACUUM.
+//! Tests of VACUUM.
 
 use d3b_sqlite::testing::fail_writes_after;
 
@@ -16,11 +16,11 @@ fn with_free_pages() -> Lab {
     lab
 }
 
-/// Stores what a second VACUUM would change.
+/// Stores a value that a second VACUUM would change.
 const STORE_VERSION: &str = "INSERT INTO t SELECT * FROM pragma_schema_version";
 
 #[test]
-fn the_files_shrink_and_rowids_stay() {
+fn vacuum_shrinks_files_and_preserves_rowids() {
     let mut lab = with_free_pages();
     let path = crate::database::path(&lab.databases(), lab.id("shop"));
     let bytes = || [&path, &d3b_sqlite::wal_index::log_path(&path)].map(|it| it.metadata().unwrap().len());
@@ -30,11 +30,11 @@ fn the_files_shrink_and_rowids_stay() {
     assert!(!path.with_extension("vacuum.tmp").exists());
     play(&mut lab, &format!("{STORE_VERSION}\n SELECT 1 && VACUUM !> batch\n VACUUM INTO 'x' !> another file"));
     lab.budget = Some(WriteBudget { bytes: 1_000, database: 1 << 20 });
-    play(&mut lab, "VACUUM main !> the disks have");
+    play(&mut lab, "VACUUM main !> of free space");
 }
 
 #[test]
-fn it_happens_once_wherever_the_disk_fails() {
+fn vacuum_is_applied_once_despite_write_failures() {
     let mut first = with_free_pages();
     let before = first.log.len();
     play(&mut first, &format!("VACUUM\n{STORE_VERSION}"));
@@ -53,5 +53,5 @@ fn it_happens_once_wherever_the_disk_fails() {
             return assert!(writes > 30, "{writes}");
         }
     }
-    panic!("no VACUUM has ended");
+    panic!("VACUUM never completed");
 }

@@ -1,9 +1,9 @@
-//! libsql's vectors. The expected rows are those of the npm package libsql 0.5.29.
+//! Tests of libsql's vector functions. The expected rows come from the npm package libsql 0.5.29.
 
 use super::*;
 
 #[test]
-fn functions_answer_as_in_libsql() {
+fn functions_match_libsql() {
     play(
         &mut Lab::with_database("shop"),
         "SELECT hex(vector('[1,2]')), hex(vector64('[1,2]')) => 0000803F00000040|000000000000F03F000000000000004002
@@ -24,7 +24,7 @@ fn functions_answer_as_in_libsql() {
 }
 
 #[test]
-fn an_index_finds_the_nearest_rows_and_keeps_other_shapes_out() {
+fn index_finds_nearest_rows_and_rejects_mismatched_vectors() {
     play(
         &mut Lab::with_database("shop"),
         "CREATE TABLE m(t, e F32_BLOB(2))

@@ -1,4 +1,4 @@
-//! Entries that the cluster has voided, and [`crate::Engine::has_applied`].
+//! Tests of voided entries and [`crate::Engine::has_applied`].
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn void_last(lab: &mut Lab) {
 }
 
 #[test]
-fn a_voided_entry_is_rejected_and_changes_nothing() {
+fn voided_entry_is_rejected_and_has_no_effect() {
     let apply = |batch: usize| {
         let mut lab = lab();
         lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -23,12 +23,12 @@ fn a_voided_entry_is_rejected_and_changes_nothing() {
         void_last(&mut lab);
         lab.append(create("other"));
         void_last(&mut lab);
-        // The client sends it again.
+        // The client retries.
         lab.append_keyed("poison", sql("shop", &[INSERT]));
         let applied = lab.catch_up(batch);
-        let refused = applied[1].slot;
+        let rejected = applied[1].slot;
         applied[1..].iter().for_each(|applied| check_code(applied, Code::Voided));
-        assert_eq!(applied[3].executed_at, refused);
+        assert_eq!(applied[3].executed_at, rejected);
         assert_eq!(lab.value("shop", "SELECT group_concat(x) FROM t"), Value::Text("1".to_owned()));
         // Another replica's catalogue may have committed the entry before it was voided, so the database exists.
         assert_eq!(
@@ -41,7 +41,7 @@ fn a_voided_entry_is_rejected_and_changes_nothing() {
 }
 
 #[test]
-fn a_database_knows_whether_it_has_applied_an_entry() {
+fn has_applied_reflects_database_state() {
     let mut lab = lab();
     lab.append(sql("shop", &[INSERT]));
     lab.append(create("other"));
@@ -59,13 +59,13 @@ fn a_database_knows_whether_it_has_applied_an_entry() {
 }
 
 #[test]
-fn a_replacement_that_is_voided_after_the_catalogue_committed_it_keeps_the_old_rows() {
+fn replacement_voided_after_catalogue_commit_keeps_old_rows() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES('precious')"])));
     let image = lab.blob(&database_file("CREATE TABLE u(x)"));
     let replace = upload("shop", Some(image), InsertMode::Replace);
     lab.append_keyed("once", replace.clone());
-    // The process dies while it builds the file.
+    // The process crashes while building the file.
     lab.slow = Some(DatabaseId::derive(&name("shop"), "once\x006"));
     assert_eq!(lab.pull(1).applied, []);
     lab.restart();

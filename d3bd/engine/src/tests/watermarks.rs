@@ -21,11 +21,11 @@ fn filled() -> (Lab, DatabaseId, PathBuf) {
     (lab, id, path)
 }
 
-/// Restarts as after `kill -9`. `damage` changes the copy of a file in between.
-fn crash(lab: &mut Lab, path: &Path, damage: impl FnOnce(&Path)) {
+/// Restarts as after `kill -9`, after `corruption` has modified the copy of a file.
+fn crash(lab: &mut Lab, path: &Path, corruption: impl FnOnce(&Path)) {
     let copy = TempDir::new().unwrap();
     copy_directory(&lab.databases(), copy.path());
-    damage(&copy.path().join(path.file_name().unwrap()));
+    corruption(&copy.path().join(path.file_name().unwrap()));
     lab.restart_from(copy.path());
 }
 
@@ -80,29 +80,29 @@ fn check_healed(lab: &mut Lab, rows: i64) {
 }
 
 #[test]
-fn a_regressed_file_serves_nothing() {
+fn regressed_file_serves_nothing() {
     struct Unpaced;
     impl ScrubPace for Unpaced {
         fn read(&self, _: u64) -> bool {
             true
         }
     }
-    for damage in [truncate_wal, delete_wal] {
+    for corruption in [truncate_wal, delete_wal] {
         let (mut lab, id, path) = filled();
-        crash(&mut lab, &path, damage);
+        crash(&mut lab, &path, corruption);
         let readers = lab.engine().readers();
         let db = name("shop");
         let to = lab.directory.path().join("copy");
         check_unreadable(&mut lab);
         assert_eq!(readers.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
-        let branch = readers.branch(&db, true, Counters::default(), EXECUTION);
-        assert_eq!(branch.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
+        let overlay = readers.overlay(&db, true, Counters::default(), EXECUTION);
+        assert_eq!(overlay.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
         let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
         assert!(matches!(copied, Err(SnapshotError::Corrupt { .. })), "{copied:?}");
-        assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Unread(_)));
+        assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Skipped(_)));
         assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::FingerprintRead::Unserved)]));
         check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
-        readers.serve_remains(id);
+        readers.allow_degraded_reads(id);
         check_unreadable(&mut lab);
         results(&lab.one(sql("other", INSERT)));
     }
@@ -124,7 +124,7 @@ fn replay_includes_the_entries_that_arrived_while_fenced() {
 }
 
 #[test]
-fn replay_from_a_log_that_lacks_entries_is_refused() {
+fn rejects_replay_from_incomplete_log() {
     let (mut lab, id, path) = filled();
     crash(&mut lab, &path, truncate_wal);
     check_unreadable(&mut lab);
@@ -134,7 +134,7 @@ fn replay_from_a_log_that_lacks_entries_is_refused() {
 }
 
 #[test]
-fn replay_skips_repetitions_from_before_the_checkpoint() {
+fn replay_skips_duplicates_from_before_the_checkpoint() {
     let (mut lab, ..) = filled();
     for number in [1, 1, 2, 1] {
         lab.append_numbered(number, 1, sql("shop", INSERT));
@@ -145,13 +145,13 @@ fn replay_skips_repetitions_from_before_the_checkpoint() {
 }
 
 #[test]
-fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
+fn ignores_wal_truncated_after_its_checkpoint() {
     let (mut lab, _, path) = filled();
     // These are after the stored watermark, and only the last one changes the page of `late`.
     lab.one(sql("shop", &["CREATE TABLE late(n)", "INSERT INTO late VALUES(0)"]));
     (0..3 * ROWS).for_each(|_| drop(lab.one(sql("shop", INSERT))));
     lab.one(sql("shop", &["UPDATE late SET n = n + 1"]));
-    lab.engine().readers().fold_log(&name("shop")).unwrap();
+    lab.engine().readers().checkpoint_wal(&name("shop")).unwrap();
     crash(&mut lab, &path, truncate_wal);
     lab.catch_up(100);
     assert_eq!(lab.value("shop", "SELECT n FROM late"), Value::Integer(1));
@@ -159,21 +159,21 @@ fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
 }
 
 #[test]
-fn a_wal_frame_that_is_corrupted_while_running_is_replayed() {
+fn replays_wal_frame_corrupted_at_runtime() {
     let (mut lab, id, path) = filled();
     let mut wal = fs::read(log_path(&path)).unwrap();
     *wal.last_mut().unwrap() ^= 1;
     fs::write(log_path(&path), wal).unwrap();
     check_unreadable(&mut lab);
-    for (id, problem) in lab.engine().take_corrupt() {
-        lab.engine().set_corrupt(id, problem).unwrap();
+    for (id, reason) in lab.engine().take_corrupt() {
+        lab.engine().set_corrupt(id, reason).unwrap();
     }
     replay(&mut lab, id, 1).unwrap();
     check_healed(&mut lab, ROWS);
 }
 
 #[test]
-fn a_regression_is_detected_when_a_closed_database_is_reopened() {
+fn detects_regression_on_reopen() {
     for by_writer in [false, true] {
         let (mut lab, id, path) = filled();
         // No checkpoint covers this entry.
@@ -196,7 +196,7 @@ fn a_regression_is_detected_when_a_closed_database_is_reopened() {
 }
 
 #[test]
-fn a_crash_while_the_replayed_copy_is_installed_loses_nothing() {
+fn recovers_from_crash_while_installing_replayed_copy() {
     let (mut lab, id, path) = filled();
     crash(&mut lab, &path, truncate_wal);
     check_unreadable(&mut lab);
@@ -214,15 +214,15 @@ fn a_crash_while_the_replayed_copy_is_installed_loses_nothing() {
 }
 
 #[test]
-fn a_truncated_catalogue_wal_loses_nothing() {
-    for damage in [truncate_wal, delete_wal] {
+fn recovers_from_truncated_catalogue_wal() {
+    for corruption in [truncate_wal, delete_wal] {
         let (mut lab, ..) = filled();
         (0..6).for_each(|number| drop(lab.one(create(&format!("db{number}")))));
         lab.one(upload("other", None, InsertMode::Replace));
         lab.engine().checkpoint().unwrap();
         let before = lab.fingerprints();
         let path = crate::database::path(&lab.databases(), DatabaseId::catalogue());
-        crash(&mut lab, &path, damage);
+        crash(&mut lab, &path, corruption);
         lab.catch_up(100);
         assert_eq!(lab.fingerprints(), before);
     }
@@ -230,7 +230,7 @@ fn a_truncated_catalogue_wal_loses_nothing() {
 
 /// A restore opens the copies of a backup with an engine, whose catalogue has the watermarks of the replica that took it.
 #[test]
-fn a_snapshot_with_an_old_copy_is_not_restored() {
+fn rejects_snapshot_with_stale_copy() {
     let (mut lab, id, _) = filled();
     let restored = TempDir::new().unwrap();
     let path = |id| crate::database::path(restored.path(), id);

@@ -1,4 +1,4 @@
-//! The requests about whole databases: to list, describe, export, create, replace and drop them.
+//! Operations on whole databases: list, describe, export, create, replace and drop.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,19 +17,19 @@ use futures_util::Stream;
 
 use super::reads::run_cancellable;
 use super::statements::StatementKind;
-use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
-use crate::api::fair_share::Share;
+use super::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, holding};
+use crate::api::fair_share::Permit;
 use crate::error::io_error;
-use crate::storage::copies::Temporary;
+use crate::storage::copies::TempFile;
 
-/// About how many bytes of changes are read at once.
+/// Approximate size of one page of changes, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// How many bytes of a download are read and verified at once; a multiple of every page size.
-const EXPORT_PIECE_BYTES: u64 = 256 << 10;
+/// Number of bytes of an export to read and verify at a time. A multiple of every SQLite page size.
+const EXPORT_CHUNK_BYTES: u64 = 256 << 10;
 
-/// How long the check of an uploaded database may take. It may wait as long before it begins.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(1800);
+/// Time limit for validating an uploaded database. Waiting for a permit has the same limit.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Lists, describes, creates and drops databases.
 #[derive(Clone, Copy)]
@@ -38,20 +38,22 @@ pub struct DatabaseApi<'h> {
 }
 
 impl DatabaseApi<'_> {
-    /// Lists the databases that a page selects.
+    /// Lists one page of databases.
     ///
     /// # Errors
-    /// The cluster cannot answer.
+    ///
+    /// Fails if the cluster is unavailable.
     pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
         self.handle.wait_until_fresh(options, None).await?;
         self.read_list(page, options.deadline).await
     }
 
-    /// As [`Self::list`], but the level only holds for the catalogue. A database that is busy with a long write is listed as it
-    /// was before that write.
+    /// Like [`Self::list`], but the consistency level applies only to the catalogue. A database with a long write in
+    /// progress is listed in its state before that write.
     ///
     /// # Errors
-    /// The cluster cannot answer.
+    ///
+    /// Fails if the cluster is unavailable.
     pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
         self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
         self.handle.wait_for_recent(None).await;
@@ -65,7 +67,8 @@ impl DatabaseApi<'_> {
     /// Describes one database.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
@@ -74,10 +77,11 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// As [`Self::info`], with [`DatabaseInfo::missing`]. That takes the longer the larger the schema is.
+    /// Like [`Self::info`], but also computes [`DatabaseInfo::missing`], at a cost that grows with the schema.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
@@ -90,7 +94,8 @@ impl DatabaseApi<'_> {
     /// Returns a database's schema.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
@@ -99,10 +104,11 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Runs reads that see the same state of a database, without the log.
+    /// Runs several reads against the same database snapshot, without writing to the log.
     ///
     /// # Errors
-    /// A statement is wrong or writes, or the cluster cannot answer.
+    ///
+    /// Fails if a statement is invalid or not read-only, or if the cluster is unavailable.
     pub async fn read_batch(
         self,
         db: DatabaseName,
@@ -118,25 +124,32 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Returns the outcome of the request with an idempotency key.
+    /// Looks up the outcome of a request by its idempotency key.
     ///
     /// # Errors
-    /// `not-found` if no request with this key was executed yet, or if the database has dropped the key since.
+    ///
+    /// Returns `not-found` if no request with this key has been executed, or if the key has expired.
     pub async fn request_outcome(
         self,
         db: DatabaseName,
         key: IdempotencyKey,
         options: ReadOptions,
-    ) -> Result<Recorded, ApiError> {
+    ) -> Result<StoredRequest, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 let stored = readers.describe().request(db, &key).map_err(|rejection| about(db, rejection))?;
                 let Some(stored) = stored else {
-                    return Err(ApiError::new(Code::NotFound, "no request with this key was executed here")
-                        .with_hint("it may still be under way, or its key was dropped after 24 hours")
-                        .with_db(db.as_str()));
+                    return Err(ApiError::new(
+                        Code::NotFound,
+                        "no request with this idempotency key has been executed",
+                    )
+                    .with_hint(
+                        "the request may still be in flight, or its key may have expired (keys are kept for \
+                             24 hours)",
+                    )
+                    .with_db(db.as_str()));
                 };
-                Ok(Recorded {
+                Ok(StoredRequest {
                     key,
                     slot: stored.slot,
                     time: d3b::time::rfc3339(stored.time_ms),
@@ -146,40 +159,44 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Makes a consistent copy of a database, without d3b's own tables.
+    /// Creates a consistent copy of a database, excluding d3b's internal tables.
     ///
     /// # Errors
-    /// `db-not-found`, `disk-full`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found` or `disk-full`, or fails if the cluster is unavailable.
     pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
-        let place = place(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
+        let permit = acquire_permit(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
         let blobs = self.handle.parts().blobs.clone();
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
-                blobs.room().and_then(|room| room.for_file(size)).map_err(io_error)?;
-                let copy = Temporary::new(&blobs);
+                blobs.space().and_then(|space| space.for_file(size)).map_err(io_error)?;
+                let copy = TempFile::new(&blobs);
                 let slot = readers.progress().committed(db);
                 let suspended_indexes = readers.export(db, &copy.0, token).map_err(|rejection| about(db, rejection))?;
-                // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
+                // Dropping `copy` unlinks the file. The open handle keeps it readable until the download finishes.
                 let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
                 let size = file.size();
-                Ok(ExportedFile { file, size, slot, suspended_indexes, place })
+                Ok(ExportedFile { file, size, slot, suspended_indexes, permit })
             })
             .await
     }
 
-    /// Makes a database keep its changes from now on, or drop them. Returns the slot from which on it does.
+    /// Enables or disables change data capture for a database. Returns the slot at which the setting takes effect.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
         Ok(self.handle.write(Operation::KeepChanges { db, keep }, options).await?.slot)
     }
 
-    /// The changes of a database from a slot on, as far as this replica has applied it.
+    /// Reads a page of locally applied changes, starting at slot `from`.
     ///
     /// # Errors
-    /// `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep these any more.
+    ///
+    /// Returns `precondition` if change data capture is disabled, or `slot-compacted` if the changes are no longer
+    /// retained.
     pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
         let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
         self.handle
@@ -189,10 +206,11 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Checks a shape against the schema.
+    /// Validates a shape against the schema.
     ///
     /// # Errors
-    /// The shape does not fit, or the cluster cannot answer.
+    ///
+    /// Fails if the shape does not match the schema, or if the cluster is unavailable.
     pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
@@ -201,10 +219,12 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Reads what follows an offset of a shape. `encode` gets it on a thread for blocking work.
+    /// Reads the page of a shape that follows `offset`, and runs `encode` on it on a blocking thread.
     ///
     /// # Errors
-    /// `slot-compacted` if the client must begin anew; `precondition` if the database does not keep its changes.
+    ///
+    /// Returns `slot-compacted` if the client must resync from scratch, or `precondition` if change data capture is
+    /// disabled.
     pub async fn read_shape<T: Send + 'static>(
         self,
         db: DatabaseName,
@@ -221,11 +241,12 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Creates the database `name` from an uploaded database file, or an empty one without `blob`.
+    /// Creates the database `name` from an uploaded file, or an empty database if `blob` is `None`.
     ///
     /// # Errors
-    /// `not-a-database` if d3b cannot serve the file, `exists` if `mode` does not allow to replace a database, or the
-    /// cluster cannot answer.
+    ///
+    /// Returns `not-a-database` if d3b cannot serve the file, or `exists` if the database exists and `mode` forbids
+    /// replacing it. Also fails if the cluster is unavailable.
     pub async fn upload(
         self,
         name: DatabaseName,
@@ -233,19 +254,20 @@ impl DatabaseApi<'_> {
         blob: Option<BlobReference>,
         mode: InsertMode,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, ApiError> {
-        refuse_catalogue(&name)?;
-        let _kept = blob.as_ref().map(|blob| self.handle.parts().keep_blob(blob)).transpose()?;
+    ) -> Result<WriteResponse, ApiError> {
+        fence_catalogue(&name)?;
+        let _pin = blob.as_ref().map(|blob| self.handle.parts().pin_blob(blob)).transpose()?;
         let options = match &blob {
-            Some(blob) => self.check_file(blob, options).await.map_err(|problem| problem.with_db(name.as_str()))?,
+            Some(blob) => self.check_file(blob, options).await.map_err(|error| error.with_db(name.as_str()))?,
             None => options,
         };
         if mode == InsertMode::Replace {
-            // A replacement inherits the media and the idempotency keys of the old database, so it must be able to read them.
+            // A replacement inherits the old database's media and idempotency keys, so the old database must be
+            // readable.
             let hint = "to start over, drop the database, which also deletes its media, and upload the file again";
-            let explain = |problem: ApiError| match problem.code {
-                Code::DatabaseFenced => problem.with_hint(hint),
-                _ => problem,
+            let explain = |error: ApiError| match error.code {
+                Code::DatabaseFenced => error.with_hint(hint),
+                _ => error,
             };
             self.handle.check_served(&name, options.deadline).await.map_err(explain)?;
         }
@@ -257,26 +279,28 @@ impl DatabaseApi<'_> {
     /// Drops a database and its media files.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
-    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, ApiError> {
-        refuse_catalogue(&name)?;
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        fence_catalogue(&name)?;
         // The request would have been relayed if another replica served the database.
         let discard_keys = !self.handle.relay().serves(Some(&name)).await;
         self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name, discard_keys }), options).await
     }
 
-    /// Executes a raw client's `INSERT INTO tables ...`, which comes with a database file.
+    /// Executes a raw client's `INSERT INTO tables ...`, which is accompanied by a database file.
     ///
     /// # Errors
-    /// As [`Self::upload`]; `bad-request` for a statement that does not insert exactly one row with this file id.
+    ///
+    /// Same as [`Self::upload`]. Returns `bad-request` unless the statement inserts exactly one row with this file ID.
     pub async fn raw_upload(
         self,
         statement: Statement,
         file_id: FileId,
         blob: BlobReference,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, ApiError> {
-        let _kept = self.handle.parts().keep_blob(&blob)?;
+    ) -> Result<WriteResponse, ApiError> {
+        let _pin = self.handle.parts().pin_blob(&blob)?;
         let options = self.check_file(&blob, options).await?;
         self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
     }
@@ -284,37 +308,39 @@ impl DatabaseApi<'_> {
     /// Executes a raw client's `DELETE FROM tables ...`.
     ///
     /// # Errors
-    /// As [`Self::delete`]; `bad-request` for a statement that does not delete exactly one row with this file id.
+    ///
+    /// Same as [`Self::delete`]. Returns `bad-request` unless the statement deletes exactly one row with this file ID.
     pub async fn raw_delete(
         self,
         statement: Statement,
         file_id: FileId,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, ApiError> {
+    ) -> Result<WriteResponse, ApiError> {
         self.handle.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
-    /// Checks an uploaded file before its operation is proposed. If the check fails, nothing refers to the file, so
-    /// garbage collection deletes it. The time of the check does not count for the write: the returned options have a
-    /// later deadline.
+    /// Validates an uploaded file before its operation is proposed, and extends the write deadline by the time this
+    /// took. A rejected file is unreferenced, so garbage collection deletes it.
     async fn check_file(self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, ApiError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.check_database(blob).await?;
-        Ok(WriteOptions { deadline: options.deadline + begun.elapsed(), ..options })
+        Ok(WriteOptions { deadline: options.deadline + started.elapsed(), ..options })
     }
 
     /// Checks that an uploaded file is a database that d3b can serve.
     ///
     /// # Errors
-    /// `not-a-database`; `overloaded` or `request-timeout` if the check does not begin or end in time.
+    ///
+    /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
     async fn check_database(self, blob: &BlobReference) -> Result<(), ApiError> {
         let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
             return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
-        let place = place(&self.handle.inner.limits.checks, Some(Instant::now() + CHECK_TIME_MAX)).await?;
+        let permit =
+            acquire_permit(&self.handle.inner.limits.checks, Some(Instant::now() + VALIDATION_TIMEOUT)).await?;
         let directory = self.handle.parts().blobs.temporary_directory().to_owned();
-        run_cancellable(Instant::now() + CHECK_TIME_MAX, move |token| {
-            let _place = place;
+        run_cancellable(Instant::now() + VALIDATION_TIMEOUT, move |token| {
+            let _permit = permit;
             let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
             d3b_engine::check_upload(&path, scratch.path(), token)
                 .map_err(|error| ApiError::from(error.into_rejection()))
@@ -323,63 +349,62 @@ impl DatabaseApi<'_> {
     }
 }
 
-/// What the database remembers of a request with an idempotency key.
+/// The stored outcome of a request with an idempotency key.
 #[derive(Debug)]
-pub struct Recorded {
+pub struct StoredRequest {
     pub key: IdempotencyKey,
     /// The slot of the log entry that executed the request.
     pub slot: Slot,
-    /// Log time at that slot, in RFC 3339.
+    /// Log time at that slot, in RFC 3339 format.
     pub time: String,
     pub outcome: Outcome,
 }
 
-/// A copy of a database that is sent to a client. The file is already unlinked, so its space is free once it is closed.
+/// A database copy being sent to a client. The file is already unlinked, so closing it frees its space.
 #[derive(Debug)]
 pub struct ExportedFile {
     file: VerifiedFile,
-    /// In bytes.
+    /// File size in bytes.
     pub size: u64,
     /// The copy contains every entry up to this slot.
     pub slot: Slot,
-    /// The indexes that are empty in the copy, because their entries depend on the build of SQLite.
+    /// Indexes that are left empty in the copy because their contents depend on the SQLite build.
     pub suspended_indexes: Vec<String>,
-    place: Share,
+    permit: Permit,
 }
 
 impl ExportedFile {
-    /// The bytes of the copy.
+    /// Streams the file's contents.
     pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
         let next = |(file, offset): (VerifiedFile, u64)| async move {
             if offset >= file.size() {
                 return Ok(None);
             }
             let read = move || {
-                let mut piece = vec![0; (file.size() - offset).min(EXPORT_PIECE_BYTES) as usize];
-                file.read_pages(&mut piece, offset)?;
-                Ok(Some((piece.into(), (file, offset + EXPORT_PIECE_BYTES))))
+                let mut chunk = vec![0; (file.size() - offset).min(EXPORT_CHUNK_BYTES) as usize];
+                file.read_pages(&mut chunk, offset)?;
+                Ok(Some((chunk.into(), (file, offset + EXPORT_CHUNK_BYTES))))
             };
             crate::tasks::blocking::blocking(read).await?
         };
-        holding(self.place, futures_util::stream::try_unfold((self.file, 0), next))
+        holding(self.permit, futures_util::stream::try_unfold((self.file, 0), next))
     }
 }
 
-/// Makes the id that raw clients find in `tables.fileid`: a file name, or a digest if the database's name is too long
-/// for that.
+/// Returns the ID that raw clients see in `tables.fileid`: a file name, or a digest if the database name is too long.
 pub(crate) fn file_id(name: &DatabaseName) -> FileId {
     FileId::new(format!("{name}.sqlite3"))
         .or_else(|_| FileId::new(Digest::of(name.as_str().as_bytes()).to_string()))
-        .expect("a digest is a valid file id")
+        .expect("a digest is a valid file ID")
 }
 
-pub(crate) fn refuse_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
+pub(crate) fn fence_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
     if name.is_catalogue() {
         return Err(ApiError::new(
             Code::Forbidden,
-            "schemas is the catalogue: it cannot be uploaded, replaced or dropped",
+            "schemas is the catalogue and cannot be uploaded, replaced or dropped",
         )
-        .with_hint("upload under another name")
+        .with_hint("use a different database name")
         .with_db(name.as_str()));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The state of this replica: its view of the cluster, and whether it is ready.
+//! Cluster status as seen by this replica, and the readiness check.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,11 +9,12 @@ use d3b::{ApiError, Code, Slot};
 use super::{Handle, unavailable};
 use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
 
-/// A replica that has just started hears from all running members within this time.
-const MEETING_MAX: Duration = Duration::from_secs(3);
+/// A newly started replica hears from every running member within this time.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Handle {
-    /// Returns the driver's current status. Without this request the published status may be some milliseconds old.
+    /// Returns the driver's current status. Forces a publish, because the published status can be a few milliseconds
+    /// old.
     pub(crate) fn status(&self) -> Arc<DriverStatus> {
         self.parts().events.publish();
         Arc::clone(&self.parts().status.borrow())
@@ -42,7 +43,7 @@ impl Handle {
                 failed: member.failed.iter().map(|slot| slot.0).collect(),
                 disk_full: member.is_disk_full,
                 sqlite: member.sqlite.map(|standing| standing.release.to_string()),
-                relays: member.sqlite.is_some_and(|standing| !standing.is_witness),
+                relays: member.sqlite.is_some_and(|standing| !standing.is_authoritative),
             }
         });
         let corrupt = parts.readers.corrupt();
@@ -67,40 +68,48 @@ impl Handle {
                 .collect(),
             backup: parts.backup.status(),
             sinks: None,
-            media_problem: parts.blobs.bucket().and_then(|bucket| bucket.problem().clone()),
-            complaints: parts.readers.all_complaints(),
+            media_problem: parts.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
+            complaints: parts.readers.integrity_warnings(),
             divergent: status.divergences.iter().map(crate::api::log::describe::divergence).collect(),
             certificates: parts.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }
     }
 
-    /// Checks whether a linearizable read succeeds now and whether this replica votes. Returns the read index.
+    /// Checks that this replica can serve a linearizable read and can vote. Returns the read index.
     ///
     /// # Errors
-    /// This replica is not ready.
+    ///
+    /// Fails if the replica is not ready.
     pub async fn ready(&self) -> Result<Slot, ApiError> {
         self.members().check_member()?;
         self.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
         let slot = self.read_index(deadline).await?;
-        // During a rolling restart, the operator stops the next replica once this one is ready. So this one must vote
-        // by then.
+        // In a rolling restart, the operator stops the next replica as soon as this one is ready, so this one must be
+        // voting by then.
         let mut status = self.parts().status.clone();
-        let answers = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_witness);
-        let is_known = |member: &MemberStatus| member.sqlite.is_some() || self.parts().started.elapsed() > MEETING_MAX;
+        let serves_reads = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_authoritative);
+        let is_known =
+            |member: &MemberStatus| member.sqlite.is_some() || self.parts().started.elapsed() > DISCOVERY_TIMEOUT;
         let relays_for_long = |now: &DriverStatus| {
-            !now.is_comparing && now.members.iter().any(answers) && now.members.iter().all(is_known)
+            !now.is_comparing && now.members.iter().any(serves_reads) && now.members.iter().all(is_known)
         };
         match tokio::time::timeout_at(deadline.into(), status.wait_for(|status| status.start_known)).await {
-            // The next replica may be the last one with the old release of SQLite, which is needed until the new one counts.
-            Ok(Ok(now)) if !now.sqlite.is_witness && !relays_for_long(&now) => Err(unavailable(Unavailable::Release)),
+            // The next replica may be the last one running the old SQLite version, which is needed until the new
+            // version is active.
+            Ok(Ok(now)) if !now.sqlite.is_authoritative && !relays_for_long(&now) => {
+                Err(unavailable(Unavailable::SqliteUpgrade))
+            }
             Ok(_) => Ok(slot),
-            Err(_) => Err(ApiError::new(Code::NotReady, "too few replicas know yet that this one has started")),
+            Err(_) => Err(ApiError::new(
+                Code::NotReady,
+                "this replica's restart has not been acknowledged by enough replicas yet",
+            )),
         }
     }
 
-    /// Refuses a request while this replica is quarantined. Its data differs from the majority's, so that even a stale
-    /// read must not return it.
+    /// Fails while this replica is quarantined. Its data has diverged from the majority, so not even a stale read may
+    /// return it.
     pub(crate) fn check_quarantine(&self) -> Result<(), ApiError> {
         match &self.parts().status.borrow().phase {
             Phase::Quarantined { reason } => Err(unavailable(Unavailable::Quarantined { reason: reason.clone() })),

@@ -1,29 +1,32 @@
-//! Interactive transactions: begun on this replica, and used from any.
+//! Interactive transactions. A transaction is hosted by the replica that started it and can be used through any
+//! replica.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::{
-    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, Rejection, Shown, Slot, Statement, Transaction,
+    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, Rejection, ResultParts, Slot, Statement,
+    Transaction,
 };
 use d3b_driver::{Event, Turn, TurnRequest};
-use d3b_engine::overlay::Answered;
+use d3b_engine::overlay::StepResult;
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use super::{Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, client, place, stopping};
+use super::{Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, client, stopping};
 use crate::api::open_transactions::{
-    BeginOptions, Finished, HeldTurn, TransactionAction, TransactionHost, TransactionId, TransactionReply,
+    BeginOptions, Finished, HeldTurn, StatementRequest, TransactionAction, TransactionHost, TransactionId,
+    TransactionReply,
 };
 use crate::metrics;
 use crate::tasks::blocking::blocking;
 
-/// How long a transaction waits for its turn. Then it goes on without.
-const TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a transaction with a turn waits for the writes before it. They may be lost with the leader.
+/// How long a transaction waits for the write lock before proceeding without it.
+const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the lock holder waits for earlier writes, which may have been lost in a leader failure.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs interactive transactions.
@@ -33,27 +36,23 @@ pub struct TransactionApi<'h> {
 }
 
 impl TransactionApi<'_> {
-    /// Begins a transaction on this replica. Its first statement sees every write that was acknowledged before.
+    /// Starts a transaction on this replica. Its first statement sees every previously acknowledged write.
     ///
     /// # Errors
-    /// `overloaded`, `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `overloaded` or `db-not-found`, or fails if the cluster is unavailable.
     pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         self.handle.check_quarantine()?;
-        self.check_branches(&db, options.deadline).await?;
-        self.handle
-            .parts()
-            .transactions
-            .begin(db.clone(), options)
-            .await
-            .map_err(|problem| problem.with_db(db.as_str()))
+        self.check_transactions_supported(&db, options.deadline).await?;
+        self.handle.parts().transactions.begin(db.clone(), options).await.map_err(|error| error.with_db(db.as_str()))
     }
 
-    /// Checks that a database can have transactions. If this replica does not know it, it may only be behind.
-    async fn check_branches(self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
+    /// Checks that a database supports transactions. If it is not found, catches up and checks again.
+    async fn check_transactions_supported(self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         let check = || {
             let readers = self.handle.parts().readers.clone();
             let db = db.clone();
-            blocking(move || readers.check_branches(&db))
+            blocking(move || readers.check_transactions_supported(&db))
         };
         let checked = match check().await? {
             Err(rejection) if rejection.code == Code::DatabaseNotFound => {
@@ -71,15 +70,17 @@ impl TransactionApi<'_> {
         self.handle.wait_until_fresh(options, Some(db)).await.map(|_| ()).map_err(Rejection::from)
     }
 
-    /// Log time, in milliseconds since 1970: what the leader said last, and the time since then.
+    /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the
+    /// time elapsed since.
     ///
     /// # Errors
-    /// `not-ready`: this replica has not heard a leader yet.
+    ///
+    /// Returns `not-ready` if this replica has not heard from a leader yet.
     pub(crate) fn log_time_ms(self) -> Result<u64, Rejection> {
         let Some((time, at)) = self.handle.status().log_time else {
-            return Err(Rejection::new(Code::NotReady, "no leader has been heard from yet"));
+            return Err(Rejection::new(Code::NotReady, "this replica has not heard from a leader yet"));
         };
-        // Both moments are rounded, and the leader must not be behind.
+        // Both instants are rounded, and the estimate must not be ahead of the leader.
         let elapsed = self.handle.parts().ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
         Ok(time.after(Ticks(elapsed)))
     }
@@ -88,38 +89,43 @@ impl TransactionApi<'_> {
         let ticket = self.handle.ticket();
         let parts = self.handle.parts();
         let now = Instant::now();
-        // Without its turn, the statement must have time left.
-        let deadline = now + TURN_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+        // Leave time to run the statement if the lock is not granted.
+        let deadline = now + WRITE_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
         let db = turn.db.clone();
-        let answer = parts.replies.turns.expect(ticket);
+        let reply = parts.replies.turns.expect(ticket);
         let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.handle.parts().ticks(deadline) };
         parts.send(Event::Turn(request)).ok()?;
-        // If the client goes away while it waits, this ends the request.
+        // Dropping this withdraws the request if the client disconnects while waiting.
         let held = HeldTurn { turn, events: parts.events.clone(), committed: false };
-        let slot = answer.await.flatten()?;
+        let slot = reply.await.flatten()?;
         let deadline = Instant::now() + WRITES_TIMEOUT;
         let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
-        // Without these writes, the transaction is only more likely to be in conflict.
+        // Missing these writes only makes a conflict more likely.
         let _ = self.handle.wait_until_fresh(options, Some(&db)).await;
         Some(held)
     }
 
-    /// Runs a statement in a transaction, on the replica that holds it. The client will get the parts of the answer that are
-    /// `shown`. If it counts its statements, `after` is how many were answered before, so that none runs twice.
+    /// Runs a statement in a transaction, on the replica that hosts it.
+    ///
+    /// `shown` specifies which parts of the result the client will see. `after`, if given, is the number of statements
+    /// that the client has seen complete, and prevents a statement from running twice.
     ///
     /// # Errors
-    /// `transaction-not-found`; `bad-request` if more statements were run than `after`; or the replica that holds the
-    /// transaction cannot be reached.
+    ///
+    /// Returns `transaction-not-found`, or `bad-request` if the statement count differs from `after`. Also fails if the
+    /// hosting replica is unreachable.
     pub async fn run(
         self,
         db: DatabaseName,
         id: &TransactionId,
-        (statement, shown): (Statement, Shown),
+        statement: Statement,
+        shown: ResultParts,
         after: Option<u64>,
         deadline: Instant,
-    ) -> Result<Answered, ApiError> {
+    ) -> Result<StepResult, ApiError> {
         let running = self.handle.inner.running.begin(&db, StatementKind::read(&statement.sql));
-        let reply = self.act(&db, id, TransactionAction::Run { statement, shown, after }, deadline).await;
+        let reply =
+            self.act(&db, id, TransactionAction::Run(StatementRequest { statement, shown, after }), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.end_transaction(&db, id);
             return Err(about(&db, cancelled));
@@ -129,17 +135,18 @@ impl TransactionApi<'_> {
                 if let Ok(result) = &result {
                     running.statement.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
-                Ok(Answered { result, open })
+                Ok(StepResult { result, open })
             }
             Ok(other) => Err(unexpected(&other)),
             Err(rejection) => Err(about(&db, rejection)),
         }
     }
 
-    /// Describes a statement as [`Handle::inspect`] does, with the tables that a transaction has created and dropped.
+    /// Like [`Handle::inspect`], but sees the transaction's uncommitted schema changes.
     ///
     /// # Errors
-    /// The statement is wrong or not allowed, or the transaction is lost.
+    ///
+    /// Fails if the statement is invalid or not allowed, or if the transaction is lost.
     pub async fn inspect(
         self,
         db: DatabaseName,
@@ -156,12 +163,13 @@ impl TransactionApi<'_> {
         self.handle.inspect(db, sql, options).await
     }
 
-    /// Commits a transaction, and returns the slot at which it took effect. A client that did not get the answer can ask
-    /// again, at any replica.
+    /// Commits a transaction and returns the slot at which it took effect. Safe to retry on any replica.
     ///
     /// # Errors
-    /// `conflict`: something that it has read was changed. `constraint`: a deferred foreign key is violated, and the
-    /// transaction goes on. `transaction-not-found`: nothing of it took effect, and nothing will.
+    ///
+    /// * `conflict`: a concurrent write changed data that the transaction read.
+    /// * `constraint`: a deferred foreign key is violated. The transaction stays open.
+    /// * `transaction-not-found`: the transaction did not take effect and never will.
     pub async fn commit(
         self,
         db: DatabaseName,
@@ -176,7 +184,8 @@ impl TransactionApi<'_> {
             }
             Ok(TransactionReply::Finished(Finished::Writes(transaction))) => transaction,
             Ok(other) => return Err(unexpected(&other)),
-            // An earlier request may have committed it. If not, this one makes sure that none will.
+            // An earlier request may have committed it. If not, committing an empty transaction under the same key
+            // ensures that none will.
             Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
                 let counters = Counters::default();
                 let steps = Vec::new();
@@ -192,23 +201,24 @@ impl TransactionApi<'_> {
         let request = Digest::of(id.to_string().as_bytes());
         let options = WriteOptions { key: Some(id.key()), request, author, deadline, counters: Counters::default() };
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
-        if committed.as_ref().is_err_and(|problem| problem.code == Code::Conflict) {
+        if committed.as_ref().is_err_and(|error| error.code == Code::Conflict) {
             self.handle.parts().transactions.note_conflict(&db);
             metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
         }
         self.end_transaction(&db, id);
-        committed.map(|answer| answer.slot)
+        committed.map(|response| response.slot)
     }
 
-    /// Rolls a transaction back.
+    /// Rolls back a transaction.
     ///
     /// # Errors
-    /// The replica that holds it cannot be reached. It rolls the transaction back by itself after some time.
+    ///
+    /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
     pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), ApiError> {
         self.act(&db, id, TransactionAction::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
     }
 
-    /// Lets the replica that holds a committed transaction forget it, without waiting for that.
+    /// Asks the hosting replica to discard the transaction, without waiting.
     fn end_transaction(self, db: &DatabaseName, id: &TransactionId) {
         let handle = self.handle.clone();
         let db = db.clone();
@@ -228,22 +238,22 @@ impl TransactionApi<'_> {
     ) -> Result<TransactionReply, Rejection> {
         let time_max = deadline.saturating_duration_since(Instant::now());
         let parts = self.handle.parts();
-        // Only statements can be cancelled. A commit and the end of a transaction take no time.
-        let request = client::current().filter(|_| matches!(action, TransactionAction::Run { .. }));
+        // Only statements can be cancelled. The other actions finish quickly.
+        let request = client::current().filter(|_| matches!(action, TransactionAction::Run(_)));
         let cancelled = client::cancelled(request.as_deref());
         if id.replica() == parts.replica {
-            return parts.transactions.act(id, db, (time_max, cancelled), action).await;
+            return parts.transactions.act(id, db, time_max, cancelled, action).await;
         }
-        let _place = place(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
+        let _permit = acquire_permit(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
             reply = parts.remote_transactions.act(id, db, time_max, action) => reply,
-            // The other replica still runs the statement to its end or its timeout.
+            // The remote replica still runs the statement until it finishes or times out.
             () = cancelled => Err(timed_out()),
         }
     }
 }
 
-/// A handle that does not keep the replica's parts.
+/// A handle that does not keep the replica alive.
 pub(super) struct WeakHandle(pub Weak<Inner>);
 
 impl WeakHandle {
@@ -275,5 +285,5 @@ impl TransactionHost for WeakHandle {
 }
 
 fn unexpected(reply: &TransactionReply) -> ApiError {
-    ApiError::new(Code::Internal, format!("another replica gave a wrong answer: {reply:?}"))
+    ApiError::new(Code::Internal, format!("unexpected response from another replica: {reply:?}"))
 }

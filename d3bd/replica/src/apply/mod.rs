@@ -1,5 +1,5 @@
-//! The applier gives chosen entries to the engine, and its jobs to a [pool] of threads. It also fetches the files that entries need,
-//! makes [checkpoints], and keeps the blob store tidy.
+//! The applier feeds chosen entries to the engine and runs the engine's jobs on a thread [pool]. It also fetches the
+//! files that entries need, schedules [checkpoints] and garbage-collects the blob store.
 
 mod checkpoints;
 pub(crate) mod crash_marker;
@@ -29,38 +29,38 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::error::Failure;
 use crate::metrics;
 use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
-use crate::storage::disk::{self, Room};
+use crate::storage::disk::{self, DiskSpace};
 use crate::storage::entry_blobs::blobs_needed_by;
-use crate::storage::log::{LogReader, Spare};
+use crate::storage::log::{LogReader, Reserve};
 use crate::storage::snapshot::PublishedSnapshot;
 use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
-use crate::tasks::disk_monitor::Fullness;
+use crate::tasks::disk_monitor::DiskPressure;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::{Clock, Stop};
 use checkpoints::Checkpoints;
-use crash_marker::Marks;
+use crash_marker::CrashMarker;
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
 use gc::Sweeps;
 use missing_files::MissingFiles;
 use replay::Replays;
 
-/// How many bytes of entries are read from the log at once.
+/// Number of bytes of entries to read from the log at a time.
 const CHUNK_BYTES: usize = 4 << 20;
-/// While jobs are left, results wait about this long for their report.
+/// Approximate maximum delay before results are reported while more jobs are pending.
 const ROUND_MAX: Duration = Duration::from_millis(8);
-/// How often a waiting thread looks for work while a search for files is under way, or a database waits.
-const BUSY_LOOK: Duration = Duration::from_millis(20);
-/// The same at other times.
-const IDLE_LOOK: Duration = Duration::from_secs(1);
-/// How long a replica that stops goes on with work that was put off.
-const STOP_MAX: Duration = Duration::from_secs(2);
-/// How often unused databases are closed. A database is closed if nothing was applied to it since the last time.
+/// Poll interval while a file scan is in progress or a database is waiting.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Poll interval when idle.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to keep flushing deferred writes during shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to close idle databases, meaning those with no entries applied during the last interval.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
-/// How long to wait before a blob that no peer could give is asked for again.
+/// Delay before retrying a blob that no peer could provide.
 const FETCH_RETRY: Duration = Duration::from_millis(500);
 
-/// How much of the log is kept, roughly. The log is cut when it exceeds either limit.
+/// Approximate log retention limits. The log is compacted when it exceeds either.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retain {
     pub(crate) bytes: u64,
@@ -71,14 +71,14 @@ pub(crate) struct Retain {
 #[derive(Debug)]
 pub(crate) enum Work {
     Apply(ApplyRange),
-    /// A long job or a sync has ended, a read asks for entries, or a request came.
-    Look,
+    /// Wakes the applier: a long job or a sync has finished, a read needs entries, or a request has arrived.
+    Wake,
 }
 
-/// A decision of the driver that the engine must execute. Unlike an [`ApplierRequest`], it is never refused.
+/// A command from the driver to the engine. Unlike an [`ApplierRequest`], it is never rejected.
 #[derive(Debug)]
 pub(crate) enum EngineOrder {
-    StopServing { database: DatabaseId, problem: String },
+    StopServing { database: DatabaseId, reason: String },
     Void(FailedEntry),
 }
 
@@ -87,15 +87,14 @@ pub(crate) enum EngineOrder {
 pub(crate) enum ApplierRequest {
     /// Make every applied entry durable in the databases. The reply is the last durable slot.
     Checkpoint(tokio::sync::oneshot::Sender<Slot>),
-    /// Make a checkpoint, then cut the log at `upto` or at the highest slot below it that is safe. The reply is the new
-    /// log base.
+    /// Checkpoint, then compact the log up to `upto` or the highest safe slot below it. The reply is the new log base.
     Cut { upto: Slot, reply: tokio::sync::oneshot::Sender<Slot> },
-    /// Begin a copy of all databases.
+    /// Start copying all databases.
     Copy(CopyPurpose),
-    /// Make the entries for a damaged database wait. The reply is the last slot that a copy of it must contain; `None` if it needs
-    /// no repair, or cannot be repaired now.
+    /// Suspend the entries for a corrupt database. The reply is the last slot that a replacement copy must contain, or
+    /// `None` if the database needs no repair or cannot be repaired now.
     BeginRepair { database: DatabaseId, reply: tokio::sync::oneshot::Sender<Option<Slot>> },
-    /// End the repair that began with `after`. See [`Engine::end_repair`].
+    /// Finish the repair that started at `after`. See [`Engine::end_repair`].
     EndRepair {
         database: DatabaseId,
         after: Slot,
@@ -112,55 +111,55 @@ pub(crate) struct ApplierRequests {
 }
 
 impl ApplierRequests {
-    /// Fails if too many requests wait.
+    /// Fails if the request queue is full.
     pub(crate) fn try_send(&self, request: ApplierRequest) -> Result<(), TrySendError<ApplierRequest>> {
         self.requests.try_send(request).map(|()| self.waker.wake())
     }
 }
 
-/// The applier ends when the driver drops the sender, so this reference must not keep it.
+/// Wakes the applier. The reference is weak because the applier exits when the driver drops the sender.
 #[derive(Debug, Clone)]
 pub(crate) struct ApplierWaker(pub(crate) Weak<Sender<Work>>);
 
 impl ApplierWaker {
     fn wake(&self) {
-        // The applier may have ended.
-        let _ = self.0.upgrade().map(|work| work.send(Work::Look));
+        // The applier may have exited.
+        let _ = self.0.upgrade().map(|work| work.send(Work::Wake));
     }
 }
 
-/// The parts of the replica that the applier uses.
+/// The components that the applier uses.
 pub(crate) struct ApplierParts {
     pub(crate) engine: Engine,
-    /// False if the engine is an empty placeholder, see [`crate::storage::catalogue`].
+    /// False if the engine is an empty placeholder. See [`crate::storage::catalogue`].
     pub(crate) has_catalogue: bool,
     pub(crate) data_dir: PathBuf,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) marks: Arc<CrashMarker>,
     pub(crate) log: LogReader,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) prefetcher: Prefetcher,
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) process: Process,
-    /// The other members, with those first from which this replica hears.
+    /// The other members, reachable ones first.
     pub(crate) sources: Sources,
-    /// The applier looks at them after each piece of work.
+    /// Polled after each unit of work.
     pub(crate) requests: Receiver<ApplierRequest>,
     pub(crate) snapshotter: Snapshotter,
-    /// How long the blob store keeps a file to which nothing refers.
+    /// How long the blob store keeps an unreferenced file.
     pub(crate) grace: Duration,
     pub(crate) published: PublishedSnapshot,
     pub(crate) retention: Retention,
     pub(crate) retain: Retain,
     pub(crate) clock: Clock,
-    /// [`Engine::applied`]. Reads that wait are woken by it, also if only one database has gone on.
+    /// Publishes [`Engine::applied`]. Wakes waiting reads even if only one database has advanced.
     pub(crate) progress: watch::Sender<Slot>,
     pub(crate) events: Events,
     pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
     pub(crate) orders: Receiver<EngineOrder>,
-    pub(crate) fullness: Arc<Fullness>,
-    /// The room that is kept for the log.
-    pub(crate) spare: Spare,
+    pub(crate) disk_pressure: Arc<DiskPressure>,
+    /// Disk space reserved for the log.
+    pub(crate) spare: Reserve,
     pub(crate) stop: Arc<Stop>,
 }
 
@@ -168,18 +167,18 @@ pub(crate) struct ApplierParts {
 #[derive(Debug)]
 pub(crate) struct ApplyRange {
     pub(crate) slots: RangeInclusive<Slot>,
-    /// Those of `slots` whose entries are voided: the engine refuses them and does not execute them.
+    /// The voided slots in `slots`. The engine rejects these entries without executing them.
     pub(crate) voided: Vec<Slot>,
 }
 
-/// Starts the threads; they end when the sender of work is dropped.
+/// Starts the applier threads. They exit when the returned sender is dropped.
 pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, JoinHandle<()>)> {
     let (work, inbox) = channel();
     let work = Arc::new(work);
     let waker = ApplierWaker(Arc::downgrade(&work));
     let now = Instant::now();
     let on_asked = waker.clone();
-    parts.engine.readers().progress().set_on_asked(move || on_asked.wake());
+    parts.engine.readers().progress().set_on_flush_request(move || on_asked.wake());
     let mut applier = Applier {
         checkpoints: Checkpoints::new(parts.engine.queued()),
         parts,
@@ -193,45 +192,45 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         is_catalogue_corrupt: false,
         unmarked: None,
         fetching: None,
-        told_corrupt: BTreeSet::new(),
-        told_failed: Vec::new(),
-        told_accounts: Slot::ZERO,
+        reported_corrupt: BTreeSet::new(),
+        reported_failed: Vec::new(),
+        reported_accounts: Slot::ZERO,
         missing_files: MissingFiles::new(),
         closed: now,
         sweeps: Sweeps::new(),
         replays: Replays::default(),
     };
     // The driver must know of durable promises before it learns that an entry was voided.
-    applier.tell_corrupt();
+    applier.report_failures();
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
     Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
 }
 
-/// What the threads of the [pool] share.
+/// State shared by the threads of the [pool].
 struct Applier {
     parts: ApplierParts,
     waker: ApplierWaker,
     stage: ApplierStage,
-    /// What the driver has asked for, until it is told that the engine has all of it.
+    /// The range requested by the driver, until it has been reported as fully submitted.
     range: Option<ApplyRange>,
-    /// The next entries of that range, which were read from the log.
+    /// Entries of that range that have been read from the log but not yet submitted.
     unqueued: VecDeque<Record>,
-    /// The operations that concern files and have no result yet.
+    /// Operations that involve files and have no result yet.
     with_files: BTreeMap<Slot, Operation>,
-    /// When the work began that is not reported yet.
+    /// When the current, not yet reported round started.
     round: Option<Instant>,
-    /// Whether no job is out, and the engine has none to give.
+    /// Whether no job is running or ready.
     is_idle: bool,
     is_catalogue_corrupt: bool,
-    /// A suspect that an earlier process has applied. It is not marked again.
+    /// A suspect entry that an earlier process has already applied. It is not marked again.
     unmarked: Option<Slot>,
-    /// Fetches the file for which the catalogue waits.
+    /// Fetches the file that the catalogue is waiting for.
     fetching: Option<AbortOnDropHandle<()>>,
-    /// The databases that are not served, as the driver was told last.
-    told_corrupt: BTreeSet<DatabaseId>,
-    /// The same for [`Engine::failed_entries`] and [`Engine::accounts_changed`].
-    told_failed: Vec<FailedEntry>,
-    told_accounts: Slot,
+    /// The out-of-service databases last reported to the driver.
+    reported_corrupt: BTreeSet<DatabaseId>,
+    /// The last reported values of [`Engine::failed_entries`] and [`Engine::accounts_changed`].
+    reported_failed: Vec<FailedEntry>,
+    reported_accounts: Slot,
     missing_files: MissingFiles,
     checkpoints: Checkpoints,
     /// When unused databases were last closed.
@@ -243,18 +242,18 @@ struct Applier {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ApplierStage {
     Running,
-    /// The engine commits what it has, so that the next start has nothing to apply again.
+    /// The engine is committing pending work, so that nothing has to be reapplied on restart.
     Stopping {
         deadline: Instant,
     },
     Failed,
 }
 
-/// What a thread of the pool does next.
-#[expect(clippy::large_enum_variant, reason = "it is only returned")]
+/// The next action for a pool thread.
+#[expect(clippy::large_enum_variant, reason = "only used as a return value")]
 enum NextStep {
     Run(Job),
-    /// It waits for a message, at most this long.
+    /// Wait for a message, with this timeout.
     Wait(Duration),
     Stop,
 }
@@ -266,15 +265,15 @@ impl Applier {
         }
         let engine = &mut self.parts.engine;
         let step = match self.stage {
-            ApplierStage::Running => self.go_on(),
+            ApplierStage::Running => self.advance(),
             ApplierStage::Stopping { deadline }
-                if Instant::now() < deadline && !engine.ask_for_all(engine.queued()) =>
+                if Instant::now() < deadline && !engine.request_flush_all(engine.queued()) =>
             {
                 self.report();
-                self.next_job().map(|job| job.map_or(NextStep::Wait(BUSY_LOOK), NextStep::Run))
+                self.next_job().map(|job| job.map_or(NextStep::Wait(BUSY_POLL_INTERVAL), NextStep::Run))
             }
             ApplierStage::Stopping { .. } | ApplierStage::Failed => {
-                // No thread begins another job.
+                // Prevent other threads from starting new jobs.
                 if let ApplierStage::Stopping { deadline } = &mut self.stage {
                     *deadline = Instant::now();
                 }
@@ -288,42 +287,44 @@ impl Applier {
         })
     }
 
-    /// Works in rounds: queues entries, gives out their jobs, and reports when none is left or the time of the round is over.
-    fn go_on(&mut self) -> Result<NextStep, Failure> {
-        if self.round.is_none() && !self.has_room() {
+    /// Runs one step of a round: submits entries, hands out their jobs, and reports once no jobs remain or the round
+    /// has timed out.
+    fn advance(&mut self) -> Result<NextStep, Failure> {
+        if self.round.is_none() && !self.has_space() {
             self.report();
-            return Ok(NextStep::Wait(BUSY_LOOK));
+            return Ok(NextStep::Wait(BUSY_POLL_INTERVAL));
         }
-        let began = *self.round.get_or_insert_with(Instant::now);
+        let started_at = *self.round.get_or_insert_with(Instant::now);
         self.queue()?;
-        if began.elapsed() < ROUND_MAX
+        if started_at.elapsed() < ROUND_MAX
             && let Some(job) = self.next_job()?
         {
             return Ok(NextStep::Run(job));
         }
         self.round = None;
         if self.parts.engine.load().results > 0 {
-            metrics::APPLIES.add_since(began);
+            metrics::APPLIES.add_since(started_at);
         }
         self.report();
-        self.upkeep()?;
+        self.maintain()?;
         if let Some(job) = self.next_job()? {
             return Ok(NextStep::Run(job));
         }
         let load = self.parts.engine.load();
-        let is_busy = self.sweeps.sweep.is_some() || self.missing_files.looks() || self.fetching.is_some();
+        let is_busy = self.sweeps.sweep.is_some() || self.missing_files.is_scanning() || self.fetching.is_some();
         Ok(NextStep::Wait(if self.queue()? || load.results > 0 {
             Duration::ZERO
         } else if is_busy || load.running + load.suspended > 0 {
-            BUSY_LOOK
+            BUSY_POLL_INTERVAL
         } else {
-            IDLE_LOOK
+            IDLE_POLL_INTERVAL
         }))
     }
 
-    /// Gives the next entries of the range to the engine. Returns whether it has taken any.
+    /// Submits the next entries of the range to the engine. Returns whether it accepted any.
     ///
-    /// An entry that is suspected to have ended an earlier process is applied alone: after all other work, and before the next entry.
+    /// An entry suspected of crashing an earlier process is applied in isolation: after all earlier work and before the
+    /// next entry.
     fn queue(&mut self) -> Result<bool, Failure> {
         let ApplierParts { engine, marks, log, snapshotter, .. } = &mut self.parts;
         let last = engine.queued();
@@ -331,23 +332,23 @@ impl Applier {
         let deaths = marks.deaths();
         let Some(range) = self.range.as_ref().filter(|range| next <= *range.slots.end()) else { return Ok(false) };
         let is_alone = deaths.suspects(last) || deaths.suspects(next);
-        if is_alone && !(engine.ask_for_all(last) && self.is_idle) || self.checkpoints.is_overdue(engine) {
+        if is_alone && !(engine.request_flush_all(last) && self.is_idle) || self.checkpoints.is_overdue(engine) {
             return Ok(false);
         }
         if self.unqueued.is_empty() {
             let together = deaths.together(next, *range.slots.end());
             self.unqueued = log.read(next, together, CHUNK_BYTES).map_err(|error| error.to_string())?.into();
         }
-        let end = self.unqueued.back().ok_or_else(|| format!("slot {next} is chosen, and the log does not have it"))?;
+        let end = self.unqueued.back().ok_or_else(|| format!("chosen slot {next} is missing from the log"))?;
         let entry = |record| chosen_entry(record, range.voided.contains(&record.slot));
         if deaths.suspects(next) {
             self.unmarked = engine.has_applied(&entry(end))?.then_some(next);
-            engine.ask_for_all(next);
+            engine.request_flush_all(next);
         }
         if self.unmarked != Some(next) {
             marks.set(&(engine.load().first_running.unwrap_or(next)..=end.slot));
         }
-        // An unknown execution version is no crash: a newer build can apply the entry.
+        // An unknown execution version is not a crash: a newer build can apply the entry.
         let count = engine.queue(self.unqueued.iter().map(entry)).inspect_err(|fatal| {
             if let Fatal::Execution { .. } = fatal {
                 marks.clear(last);
@@ -375,7 +376,7 @@ impl Applier {
         }
     }
 
-    /// Marks on disk which entries the jobs may be executing. After a crash they are the suspects.
+    /// Records which entries may be executing. They become the suspects after a crash.
     fn mark(&self) {
         let ApplierParts { engine, marks, .. } = &self.parts;
         match engine.load().first_running.filter(|first| Some(*first) != self.unmarked) {
@@ -384,54 +385,55 @@ impl Applier {
         }
     }
 
-    /// Tells readers and the driver what the engine has done.
+    /// Publishes the engine's progress to readers and the driver.
     fn report(&mut self) {
         let load = self.parts.engine.load();
         let ApplyResult { applied: results, needs_blob } = self.parts.engine.publish();
         for result in &results {
-            self.parts.marks.set_answered(result.slot);
+            self.parts.marks.set_acknowledged(result.slot);
             if let Some(operation) = self.with_files.remove(&result.slot) {
                 self.note_files(result.slot, &operation);
             }
         }
         let fetching = self.fetching.take().filter(|task| !task.is_finished());
         self.fetching = needs_blob.map(|(slot, file)| fetching.unwrap_or_else(|| self.fetch(slot, file)));
-        let ApplierParts { engine, fullness, progress, events, process, .. } = &self.parts;
+        let ApplierParts { engine, disk_pressure, progress, events, process, .. } = &self.parts;
         let applied = engine.applied();
-        if self.told_accounts < engine.accounts_changed() {
-            self.told_accounts = engine.accounts_changed();
-            events.send(Event::AccountsChanged(self.told_accounts));
+        if self.reported_accounts < engine.accounts_changed() {
+            self.reported_accounts = engine.accounts_changed();
+            events.send(Event::AccountsChanged(self.reported_accounts));
         }
         metrics::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
-        fullness.database_waits.store(load.without_room > 0, Ordering::Relaxed);
+        disk_pressure.database_waits.store(load.waiting_for_space > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
-        let has_news = load.has_changes || load.results > 0;
-        if has_news {
+        let has_progress = load.has_changes || load.results > 0;
+        if has_progress {
             progress.send_replace(applied);
         }
-        if has_news || finished {
+        if has_progress || finished {
             let report = ApplyReport::new(*process, applied, results, finished);
             events.send(Event::Applied(ApplyReport { executed: engine.committed(), ..report }));
         }
     }
 
-    /// Whether the disk has room for applying entries. If not, this replica applies nothing, and the driver is told.
-    fn has_room(&self) -> bool {
-        let ApplierParts { blobs, spare, fullness, .. } = &self.parts;
-        let room = blobs.room().inspect(|room| d3b_engine::keep_free(room.kept_free() + spare.released()));
-        let has_room = room.is_ok_and(Room::suffices_for_entries) && !disk::is_pausing();
-        fullness.applies_nothing.store(!has_room, Ordering::Relaxed);
-        has_room
+    /// Returns whether there is enough free space to apply entries. If not, applying pauses and the driver is notified.
+    fn has_space(&self) -> bool {
+        let ApplierParts { blobs, spare, disk_pressure, .. } = &self.parts;
+        let space =
+            blobs.space().inspect(|space| d3b_engine::set_disk_reserve(space.database_reserve() + spare.released()));
+        let has_space = space.is_ok_and(DiskSpace::suffices_for_entries) && !disk::is_pausing();
+        disk_pressure.applies_nothing.store(!has_space, Ordering::Relaxed);
+        has_space
     }
 
-    fn begin_to_stop(&mut self) {
+    fn start_shutdown(&mut self) {
         if self.stage == ApplierStage::Running {
-            self.stage = ApplierStage::Stopping { deadline: Instant::now() + STOP_MAX };
+            self.stage = ApplierStage::Stopping { deadline: Instant::now() + SHUTDOWN_TIMEOUT };
         }
     }
 
-    /// Ends the work. The mark stays, so that the failure counts as a crash over its entries. If the disk was only full, the replica
-    /// starts again, and waits for room.
+    /// Stops applying after a failure. The crash marker stays set, so that the failure counts as a crash on those
+    /// entries. If the disk was merely full, the replica restarts and waits for free space.
     fn fail(&mut self, failure: Failure) {
         let ApplierParts { engine, marks, stop, .. } = &self.parts;
         self.stage = ApplierStage::Failed;
@@ -450,7 +452,7 @@ impl Applier {
         marks.clear(engine.queued());
         tracing::error!(
             cause = failure.cause,
-            "the disk is full: the next start waits for room, and applies entries again"
+            "the disk is full; restarting to wait for free space and reapply entries"
         );
         if !stop.asked() {
             disk::pause_after_full();
@@ -458,14 +460,14 @@ impl Applier {
         }
     }
 
-    /// Makes the last checkpoint, after all jobs have ended.
+    /// Runs the final checkpoint after all jobs have finished.
     fn finish(mut self) {
         if self.stage != ApplierStage::Failed {
             self.checkpoints.finish(&mut self.parts.engine).unwrap_or_else(|fatal| self.fail(fatal.into()));
         }
     }
 
-    /// Fetches a database file without which an entry cannot be applied.
+    /// Fetches a database file that an entry needs before it can be applied.
     fn fetch(&self, slot: Slot, reference: BlobReference) -> AbortOnDropHandle<()> {
         let ApplierParts { fetcher, sources, events, runtime, .. } = &self.parts;
         let fetcher = fetcher.clone();
@@ -474,21 +476,21 @@ impl Applier {
         let waker = self.waker.clone();
         AbortOnDropHandle::new(runtime.spawn(async move {
             let Err(error) = fetcher.fetch(reference, &sources).await else { return waker.wake() };
-            tracing::warn!(%slot, digest = %reference.digest, %error, "a file that is needed cannot be fetched yet");
+            tracing::warn!(%slot, digest = %reference.digest, %error, "failed to fetch a required file; will retry");
             events.send(Event::FileUnavailable(slot));
             tokio::time::sleep(FETCH_RETRY).await;
         }))
     }
 
-    /// Notes which files an applied entry needs, and whether it may have left files without a reference. Asks the prefetcher for its
-    /// media files. An entry can be applied without those, but not without a database file.
+    /// Tracks the files that an applied entry references or releases, and prefetches its media files. Unlike database
+    /// files, media files are not needed to apply the entry.
     fn note_files(&mut self, slot: Slot, operation: &Operation) {
         if operation.may_release_blobs() {
             self.sweeps.deleted_at = self.sweeps.deleted_at.max(Some(slot));
         }
         for (needed, reference) in blobs_needed_by(operation, &self.parts.blobs) {
             if let Some(sweep) = &mut self.sweeps.sweep {
-                sweep.keep(reference.digest);
+                sweep.pin(reference.digest);
             }
             if needed == Needed::Later && !self.parts.blobs.contains(&reference.digest) {
                 self.parts.prefetcher.want(reference);
@@ -496,21 +498,21 @@ impl Applier {
         }
     }
 
-    fn upkeep(&mut self) -> Result<(), Failure> {
+    fn maintain(&mut self) -> Result<(), Failure> {
         self.parts.engine.retry(&self.parts.blobs);
         crate::storage::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
-        for (database, problem) in self.parts.engine.take_corrupt() {
+        for (database, reason) in self.parts.engine.take_corrupt() {
             self.is_catalogue_corrupt |= database == DatabaseId::catalogue();
-            self.parts.engine.set_corrupt(database, problem)?;
+            self.parts.engine.set_corrupt(database, reason)?;
         }
-        // A single replica has no peer to ask, so stale reads get the pages that are still intact.
+        // A lone replica cannot repair from a peer, so let stale reads use the pages that are still intact.
         let ApplierParts { engine, status, .. } = &self.parts;
         if !engine.corrupt().is_empty() && status.borrow().members.len() == 1 {
-            engine.corrupt().keys().for_each(|id| engine.readers().serve_remains(*id));
+            engine.corrupt().keys().for_each(|id| engine.readers().allow_degraded_reads(*id));
         }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
-                EngineOrder::StopServing { database, problem } => self.parts.engine.set_corrupt(database, problem)?,
+                EngineOrder::StopServing { database, reason } => self.parts.engine.set_corrupt(database, reason)?,
                 EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
             }
         }
@@ -519,17 +521,17 @@ impl Applier {
             && let Ok(request) = self.parts.requests.try_recv()
         {
             match request {
-                ApplierRequest::BeginRepair { .. } | ApplierRequest::EndRepair { .. } => self.carry_out(request)?,
+                ApplierRequest::BeginRepair { .. } | ApplierRequest::EndRepair { .. } => self.execute(request)?,
                 ApplierRequest::Checkpoint(_) | ApplierRequest::Cut { .. } | ApplierRequest::Copy(_) => {
                     self.checkpoints.asked.push(request);
                 }
             }
         }
-        self.tell_corrupt();
-        if let Some(requests) = self.checkpoints.go_on(&mut self.parts, &self.waker)? {
+        self.report_failures();
+        if let Some(requests) = self.checkpoints.advance(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
-            requests.into_iter().try_for_each(|request| self.carry_out(request))?;
-            // More requests may wait for the next one.
+            requests.into_iter().try_for_each(|request| self.execute(request))?;
+            // More requests may be waiting for the next checkpoint.
             self.waker.wake();
         }
         let parts = &mut self.parts;
@@ -539,8 +541,9 @@ impl Applier {
         }
         let cut_due = |extra: u64| parts.log.cut_due(parts.retain.bytes.saturating_add(extra), 0);
         let now = Instant::now();
-        if let Err(error) = parts.published.expire(now).and_then(|()| parts.published.give_way(now, cut_due)) {
-            tracing::warn!(%error, "an unused snapshot cannot be deleted");
+        if let Err(error) = parts.published.expire(now).and_then(|()| parts.published.withdraw_if_costly(now, cut_due))
+        {
+            tracing::warn!(%error, "failed to delete an unused snapshot");
         }
         let age_ms = u64::try_from(parts.retain.age.as_millis()).unwrap_or(u64::MAX);
         if let Some(due) = parts.log.cut_due(parts.retain.bytes, parts.clock.now().clock_ms.saturating_sub(age_ms)) {
@@ -550,15 +553,15 @@ impl Applier {
         if parts.engine.load().is_changing_catalogue || !parts.has_catalogue {
             return Ok(());
         }
-        let has_role = parts.status.borrow().has_its_role(parts.process.replica);
-        if let Some(files) = self.missing_files.look((&parts.engine, &parts.blobs, &parts.prefetcher), has_role) {
+        let has_role = parts.status.borrow().has_final_role(parts.process.replica);
+        if let Some(files) = self.missing_files.poll(&parts.engine, &parts.blobs, &parts.prefetcher, has_role) {
             parts.events.send(Event::MissingFiles(files));
         }
         parts.sweep(&mut self.sweeps)
     }
 
-    /// Carries out a request. Its sender may have stopped waiting for the answer.
-    fn carry_out(&mut self, request: ApplierRequest) -> Result<(), Failure> {
+    /// Executes a request. The sender may no longer be waiting for the reply.
+    fn execute(&mut self, request: ApplierRequest) -> Result<(), Failure> {
         let parts = &mut self.parts;
         match request {
             ApplierRequest::Copy(purpose) => {
@@ -573,34 +576,34 @@ impl Applier {
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
-                self.tell_corrupt();
+                self.report_failures();
                 let _ = reply.send(repaired);
             }
         }
         Ok(())
     }
 
-    /// Tells the driver which databases are not served and which entries fail, if that has changed.
-    fn tell_corrupt(&mut self) {
+    /// Reports changes in out-of-service databases and failed entries to the driver.
+    fn report_failures(&mut self) {
         let corrupt = self.parts.engine.out_of_service();
-        if corrupt != self.told_corrupt {
+        if corrupt != self.reported_corrupt {
             self.parts.published.withdraw_if_contains(|id| self.parts.engine.corrupt().contains_key(id));
-            self.told_corrupt = corrupt.clone();
+            self.reported_corrupt = corrupt.clone();
             self.parts.events.send(Event::Corrupt(corrupt));
         }
         let failed = self.parts.engine.failed_entries();
-        if failed != self.told_failed {
-            self.told_failed = failed.clone();
+        if failed != self.reported_failed {
+            self.reported_failed = failed.clone();
             self.parts.events.send(Event::FailedEntries(failed));
         }
     }
 }
 
 impl ApplierParts {
-    /// Asks the driver to cut the log at a slot, or at the highest slot below it that [`Retention`] allows.
+    /// Asks the driver to compact the log up to `upto`, or up to the highest slot below it that [`Retention`] allows.
     fn cut_at(&mut self, upto: Slot) {
         if let Some(base) = self.retention.cut(upto, self.published.slot()) {
-            self.events.send(Event::CutDue(base));
+            self.events.send(Event::CompactionDue(base));
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The requests that take and restore backups.
+//! The API for taking and restoring backups.
 
 use std::io::{self, BufRead, Read, Write};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Buf as _, Bytes};
 use d3b::access::Accounts;
-use d3b::api::LeftOut;
+use d3b::api::CorruptDatabase;
 use d3b::api::access::{AccountInfo, CredentialList};
 use d3b::api::backup::BackupStatus;
 use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Slot};
@@ -14,9 +14,9 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, stopping};
+use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
 use crate::apply::ApplierRequest;
-use crate::backup::{self, BackupRequest, PreparedBackup, RestoreWish, RestoredFiles, StagedFiles, Unpacked};
+use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, StagedFiles, Unpacked};
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};
 use crate::tasks::event_loop::replies::UnsentWrite;
@@ -24,26 +24,26 @@ use d3b_backup::repository::Repository;
 use d3b_driver::WriteRequest;
 use d3b_engine::reader::{DatabasePage, Demand};
 
-/// How many bytes of an archive are sent at once.
-const PIECE: usize = 256 << 10;
-/// How many pieces may wait for the client, or for the thread that unpacks an archive.
-const PIECES_MAX: usize = 4;
-/// How many files are offered to the other replicas at once.
+/// Number of archive bytes to send at a time.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of chunks buffered for the client or the unpacking thread.
+const CHUNKS_MAX: usize = 4;
+/// Maximum number of files offered to other replicas concurrently.
 const OFFERS_MAX: usize = 8;
 
-/// The most media files of a single restored database. Its entry lists them.
+/// Maximum number of media files when restoring a single database, because its log entry lists them all.
 const MEDIA_MAX: usize = 200_000;
-/// For how long an interrupted restore can go on.
+/// How long an interrupted restore can be resumed.
 const STAGED_MAX: Duration = Duration::from_secs(86_400);
 
-/// How long a replica that stops waits for the continuous backup, and how often it looks.
-const UPLOAD_WAIT: Duration = Duration::from_secs(4);
-const UPLOAD_LOOK: Duration = Duration::from_millis(50);
+/// How long to wait for the continuous backup during shutdown, and the poll interval.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(4);
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A backup that is ready to be sent to a client.
 pub struct BackupStream {
     prepared: PreparedBackup,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl BackupStream {
@@ -52,27 +52,27 @@ impl BackupStream {
         &self.prepared.header
     }
 
-    /// Returns the bytes of the archive. After an error the stream ends, and the archive is incomplete.
+    /// Streams the archive. An error ends the stream and leaves the archive incomplete.
     pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send {
-        let (sender, mut receiver) = mpsc::channel(PIECES_MAX);
+        let (sender, mut receiver) = mpsc::channel(CHUNKS_MAX);
         drop(blocking(move || {
-            let place = self.place;
-            let pieces = io::BufWriter::with_capacity(PIECE, Pieces(sender.clone()));
-            if let Err(error) = self.prepared.stream(pieces) {
-                tracing::warn!(%error, "a backup broke off before its end");
-                // The client may have gone away.
+            let permit = self.permit;
+            let writer = io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()));
+            if let Err(error) = self.prepared.stream(writer) {
+                tracing::warn!(%error, "backup stream aborted");
+                // The client may have disconnected.
                 drop(sender.blocking_send(Err(error)));
             }
-            drop(place);
+            drop(permit);
         }));
         futures_util::stream::poll_fn(move |context| receiver.poll_recv(context))
     }
 }
 
 /// A writer that sends its bytes to a channel.
-struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
-impl Write for Pieces {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(bytes.len())
@@ -83,75 +83,74 @@ impl Write for Pieces {
     }
 }
 
-/// Passes the bytes of an archive to the thread that unpacks it.
-pub struct Intake {
-    wish: RestoreWish,
+/// Feeds an incoming archive to the thread that unpacks it.
+pub struct RestoreUpload {
+    target: RestoreTarget,
     sender: mpsc::Sender<Bytes>,
     unpacked: BlockingTask<Result<Unpacked, ApiError>>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Intake {
-    /// Takes the next bytes. Returns false if the thread needs no more of them, for example because the archive is
-    /// damaged.
+impl RestoreUpload {
+    /// Appends bytes. Returns `false` if the unpacker has stopped, for example because the archive is corrupt.
     pub async fn write(&mut self, bytes: Bytes) -> bool {
         self.sender.send(bytes).await.is_ok()
     }
 }
 
-/// A blocking reader of the bytes that come from a channel.
-struct IncomingBytes {
+/// A blocking reader over a channel of bytes.
+struct ChannelReader {
     receiver: mpsc::Receiver<Bytes>,
-    piece: Bytes,
+    chunk: Bytes,
 }
 
-impl Read for IncomingBytes {
+impl Read for ChannelReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let piece = self.fill_buf()?;
-        let length = piece.len().min(buffer.len());
-        buffer[..length].copy_from_slice(&piece[..length]);
+        let chunk = self.fill_buf()?;
+        let length = chunk.len().min(buffer.len());
+        buffer[..length].copy_from_slice(&chunk[..length]);
         self.consume(length);
         Ok(length)
     }
 }
 
-impl BufRead for IncomingBytes {
+impl BufRead for ChannelReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.piece.is_empty() {
+        while self.chunk.is_empty() {
             match self.receiver.blocking_recv() {
-                Some(piece) => self.piece = piece,
+                Some(chunk) => self.chunk = chunk,
                 None => break,
             }
         }
-        Ok(&self.piece)
+        Ok(&self.chunk)
     }
 
     fn consume(&mut self, amount: usize) {
-        self.piece.advance(amount);
+        self.chunk.advance(amount);
     }
 }
 
 /// The result of a restore.
 #[derive(Debug)]
-pub struct RestoreAnswer {
-    pub write: WriteAnswer,
+pub struct RestoreResponse {
+    pub write: WriteResponse,
     /// The cluster from which the backup was taken.
     pub cluster: String,
-    /// The slot in that cluster's log whose state was restored.
+    /// The restored slot in that cluster's log.
     pub slot: u64,
-    /// The log time at that slot, in milliseconds since 1970.
+    /// Log time at that slot, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The number of restored databases.
     pub databases: usize,
     /// The number of restored media files.
     pub media: usize,
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<CorruptDatabase>,
     /// The backup's credentials that are valid again.
     pub revived: CredentialList,
     /// The backup's credentials that were not restored.
     pub skipped: CredentialList,
     /// Databases that were restored from a copy that the backup marks as corrupt.
-    pub unverified: Vec<LeftOut>,
+    pub unverified: Vec<CorruptDatabase>,
 }
 
 /// Takes and restores backups.
@@ -167,20 +166,22 @@ impl Handle {
 }
 
 impl BackupApi<'_> {
-    /// Takes a backup. It contains every write that was acknowledged before this call. A damaged database is copied as it is,
-    /// or left out by name, unless the backup must be `whole`.
+    /// Takes a backup that contains every write acknowledged before this call. Unless `whole` is set, a corrupt
+    /// database is copied as is, or omitted and listed in the header.
     ///
     /// # Errors
-    /// `database-fenced` if it must be whole, and a database is damaged on this replica; `overloaded` while this replica
-    /// takes another backup; this replica cannot make a copy; or the cluster cannot answer.
+    ///
+    /// Returns `database-fenced` if `whole` is set and a local database is corrupt, or `overloaded` if a backup is
+    /// already running. Also fails if a copy cannot be made or the cluster is unavailable.
     pub async fn take(self, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
         self.handle.check_quarantine()?;
         let time = SystemTime::now();
         self.handle.read_index(deadline).await?;
-        let place = self.handle.inner.limits.backup.begin();
-        let place = place.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
-        let (source, about) = self.begin(whole, time).await?;
-        // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.
+        let permit = self.handle.inner.limits.backup.begin();
+        let permit =
+            permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
+        let (source, request) = self.begin(whole, time).await?;
+        // `client` is dropped if the client disconnects, which stops the copying thread.
         let (abandoned, client) = oneshot::channel::<()>();
         let handle = self.handle.clone();
         let runtime = tokio::runtime::Handle::current();
@@ -194,25 +195,25 @@ impl BackupApi<'_> {
                 abandoned: &|| abandoned.is_closed(),
             };
             let fetch = |blob| runtime.block_on(parts.fetcher.secure(blob, &others)).map_err(|error| error.to_string());
-            backup::prepare(source, about, &context, &fetch)
+            backup::prepare(source, request, &context, &fetch)
         })
         .await?;
         drop(client);
-        Ok(BackupStream { prepared: prepared?, place })
+        Ok(BackupStream { prepared: prepared?, permit })
     }
 
-    /// Waits for the checkpoint with which a backup begins.
+    /// Waits for the checkpoint that starts a backup.
     pub(crate) async fn begin(self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), ApiError> {
         let (reply, source) = oneshot::channel();
         self.handle
             .parts()
             .applier_requests
             .try_send(ApplierRequest::Copy(CopyPurpose::Backup(reply)))
-            .map_err(|_| ApiError::new(Code::Overloaded, "too many copies are being taken"))?;
+            .map_err(|_| ApiError::new(Code::Overloaded, "too many database copies are in progress"))?;
         let source = source.await.map_err(|_| stopping())?;
         self.handle.check_release()?;
         let members = self.handle.cluster();
-        let about = BackupRequest {
+        let request = BackupRequest {
             whole,
             time,
             cluster: members.cluster,
@@ -222,71 +223,82 @@ impl BackupApi<'_> {
                 .map(|member| ArchivedMember { id: member.id, peer: member.peer, role: member.role })
                 .collect(),
         };
-        Ok((source, about))
+        Ok((source, request))
     }
 
-    /// Waits a moment until the continuous backup has the entries of this log, unless it is late anyway. A follower waits,
-    /// too, because the leader needs a majority to upload. It may not know yet that its last entries are chosen.
+    /// Briefly waits for the continuous backup to catch up with the local log, unless it is already lagging.
+    ///
+    /// Followers wait too, because the leader needs a majority in order to upload. A follower may not yet know that its
+    /// last entries are chosen.
     pub async fn wait_for_upload(self) {
         let newest = self.handle.parts().log.last().0;
-        let deadline = Instant::now() + UPLOAD_WAIT;
+        let deadline = Instant::now() + UPLOAD_TIMEOUT;
         let is_near = |backup: BackupStatus| !backup.is_late() && backup.slot < Some(newest);
         while self.handle.parts().backup.status().is_some_and(is_near) && Instant::now() < deadline {
-            tokio::time::sleep(UPLOAD_LOOK).await;
+            tokio::time::sleep(UPLOAD_POLL_INTERVAL).await;
         }
     }
 
-    /// Reads the store of the continuous backup, on a thread that may block.
+    /// Runs `read` against the continuous backup store on a blocking thread.
     ///
     /// # Errors
-    /// `precondition` without `backup.url`, or if the store fails; `overloaded` while another request reads it.
+    ///
+    /// Returns `precondition` if `backup.url` is not set or the store fails, or `overloaded` if too many requests are
+    /// reading it.
     pub async fn on_store<T: Send + 'static>(
         self,
         read: impl FnOnce(&Repository) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let Some(settings) = &self.handle.parts().backup.settings else {
-            return Err(ApiError::new(Code::Precondition, "this replica makes no continuous backups")
-                .with_hint("set backup.url, or give d3bctl the URL of a store"));
+            return Err(ApiError::new(Code::Precondition, "continuous backup is not configured on this replica")
+                .with_hint("set backup.url, or pass the store's URL to d3bctl"));
         };
         let repository = settings.repository(self.handle.cluster().cluster);
-        let place = crate::api::place(&self.handle.inner.limits.stores, None).await?;
-        blocking(move || (read(&repository), place).0).await?
+        let permit = crate::api::acquire_permit(&self.handle.inner.limits.stores, None).await?;
+        blocking(move || (read(&repository), permit).0).await?
     }
 
-    /// Keeps a file for a restore, until the restore ends or [`STAGED_MAX`] after the last call. Returns whether it is here.
+    /// Pins a file until the restore finishes, or until [`STAGED_MAX`] after the last call. Returns whether the file is
+    /// present.
     pub fn stage(self, digest: Digest) -> bool {
         let blobs = &self.handle.parts().blobs;
-        let kept = blobs.keep(&digest);
+        let pin = blobs.pin(&digest);
         let is_here = blobs.contains(&digest);
         let weak = std::sync::Arc::downgrade(&self.handle.inner.staged);
-        let mut staged = self.handle.inner.staged.lock().expect("no panic while held");
-        staged.files.extend(is_here.then_some((digest, kept)));
+        let mut staged = self.handle.inner.staged.lock().expect("mutex poisoned");
+        staged.files.extend(is_here.then_some((digest, pin)));
         staged.expiry = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(STAGED_MAX).await;
-            weak.upgrade().inspect(|staged| staged.lock().expect("no panic while held").files.clear());
+            weak.upgrade().inspect(|staged| staged.lock().expect("mutex poisoned").files.clear());
         })));
         is_here
     }
 
-    /// Begins to receive an archive, or takes the files of a [`d3b_backup::archive::StagedRestore`] with the digest `staged`.
-    /// With `more`, archives of later backups follow directly after it, the oldest first.
+    /// Starts receiving an archive, or uses the files of the [`d3b_backup::archive::StagedRestore`] with digest
+    /// `staged`. If `more` is set, archives of later backups follow the first one, oldest first.
     ///
     /// # Errors
-    /// `exists` if this cluster already has a database, `overloaded` while this replica restores another backup.
+    ///
+    /// Returns `exists` if the cluster already has a database, or `overloaded` if a restore is already running.
     pub async fn begin_restore(
         self,
-        wish: RestoreWish,
-        (staged, more): (Option<Digest>, bool),
+        target: RestoreTarget,
+        staged: Option<Digest>,
+        more: bool,
         key: Option<&IdempotencyKey>,
         deadline: Instant,
-    ) -> Result<Intake, ApiError> {
+    ) -> Result<RestoreUpload, ApiError> {
         let read = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        wish.database.iter().flat_map(|(old, new)| [old, new]).try_for_each(crate::api::databases::refuse_catalogue)?;
-        let only = wish.database.iter().map(|(_, name)| name.clone()).collect();
+        target
+            .database
+            .iter()
+            .flat_map(|(old, new)| [old, new])
+            .try_for_each(crate::api::databases::fence_catalogue)?;
+        let only = target.database.iter().map(|(_, name)| name.clone()).collect();
         let databases =
             self.handle.databases().list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
         if !databases.is_empty() {
-            // The client may repeat a request that has succeeded. Then it gets the first answer and not this error.
+            // A retry of a successful request gets the original result instead of this error.
             let repeated = match key {
                 Some(key) => {
                     self.handle.databases().request_outcome(DatabaseName::catalogue(), key.clone(), read).await.is_ok()
@@ -294,22 +306,22 @@ impl BackupApi<'_> {
                 None => false,
             };
             if !repeated {
-                return Err(match &wish.database {
-                    Some((_, name)) => ApiError::new(Code::Exists, format!("there is a database {name} already")),
+                return Err(match &target.database {
+                    Some((_, name)) => ApiError::new(Code::Exists, format!("database {name} already exists")),
                     None => not_empty(databases.len()),
                 });
             }
         }
-        let place = self.handle.inner.limits.restore.begin();
-        let place =
-            place.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already restoring a backup"))?;
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
+        let permit = self.handle.inner.limits.restore.begin();
+        let permit =
+            permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already restoring a backup"))?;
+        let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
         let blobs = self.handle.parts().blobs.clone();
         let unpacked = blocking(move || {
             if let Some(list) = staged {
                 return Unpacked::staged(&list, &blobs);
             }
-            let mut from = IncomingBytes { receiver, piece: Bytes::new() };
+            let mut from = ChannelReader { receiver, chunk: Bytes::new() };
             let mut unpacked = Unpacked::first(&mut from, &blobs)?;
             if more {
                 loop {
@@ -321,34 +333,35 @@ impl BackupApi<'_> {
             }
             match from.fill_buf() {
                 Ok([]) => Ok(unpacked),
-                Ok(_) | Err(_) => Err(ApiError::new(Code::BadRequest, "there are more bytes after the archive")
-                    .with_hint("log=true announces that archives of later backups follow")),
+                Ok(_) | Err(_) => Err(ApiError::new(Code::BadRequest, "unexpected data after the end of the archive")
+                    .with_hint("use log=true if archives of later backups follow")),
             }
         });
-        Ok(Intake { wish, sender, unpacked, _place: place })
+        Ok(RestoreUpload { target, sender, unpacked, _permit: permit })
     }
 
-    /// Restores the received archive, if this cluster is still empty.
+    /// Restores the received archive.
     ///
     /// # Errors
-    /// The archive does not contain the wanted state; `exists` if the cluster is not empty; or the cluster cannot
-    /// answer.
+    ///
+    /// Returns `exists` if the cluster is no longer empty. Also fails if the archive does not cover the requested
+    /// recovery point, or if the cluster is unavailable.
     pub async fn finish_restore(
         self,
-        intake: Intake,
+        upload: RestoreUpload,
         options: impl FnOnce(&Digest) -> Result<WriteOptions, ApiError>,
-    ) -> Result<RestoreAnswer, ApiError> {
-        let Intake { wish, sender, unpacked, _place } = intake;
+    ) -> Result<RestoreResponse, ApiError> {
+        let RestoreUpload { target, sender, unpacked, _permit } = upload;
         drop(sender);
         let unpacked = unpacked.await??;
         let blobs = self.handle.parts().blobs.clone();
-        // A repeated restore of the same archive must count as the same request, although the files that it makes may
-        // differ in their bytes. So the identity of the request does not include these files.
-        let identity = serde_json::to_vec(&(&unpacked.header, format!("{wish:?}")));
+        // A retried restore must count as the same request even though the files it produces may differ byte for byte,
+        // so the request digest excludes them.
+        let identity = serde_json::to_vec(&(&unpacked.header, format!("{target:?}")));
         let identity = Digest::of(&identity.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?);
-        let name = wish.database.as_ref().map(|(_, name)| name.clone());
-        let restored = blocking(move || backup::replay(&unpacked, &wish, &blobs)).await??;
-        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, kept } = restored;
+        let name = target.database.as_ref().map(|(_, name)| name.clone());
+        let restored = blocking(move || backup::replay(&unpacked, &target, &blobs)).await??;
+        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins } = restored;
         let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {
             (None, _) => CatalogueChange::Restore { manifest: reference },
@@ -374,23 +387,23 @@ impl BackupApi<'_> {
         };
         let options = options(&identity)?;
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
-        // With many files, the grace period of the first ones may be nearly over at the end. The second round renews
-        // it, and is fast because the replicas have the files already.
+        // With many files, the first ones may be near the end of their grace period by the time the last is sent. A
+        // second round renews it, and is fast because the replicas already have the files.
         for _ in 0..2 {
             let offers = futures_util::stream::iter(files.clone()).map(Ok);
             offers.try_for_each_concurrent(OFFERS_MAX, |file| self.hold(file, options.deadline)).await?;
         }
         let deadline = options.deadline;
         let write = self.handle.write(Operation::Catalogue(change), options).await?;
-        drop(kept);
-        *self.handle.inner.staged.lock().expect("no panic while held") = StagedFiles::default();
+        drop(pins);
+        *self.handle.inner.staged.lock().expect("mutex poisoned") = StagedFiles::default();
         let (revived, skipped) = if is_whole_cluster {
             self.handle.wait(Demand::Accounts, write.slot, deadline).await?;
             list_credentials(&accounts, &*self.handle.accounts().await?, write.slot)
         } else {
             Default::default()
         };
-        Ok(RestoreAnswer {
+        Ok(RestoreResponse {
             revived,
             skipped,
             write,
@@ -404,18 +417,18 @@ impl BackupApi<'_> {
         })
     }
 
-    /// Makes sure that a majority holds a blob. Each replica keeps it for its grace period.
+    /// Ensures that a majority has a blob. Each replica keeps it for the grace period.
     async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
         let ticket = self.handle.ticket();
-        let kept = self.handle.parts().keep_blob(&blob)?;
+        let pin = self.handle.parts().pin_blob(&blob)?;
         let parts = self.handle.parts();
-        let answer = parts.replies.expect_write(ticket, (Some(kept), None));
+        let reply = parts.replies.expect_write(ticket, (Some(pin), None));
         let deadline = self.handle.parts().ticks(deadline);
         let request = WriteRequest { ticket, command: Bytes::new(), blob: Some(blob), deadline };
         let unsent = UnsentWrite { replies: &parts.replies, ticket };
         parts.send(d3b_driver::Event::Write(request))?;
         unsent.sent();
-        match answer.await {
+        match reply.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),
             Err(_) => Err(stopping()),
@@ -449,5 +462,5 @@ fn list_credentials(backup: &Accounts, current: &Accounts, slot: Slot) -> (Crede
 
 fn not_empty(databases: usize) -> ApiError {
     ApiError::new(Code::Exists, format!("this cluster is not empty: it has {databases} databases"))
-        .with_hint("a backup is restored into a new cluster; nothing was changed")
+        .with_hint("backups can only be restored into an empty cluster; nothing was changed")
 }

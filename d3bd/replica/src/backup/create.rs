@@ -1,4 +1,4 @@
-//! Takes a backup: first makes copies of all databases, then streams them with the blobs and the log as one archive.
+//! Creates a backup: copies all databases, then streams them with the blobs and the log as one archive.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
-use d3b::api::LeftOut;
+use d3b::api::CorruptDatabase;
 use d3b::{ApiError, BlobReference, Code, Digest, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
 use d3b_engine::SnapshotError;
@@ -14,87 +14,88 @@ use d3b_engine::snapshot::Copied;
 
 use super::records;
 use crate::error::io_error;
-use crate::storage::blobs::{BlobStore, Kept};
-use crate::storage::copies::{self, Temporary};
+use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::storage::copies::{self, TempFile};
 use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::{LogError, LogReader};
 use crate::storage::snapshot::exchange::BackupSource;
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 
-/// How many bytes of the log are in one part of the archive, unless a single record is larger.
+/// Size of one log part in the archive, in bytes, unless a single record is larger.
 const LOG_BYTES: usize = 4 << 20;
 
-/// What the client wants, and the facts about the cluster for the archive's header.
+/// Backup options, and cluster metadata for the archive header.
 pub(crate) struct BackupRequest {
     pub(crate) cluster: String,
     pub(crate) members: Vec<archive::ArchivedMember>,
-    /// Whether to fail if a database is damaged on this replica. Another one may have it whole.
+    /// Whether to fail if a local database is corrupt. Another replica may have an intact copy.
     pub(crate) whole: bool,
-    /// When the client asked for the backup. It contains every write that was acknowledged before that.
+    /// When the backup was requested. It contains every write acknowledged before then.
     pub(crate) time: SystemTime,
 }
 
-/// The parts of the replica that a backup uses.
+/// The components that a backup uses.
 pub(crate) struct BackupContext<'a> {
     pub(crate) log: &'a LogReader,
     pub(crate) blobs: &'a BlobStore,
-    /// The last slot that any copy of a database can contain by now.
+    /// Returns the highest slot that any database copy can contain so far.
     pub(crate) applied: &'a dyn Fn() -> Slot,
-    /// Whether the client has given up.
+    /// Returns whether the client has disconnected.
     pub(crate) abandoned: &'a dyn Fn() -> bool,
 }
 
-/// A backup that is ready to be streamed. Its files are not deleted and the log is not cut until this is dropped.
+/// A backup that is ready to be streamed. Pins its files and the log until dropped.
 pub(crate) struct PreparedBackup {
     pub(crate) header: Header,
-    files: Vec<Temporary>,
-    _kept: Vec<Kept>,
+    files: Vec<TempFile>,
+    _pins: Vec<BlobPin>,
     _backup: BackupSource,
     log: LogReader,
     blobs: BlobStore,
 }
 
-/// Copies all databases and finds the blobs and the part of the log that belong to the backup. A damaged database is
-/// copied as it is, or left out. Blocks.
+/// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
+/// as is or omitted. Blocks.
 ///
 /// # Errors
-/// A database is damaged, and the backup must be whole; a file is missing on all reachable replicas, the disk is full, or
-/// the client has given up.
+///
+/// Fails if a database is corrupt and `whole` is set, no reachable replica has a required file, the disk is full, or
+/// the client has disconnected.
 pub(crate) fn prepare(
     mut backup: BackupSource,
-    about: BackupRequest,
+    request: BackupRequest,
     context: &BackupContext<'_>,
     fetch: &dyn Fn(BlobReference) -> Result<(), String>,
 ) -> Result<PreparedBackup, ApiError> {
     let mut copies = Copies::default();
-    let header = copy_all(&mut backup, about, context, &mut copies)?;
+    let header = copy_all(&mut backup, request, context, &mut copies)?;
     let Copies { files, mut media } = copies;
-    let mut kept = Vec::new();
+    let mut pins = Vec::new();
     let mut blobs = Vec::new();
     for (digest, size) in &media {
-        kept.push(context.blobs.keep(digest));
+        pins.push(context.blobs.pin(digest));
         let reference = BlobReference { digest: *digest, size: *size };
         if !context.blobs.contains(digest) {
             fetch(reference).map_err(|error| {
-                ApiError::new(Code::NotReady, format!("a media file cannot be fetched: {error}"))
-                    .with_hint("see GET /v1/cluster for who is reachable")
+                ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
+                    .with_hint("check which replicas are reachable with GET /v1/cluster")
             })?;
         }
         blobs.push(reference.into());
     }
     let mut elsewhere = Vec::new();
     let first = scan(context, Slot(header.from), Slot(header.slot), |slot, reference| {
-        // A restore applies the entries after `from`, whose files may not have reached this replica yet. If no peer has one, it
-        // was deleted again.
+        // A restore applies the entries after `from`, whose files may not have reached this replica yet. A file that no
+        // peer has was deleted again.
         if slot.0 > header.from && !context.blobs.contains(&reference.digest) {
-            kept.push(context.blobs.keep(&reference.digest));
+            pins.push(context.blobs.pin(&reference.digest));
             if let Err(error) = fetch(reference) {
-                tracing::warn!(digest = %reference.digest, error, "a file of a recent entry is missing from the backup");
+                tracing::warn!(digest = %reference.digest, error, "a file referenced by a recent entry is missing from the backup");
             }
         }
         if media.insert(reference.digest, reference.size).is_none() {
-            kept.push(context.blobs.keep(&reference.digest));
+            pins.push(context.blobs.pin(&reference.digest));
             if context.blobs.contains(&reference.digest) {
                 blobs.push(reference.into());
             } else {
@@ -104,42 +105,38 @@ pub(crate) fn prepare(
     })?;
     if let Some(bucket) = context.blobs.bucket() {
         for blob in elsewhere.into_iter().filter(|blob| bucket.takes(blob)) {
-            // A copy with a tombstone could go before it is sent.
-            blobs.extend(bucket.folder()?.lasting(&blob)?.map(|_| archive::File::from(blob)));
+            // An object with a tombstone could be deleted before it is sent.
+            blobs.extend(bucket.folder()?.live_copy(&blob)?.map(|_| archive::File::from(blob)));
         }
     }
     let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
     let log = context.log.clone();
     let blobs = context.blobs.clone();
-    Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
+    Ok(PreparedBackup { header, files, _pins: pins, _backup: backup, log, blobs })
 }
 
 fn internal(detail: String) -> ApiError {
-    ApiError::new(Code::NotReady, detail).with_hint("ask another replica")
+    ApiError::new(Code::NotReady, detail).with_hint("use another replica")
 }
 
 fn fenced(detail: String) -> ApiError {
     ApiError::new(Code::DatabaseFenced, detail)
-        .with_hint("another replica may have it whole; without whole=true it is left out")
+        .with_hint("another replica may have an intact copy; without whole=true, the database is omitted")
 }
 
-/// Takes the copies of a backup.
+/// Receives the database copies of a backup.
 pub(crate) trait CopySink {
-    /// An earlier copy of a database that the sink still has, and its media files.
+    /// Returns an earlier copy of a database and its media files, if the sink still has one.
     fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)>;
-    /// `copy` is `None` if the earlier one is still right.
-    fn add(
-        &mut self,
-        of: &ArchivedDatabase,
-        copy: Option<Temporary>,
-        media: Vec<BlobReference>,
-    ) -> Result<(), ApiError>;
+    /// Adds a database. `copy` is `None` if the earlier copy is still current.
+    fn add(&mut self, of: &ArchivedDatabase, copy: Option<TempFile>, media: Vec<BlobReference>)
+    -> Result<(), ApiError>;
 }
 
-/// The copies for an archive.
+/// Collects the copies for an archive.
 #[derive(Default)]
 struct Copies {
-    files: Vec<Temporary>,
+    files: Vec<TempFile>,
     /// The media files of these databases, with their sizes.
     media: BTreeMap<Digest, u64>,
 }
@@ -152,7 +149,7 @@ impl CopySink for Copies {
     fn add(
         &mut self,
         _of: &ArchivedDatabase,
-        copy: Option<Temporary>,
+        copy: Option<TempFile>,
         media: Vec<BlobReference>,
     ) -> Result<(), ApiError> {
         self.files.extend(copy);
@@ -161,14 +158,14 @@ impl CopySink for Copies {
     }
 }
 
-/// Copies all databases. Returns their header, without blobs. Blocks.
+/// Copies all databases and returns the archive header, without blobs. Blocks.
 pub(crate) fn copy_all(
     backup: &mut BackupSource,
-    about: BackupRequest,
+    request: BackupRequest,
     context: &BackupContext<'_>,
     sink: &mut dyn CopySink,
 ) -> Result<Header, ApiError> {
-    if !about.whole {
+    if !request.whole {
         backup.source.accept_corrupt();
     }
     let source = &backup.source;
@@ -184,9 +181,9 @@ pub(crate) fn copy_all(
         let id = one.id().to_string();
         match copy_one(context, sink, Some(&id), |to, known, pace| source.copy(one, to, |at| Some(at.0) == known, pace))
         {
-            Err(problem) if !about.whole && problem.code == Code::DatabaseFenced => {
-                tracing::warn!(problem = problem.detail, "a database is left out of a backup");
-                left_out.push(LeftOut { id, name: one.name().to_string(), problem: problem.detail });
+            Err(error) if !request.whole && error.code == Code::DatabaseFenced => {
+                tracing::warn!(error = error.detail, "database omitted from the backup");
+                left_out.push(CorruptDatabase { id, name: one.name().to_string(), problem: error.detail });
             }
             copied => databases.push(copied?),
         }
@@ -203,13 +200,13 @@ pub(crate) fn copy_all(
         format: archive::FORMAT,
         d3b: env!("CARGO_PKG_VERSION").to_owned(),
         execution: d3b_engine::EXECUTION,
-        cluster: about.cluster,
-        time: d3b::time::rfc3339(d3b::time::milliseconds(about.time)),
+        cluster: request.cluster,
+        time: d3b::time::rfc3339(d3b::time::milliseconds(request.time)),
         slot: slot.0,
         time_ms: time_at(slot)?,
         from: from.0,
         from_ms: time_at(from)?,
-        members: about.members,
+        members: request.members,
         databases,
         left_out,
         blobs: Vec::new(),
@@ -217,15 +214,16 @@ pub(crate) fn copy_all(
     })
 }
 
-/// `copy` gets the slot at which no copy is needed.
+/// Copies one database. `copy` receives the slot of the earlier copy, and skips copying if the database is still at
+/// that slot.
 fn copy_one(
     context: &BackupContext<'_>,
     sink: &mut dyn CopySink,
     id: Option<&str>,
     mut copy: impl FnMut(&Path, Option<u64>, d3b_engine::snapshot::Pace<'_>) -> Result<Copied, SnapshotError>,
 ) -> Result<ArchivedDatabase, ApiError> {
-    let to = Temporary::new(context.blobs);
-    let unlimited = Rate::new(0);
+    let to = TempFile::new(context.blobs);
+    let unlimited = RateLimiter::new(0);
     let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
     let earlier = id.and_then(|id| sink.earlier(id));
     let copied = copy(&to.0, earlier.as_ref().map(|(it, _)| it.slot), &mut pace).map_err(|error| match error {
@@ -241,47 +239,47 @@ fn copy_one(
         {
             return sink.add(&earlier, None, media).map(|()| earlier);
         }
-        // The earlier copy was of a replica that has been repaired since.
+        // The earlier copy came from a replica that has since been repaired.
         Some(_) => return copy_one(context, sink, None, copy),
         None => {}
     }
     let mut media = Vec::new();
     d3b_engine::media_of_file(&to.0, &mut |reference| media.push(reference))
-        .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
+        .map_err(|error| fenced(format!("cannot list the media files of {}: {error}", copied.name)))?;
     let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_error)?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
     let name = copied.name.to_string();
     let id = copied.id.to_string();
     let database =
-        ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, contents, damage: copied.damage, file };
+        ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, contents, damage: copied.corruption, file };
     sink.add(&database, Some(to), media).map(|()| database)
 }
 
-/// Reads the log up to `slot`, and calls `named` with each file to which an entry refers. Returns its first slot.
+/// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.
 fn scan(
     context: &BackupContext<'_>,
     from: Slot,
     slot: Slot,
-    mut named: impl FnMut(Slot, BlobReference),
+    mut visit: impl FnMut(Slot, BlobReference),
 ) -> Result<Slot, ApiError> {
     let mut first = context.log.base().max(Slot(1)).min(from.next());
     let mut next = first;
     while next <= slot {
         let records = match context.log.records(next, slot, LOG_BYTES) {
             Ok(records) => records,
-            // A cut of the log was under way when the backup began.
+            // A compaction was in progress when the backup started.
             Err(LogError::Compacted { base, .. }) if base <= from.next() => {
                 first = base;
                 next = base;
                 continue;
             }
-            Err(error) => return Err(internal(format!("the log cannot be read: {error}"))),
+            Err(error) => return Err(internal(format!("cannot read the log: {error}"))),
         };
         for record in &records {
-            blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| named(record.slot, reference));
+            blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| visit(record.slot, reference));
         }
         let Some(last) = records.last() else {
-            return Err(internal(format!("the log does not have slot {next}")));
+            return Err(internal(format!("slot {next} is missing from the log")));
         };
         next = last.slot.next();
     }
@@ -292,7 +290,9 @@ impl PreparedBackup {
     /// Writes the archive. Blocks.
     ///
     /// # Errors
-    /// A file or the log cannot be read, or `to` fails. Then the archive is incomplete, and a reader notices that.
+    ///
+    /// Fails if a file or the log cannot be read, or if writing to `to` fails. The archive is then incomplete, which
+    /// readers detect.
     pub(crate) fn stream(mut self, to: impl Write) -> io::Result<()> {
         let mut writer = ArchiveWriter::begin(to, &self.header)?;
         // Each copy is deleted as soon as it is sent.
@@ -308,7 +308,7 @@ impl PreparedBackup {
             let records =
                 self.log.records(next, last, LOG_BYTES).map_err(|error| io::Error::other(error.to_string()))?;
             let Some(end) = records.last().map(|record| record.slot) else {
-                return Err(io::Error::other(format!("the log does not have slot {next}")));
+                return Err(io::Error::other(format!("slot {next} is missing from the log")));
             };
             writer.log(next.0, end.0, &records::encode(&records))?;
             next = end.next();
@@ -319,8 +319,7 @@ impl PreparedBackup {
     fn blob(&self, writer: &mut ArchiveWriter<impl Write>, file: &archive::File) -> io::Result<()> {
         let digest: Digest = file.sha256;
         if let Some(bucket) = self.blobs.bucket().filter(|_| !self.blobs.contains(&digest)) {
-            let reader =
-                bucket.open((*file).into(), 0..file.size).map_err(|problem| io::Error::other(problem.detail))?;
+            let reader = bucket.open((*file).into(), 0..file.size).map_err(|error| io::Error::other(error.detail))?;
             return writer.blob(file, &mut reader.ok_or(io::ErrorKind::NotFound)?);
         }
         let written = writer.blob(file, &mut self.blobs.open_file(&digest)?);

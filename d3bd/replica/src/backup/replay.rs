@@ -1,11 +1,11 @@
-//! Brings the databases of an archive to one slot: a separate engine applies the archive's log to them.
+//! Brings an archive's databases to a common slot by applying the archived log with a temporary engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use d3b::access::Accounts;
-use d3b::api::LeftOut;
+use d3b::api::CorruptDatabase;
 use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
 use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Slot};
@@ -15,76 +15,82 @@ use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
 use crate::error::io_error;
-use crate::storage::blobs::{BlobStore, Kept};
+use crate::storage::blobs::{BlobPin, BlobStore};
 use d3b_driver::entries::chosen_entry;
 
 /// What to restore.
 #[derive(Debug, Clone)]
-pub struct RestoreWish {
+pub struct RestoreTarget {
     pub point: RestorePoint,
-    /// Only the database with the first name, under the second one.
+    /// Restore only this database, as `(name in the backup, new name)`.
     pub database: Option<(DatabaseName, DatabaseName)>,
 }
 
-/// The restored files, which are blobs now and all stand at one slot.
+/// The restored files, stored as blobs and all at the same slot.
 pub(crate) struct RestoredFiles {
     pub(crate) manifest: RestoreManifest,
     /// The blob that holds the manifest.
     pub(crate) reference: BlobReference,
-    /// The log time of the slot, in milliseconds since 1970.
+    /// Log time at the restored slot, in milliseconds since the Unix epoch.
     pub(crate) time_ms: u64,
-    /// The owner, if one database is restored.
+    /// The database's owner, if a single database is restored.
     pub(crate) owner: String,
     /// The backup's accounts and tokens at the slot.
     pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
-    pub(crate) left_out: Vec<LeftOut>,
+    pub(crate) left_out: Vec<CorruptDatabase>,
     /// Databases that are restored from a copy that the backup marks as corrupt.
-    pub(crate) unverified: Vec<LeftOut>,
-    /// Protects the manifest and every file from garbage collection.
-    pub(crate) kept: Vec<Kept>,
+    pub(crate) unverified: Vec<CorruptDatabase>,
+    /// Pins the manifest and every file against garbage collection.
+    pub(crate) pins: Vec<BlobPin>,
 }
 
-/// Applies the archive's log up to the wanted state, and writes the resulting files to the blob store. Blocks.
+/// Applies the archived log up to the recovery point and writes the resulting files to the blob store. Blocks.
 ///
 /// # Errors
-/// The archive does not contain the wanted state or a file that is needed for it, the archive is damaged, or this
-/// replica's disk is full.
-pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore) -> Result<RestoredFiles, ApiError> {
+///
+/// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
+/// full.
+pub(crate) fn replay(
+    unpacked: &Unpacked,
+    target: &RestoreTarget,
+    store: &BlobStore,
+) -> Result<RestoredFiles, ApiError> {
     let log = ArchivedLog { unpacked };
-    let (slot, time_ms) = log.find(wish.point)?;
-    // The restore of one database lacks the files of the others, and the engine would log them as damage of this replica.
+    let (slot, time_ms) = log.find(target.point)?;
+    // A single-database restore does not have the other databases' files, which the engine would log as local
+    // corruption.
     let _quiet =
-        wish.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
+        target.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
     let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
     if engine.resume_after().0 != unpacked.header.from {
-        return Err(corrupt("its catalogue stands at another slot than its header says"));
+        return Err(corrupt("the catalogue's slot does not match the header"));
     }
     let voided = log.voided()?;
     log.each(slot, &mut |records| apply(&mut engine, records, &voided, unpacked))?;
     if engine.applied() != slot {
-        return Err(corrupt("its log has gaps"));
+        return Err(corrupt("the log has gaps"));
     }
-    let only = wish.database.as_ref().map(|(name, _)| name);
+    let only = target.database.as_ref().map(|(name, _)| name);
     let described = only.map(|name| engine.readers().describe().database(name)).transpose().map_err(|rejection| {
         ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
     })?;
-    let restored = Collecting { unpacked, store, kept: Vec::new() }.collect(engine, only, slot, time_ms)?;
+    let restored = Collector { unpacked, store, pins: Vec::new() }.collect(engine, only, slot, time_ms)?;
     Ok(RestoredFiles { owner: described.map(|database| database.owner).unwrap_or_default(), ..restored })
 }
 
-fn corrupt(problem: &str) -> ApiError {
-    ApiError::new(Code::DigestMismatch, format!("the backup is damaged: {problem}")).with_hint("nothing was restored")
+fn corrupt(reason: &str) -> ApiError {
+    ApiError::new(Code::DigestMismatch, format!("the backup is corrupt: {reason}")).with_hint("nothing was restored")
 }
 
-/// Translates a fatal error of the separate engine. It only concerns the files of the archive, so this replica goes on.
+/// Converts a fatal error of the temporary engine. It affects only the archive's files, so the replica keeps running.
 fn unusable(fatal: Fatal) -> ApiError {
     match fatal {
         Fatal::Execution { slot, execution, .. } => ApiError::new(
             Code::BadRequest,
-            format!("the backup's log must be applied from slot {slot} on with execution version {execution}"),
+            format!("the backup's log requires execution version {execution} from slot {slot} onwards"),
         )
-        .with_hint("restore it with the version of d3b that took it"),
+        .with_hint("restore it with the d3b version that created it"),
         Fatal::Io { source, .. } => io_error(source),
         other => {
             let text = crate::error::with_causes(&other);
@@ -107,21 +113,21 @@ fn apply(
         let entries: Vec<ChosenEntry<'_>> =
             rest.map(|record| chosen_entry(record, voided.contains(&record.slot))).collect();
         let progress = engine.apply(&entries, unpacked).map_err(unusable)?;
-        if engine.load().without_room > 0 {
-            return Err(ApiError::new(Code::DiskFull, "the disk has no room for the databases of the backup")
-                .with_hint("nothing was restored; free space here, see d3b-recovery(7)"));
+        if engine.load().waiting_for_space > 0 {
+            return Err(ApiError::new(Code::DiskFull, "not enough disk space for the backup's databases")
+                .with_hint("nothing was restored; free up disk space on this replica; see d3b-recovery(7)"));
         }
         if engine.load().suspended > 0 {
             let detail = match engine.failed_entries().first() {
                 Some(entry) => format!("slot {} of the backup's log cannot be applied", entry.slot),
-                None => "a database of the backup cannot be written".to_owned(),
+                None => "cannot write a database from the backup".to_owned(),
             };
             return Err(ApiError::new(Code::Internal, detail)
                 .with_hint("nothing was restored; see this replica's log for the cause, or restore an earlier slot"));
         }
         if let Some((slot, blob)) = progress.needs_blob {
             let detail = format!(
-                "slot {slot} needs a file that is in no archive, with {} bytes and SHA-256 {}",
+                "slot {slot} requires a file that is not in any archive ({} bytes, SHA-256 {})",
                 blob.size, blob.digest
             );
             return Err(ApiError::new(Code::NotFound, detail)
@@ -137,8 +143,7 @@ struct ArchivedLog<'a> {
 }
 
 impl ArchivedLog<'_> {
-    /// Calls `visit` with the records that the copied databases may still lack, in order and up to a slot, in several
-    /// parts.
+    /// Calls `visit` with batches of the records that the database copies may be missing, in order, up to `upto`.
     fn each(&self, upto: Slot, visit: &mut dyn FnMut(&[Record]) -> Result<(), ApiError>) -> Result<(), ApiError> {
         let mut next = self.unpacked.header.from + 1;
         for (first, (last, path)) in &self.unpacked.log {
@@ -146,10 +151,10 @@ impl ArchivedLog<'_> {
                 continue;
             }
             if *first > next {
-                return Err(corrupt("its log has gaps"));
+                return Err(corrupt("the log has gaps"));
             }
             let bytes = std::fs::read(path).map_err(io_error)?;
-            let mut records = records::decode(&bytes, *first, *last).map_err(|problem| corrupt(&problem))?;
+            let mut records = records::decode(&bytes, *first, *last).map_err(|reason| corrupt(&reason))?;
             records.retain(|record| (next..=upto.0).contains(&record.slot.0));
             visit(&records)?;
             next = last + 1;
@@ -157,8 +162,8 @@ impl ArchivedLog<'_> {
         Ok(())
     }
 
-    /// The entries that the cluster has voided. A voided entry would end the process that applies it, so this also
-    /// reads the log after the wanted slot: the cluster voids an entry later than it chooses it.
+    /// Returns the voided slots. Also reads past the recovery point, because an entry is voided after it is chosen and
+    /// applying it would crash the process.
     fn voided(&self) -> Result<BTreeSet<Slot>, ApiError> {
         let mut voided: BTreeSet<Slot> = self.unpacked.voided.iter().copied().map(Slot).collect();
         self.each(self.last(), &mut |records| {
@@ -177,8 +182,8 @@ impl ArchivedLog<'_> {
         Slot(lasts.max().unwrap_or_default().max(self.unpacked.header.slot))
     }
 
-    /// Finds the wanted slot and its log time. The state after an entry lasts until the next entry, and that after the last
-    /// one until the newest archive was taken.
+    /// Resolves the recovery point to a slot and its log time. The state after an entry is valid until the next entry,
+    /// and the final state until the newest archive was taken.
     fn find(&self, point: RestorePoint) -> Result<(Slot, u64), ApiError> {
         let header = &self.unpacked.header;
         let least = header.slot_min();
@@ -188,7 +193,7 @@ impl ArchivedLog<'_> {
             RestorePoint::Slot(slot) => Slot(slot),
             RestorePoint::Time(_) => last,
         };
-        // Log time never falls, except that some entries have none.
+        // Log time is monotonic, but some entries have no timestamp.
         let mut time_ms = 0;
         let mut least_ms = 0;
         let mut found = None;
@@ -217,28 +222,28 @@ impl ArchivedLog<'_> {
             return Ok(found);
         }
         let detail = match point {
-            RestorePoint::End => return Err(corrupt("its log has gaps")),
+            RestorePoint::End => return Err(corrupt("the log has gaps")),
             RestorePoint::Slot(slot) => {
-                format!("slot {slot} cannot be restored: the archive reaches from slot {least} to {last}")
+                format!("slot {slot} cannot be restored: the archive covers slots {least} to {last}")
             }
             RestorePoint::Time(_) => {
                 let [from, to] = [least_ms, end_ms].map(d3b::time::rfc3339);
-                format!("that time cannot be restored: the archive reaches from {from} to {to}")
+                format!("that time cannot be restored: the archive covers {from} to {to}")
             }
         };
         Err(ApiError::new(Code::BadRequest, detail)
-            .with_hint("an earlier backup reaches further back, --log with a later one further on"))
+            .with_hint("use an earlier backup to go further back, or add a later one with --log to go further forward"))
     }
 }
 
 /// Writes the restored files to the blob store.
-struct Collecting<'a> {
+struct Collector<'a> {
     unpacked: &'a Unpacked,
     store: &'a BlobStore,
-    kept: Vec<Kept>,
+    pins: Vec<BlobPin>,
 }
 
-impl Collecting<'_> {
+impl Collector<'_> {
     fn collect(
         mut self,
         mut engine: Engine,
@@ -251,27 +256,28 @@ impl Collecting<'_> {
         // No connection may be open when a file is moved.
         drop(engine);
         source.accept_corrupt();
-        let mut pace = |bytes| self.store.room()?.for_file(bytes);
+        let mut pace = |bytes| self.store.space()?.for_file(bytes);
         let copies = self.unpacked.copies();
         let path = copies.join("catalogue");
-        let (_, listed) = source.copy_catalogue(&path, &mut pace).map_err(uncopied)?;
+        let (_, listed) = source.copy_catalogue(&path, &mut pace).map_err(copy_error)?;
         let mut databases = Vec::new();
         let mut left_out = Vec::new();
         let mut ids = Vec::new();
         let staged = self.unpacked.header.databases.iter().filter(|it| self.unpacked.is_staged(&it.file.sha256));
-        let (staged, mut media): (BTreeMap<_, _>, _) = (staged.map(|it| (&it.id, it)).collect(), BTreeMap::new());
+        let staged: BTreeMap<_, _> = staged.map(|it| (&it.id, it)).collect();
+        let mut media = BTreeMap::new();
         for one in listed.into_iter().filter(|one| only.is_none_or(|name| name == one.name())) {
             let id = one.id().to_string();
             let path = copies.join(&id);
             let known = staged.get(&id);
-            let mut pace = |bytes| self.store.room()?.for_file(bytes);
+            let mut pace = |bytes| self.store.space()?.for_file(bytes);
             let copied = source.copy(
                 &one,
                 &path,
                 |slot| only.is_none() && known.is_some_and(|known| known.slot == slot.0),
                 &mut pace,
             );
-            // If no entry has changed the database, the staged file is the result. Its working copy is checked in its place.
+            // If no entry changed the database, the staged file is the result. Its working copy is validated instead.
             let unchanged = known.filter(|_| copied.as_ref().is_ok_and(|copied| !copied.written));
             let working = self.unpacked.databases().join(format!("{id}.sqlite3"));
             if unchanged.is_some() {
@@ -283,10 +289,10 @@ impl Collecting<'_> {
                         d3b_engine::media_of_file(&path, &mut |file| _ = media.insert(file.digest, file))
                             .map_err(|error| corrupt(&error.to_string()))?;
                         let file = match unchanged {
-                            Some(known) => self.keep(known.file.into()),
+                            Some(known) => self.pin(known.file.into()),
                             None => self.add(self.store.import_database(&path, &mut |_| Ok(())))?,
                         };
-                        // They only take room now.
+                        // Free the disk space early.
                         checksum::discard(&path);
                         checksum::discard(&working);
                         databases.push(RestoredDatabase { id: one.id(), name: one.name().clone(), file });
@@ -296,12 +302,12 @@ impl Collecting<'_> {
                     Err(local) => return Err(local.into_rejection().into()),
                 },
                 Err(corrupt @ SnapshotError::Corrupt { .. }) => corrupt.to_string(),
-                Err(error) => return Err(uncopied(error)),
+                Err(error) => return Err(copy_error(error)),
             };
             let name = one.name().to_string();
-            // The backup may know more about it.
+            // The backup may have recorded a more specific reason.
             let known = self.unpacked.header.left_out.iter().find(|known| known.id == id);
-            left_out.push(LeftOut { problem: known.map_or(problem, |known| known.problem.clone()), id, name });
+            left_out.push(CorruptDatabase { problem: known.map_or(problem, |known| known.problem.clone()), id, name });
             ids.push(one.id());
         }
         if !ids.is_empty() {
@@ -312,27 +318,26 @@ impl Collecting<'_> {
         for reference in &media {
             let path = self.unpacked.path(&reference.digest).ok_or_else(|| {
                 let detail = format!(
-                    "media files that existed at slot {slot} are in no archive: they were deleted before the later backup \
-                     was taken"
+                    "media files that existed at slot {slot} are not in any archive, because they were deleted \
+                     before the later backup was taken"
                 );
-                ApiError::new(Code::NotFound, detail).with_hint("another slot may have all of its files")
+                ApiError::new(Code::NotFound, detail).with_hint("try a different slot")
             })?;
             let is_staged = self.unpacked.is_staged(&reference.digest);
-            if *reference != if is_staged { self.keep(*reference) } else { self.import(&path)? } {
-                return Err(corrupt("a media file has another size than its database says"));
+            if *reference != if is_staged { self.pin(*reference) } else { self.import(&path)? } {
+                return Err(corrupt("a media file's size does not match its database record"));
             }
         }
         let is_restored =
             |id: &str| id == DatabaseId::catalogue().to_string() || databases.iter().any(|it| it.id.to_string() == id);
-        let marked =
-            self.unpacked.header.databases.iter().filter_map(|it| {
-                Some(LeftOut { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
-            });
+        let marked = self.unpacked.header.databases.iter().filter_map(|it| {
+            Some(CorruptDatabase { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
+        });
         let unverified = marked.filter(|it| is_restored(&it.id)).collect();
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
-        let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_error)?;
-        self.kept.push(kept);
+        let (reference, pin) = self.store.put(&manifest.encode()).map_err(io_error)?;
+        self.pins.push(pin);
         Ok(RestoredFiles {
             manifest,
             reference,
@@ -341,12 +346,12 @@ impl Collecting<'_> {
             accounts,
             left_out,
             unverified,
-            kept: self.kept,
+            pins: self.pins,
         })
     }
 
-    fn keep(&mut self, file: BlobReference) -> BlobReference {
-        self.kept.push(self.store.keep(&file.digest));
+    fn pin(&mut self, file: BlobReference) -> BlobReference {
+        self.pins.push(self.store.pin(&file.digest));
         file
     }
 
@@ -354,14 +359,14 @@ impl Collecting<'_> {
         self.add(self.store.import(path, &mut |_| Ok(())))
     }
 
-    fn add(&mut self, imported: std::io::Result<(BlobReference, Kept)>) -> Result<BlobReference, ApiError> {
-        let (reference, kept) = imported.map_err(io_error)?;
-        self.kept.push(kept);
+    fn add(&mut self, imported: std::io::Result<(BlobReference, BlobPin)>) -> Result<BlobReference, ApiError> {
+        let (reference, pin) = imported.map_err(io_error)?;
+        self.pins.push(pin);
         Ok(reference)
     }
 }
 
-fn uncopied(error: SnapshotError) -> ApiError {
+fn copy_error(error: SnapshotError) -> ApiError {
     match error {
         SnapshotError::Io { source, .. } | SnapshotError::Abandoned(source) => io_error(source),
         other => corrupt(&crate::error::with_causes(&other)),

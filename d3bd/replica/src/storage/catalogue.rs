@@ -1,12 +1,12 @@
-//! Opens the engine, and recovers from a corrupt catalogue, without which a replica can serve nothing.
+//! Opens the engine and recovers from a corrupt catalogue, without which a replica cannot serve anything.
 //!
-//! A running replica that finds a checksum mismatch in its catalogue restarts, so this is the only recovery path.
+//! A running replica restarts when it detects a checksum mismatch in its catalogue, so this is the only recovery path.
 
 use std::io;
 use std::path::Path;
 
 use d3b::Slot;
-use d3b_driver::ReleaseMark;
+use d3b_driver::UpgradeMarker;
 use d3b_driver::entries::Needed;
 use d3b_engine::{Engine, Options};
 
@@ -16,43 +16,45 @@ use crate::storage::disk::{if_exists, sync_directory};
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::OpenLog;
 
-/// The directory of the engine that stands in until a snapshot is installed.
+/// Directory of the placeholder engine that is used until a snapshot is installed.
 const PLACEHOLDER: &str = "databases.empty";
-/// Where a single replica keeps its old databases when it replays the log.
+/// Where a lone replica moves its old databases before replaying the log.
 const REPLACED: &str = "databases.corrupt";
-/// How many bytes of records are read at once.
+/// Number of bytes of records to read at a time.
 const READ_BYTES: usize = 4 << 20;
 
-/// Returns the engine, and the reason if the replica must be rebuilt from a peer. Then the engine is empty and refuses all reads.
+/// Opens the engine. If the replica must be rebuilt from a peer, also returns the reason; the engine is then empty and
+/// rejects all reads.
 ///
 /// # Errors
-/// The engine cannot be opened, or the catalogue is corrupt and neither a peer nor the log can replace it.
+///
+/// Fails if the engine cannot be opened, or if the catalogue is corrupt and cannot be recovered from a peer or the log.
 pub(crate) fn open_engine(
     data_dir: &Path,
     options: Options,
     log: &OpenLog,
     blobs: &BlobStore,
-    release_mark: ReleaseMark,
+    upgrade_marker: UpgradeMarker,
 ) -> Result<(Engine, Option<String>), ReplicaError> {
     let failed = |source| ReplicaError::Directory { path: data_dir.to_owned(), source };
     let databases = data_dir.join("databases");
     remove_directory(&data_dir.join(PLACEHOLDER)).map_err(failed)?;
-    let Some(problem) = d3b_engine::find_catalogue_corruption(&databases) else {
+    let Some(reason) = d3b_engine::find_catalogue_corruption(&databases) else {
         return Ok((Engine::open(&databases, options)?, None));
     };
     if log.configuration.as_ref().is_some_and(|configuration| configuration.members.len() > 1) {
-        let reason = format!("its catalogue is corrupt: {problem}");
+        let reason = format!("its catalogue is corrupt: {reason}");
         let engine = Engine::open(&data_dir.join(PLACEHOLDER), options)?;
         // An empty catalogue has no accounts, which would let every client in.
-        engine.readers().refuse_catalogue(&reason);
+        engine.readers().fence_catalogue(&reason);
         return Ok((engine, Some(reason)));
     }
-    // Another SQLite release could compute other values than the clients have seen.
-    let is_same_release = release_mark.exact == Slot::ZERO && !release_mark.doubts;
+    // A different SQLite version could compute values other than those that clients have seen.
+    let is_same_release = upgrade_marker.exact == Slot::ZERO && !upgrade_marker.doubts;
     if !is_same_release || !is_replayable(log, blobs)? {
-        return Err(ReplicaError::CorruptCatalogue { problem });
+        return Err(ReplicaError::CorruptCatalogue { reason });
     }
-    tracing::error!(problem, "the catalogue is corrupt; moving the databases to {REPLACED} and replaying the log");
+    tracing::error!(reason, "the catalogue is corrupt; moving the databases to {REPLACED} and replaying the log");
     remove_directory(&data_dir.join(REPLACED))
         .and_then(|()| std::fs::rename(&databases, data_dir.join(REPLACED)))
         .and_then(|()| sync_directory(data_dir))
@@ -60,7 +62,7 @@ pub(crate) fn open_engine(
     Ok((Engine::open(&databases, options)?, None))
 }
 
-/// Whether every entry since slot 1 is here, with the blobs that it needs.
+/// Returns whether every entry since slot 1 is available locally, along with the blobs it needs.
 fn is_replayable(log: &OpenLog, blobs: &BlobStore) -> Result<bool, ReplicaError> {
     let mut next = Slot(1);
     if log.base > next {

@@ -1,12 +1,11 @@
-//! The scrubber: a thread that slowly reads everything on this replica's disk, again and again, to find damage.
+//! The scrubber, which continuously and slowly reads everything on disk to detect corruption.
 //!
-//! * Blobs: a damaged blob is set aside and fetched from a peer.
-//! * Databases: the driver learns the digest of each database, so that the replicas can compare their contents, or that its
-//!   file is broken. It decides what is no longer served. Busy databases are read at a slot that the log names, see
-//!   [`ComparisonPlanner`].
-//! * The log: if a damaged record is already durable in the databases, it is not needed any more, and the log is cut
-//!   above it. Otherwise it is needed and nothing can repair it here. The replica stops when it has to read that
-//!   record.
+//! * Blobs: a corrupt blob is set aside and refetched from a peer.
+//! * Databases: each database's digest, or its corruption, is reported to the driver, which compares replicas and
+//!   decides what to take out of service. Busy databases are read at a slot agreed on through the log (see
+//!   [`ComparisonPlanner`]).
+//! * The log: if a corrupt record is already durable in the databases, the log is compacted past it. Otherwise it
+//!   cannot be repaired locally, and the replica stops when it has to read that record.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,34 +28,34 @@ use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
 use d3b_driver::{ComparisonPlanner, DriverStatus, Event, Phase, ScrubAction};
 
-/// A round counts as at least this many bytes. So a replica with little data does not read it all the time.
+/// Minimum cost of a round in bytes, so that a replica with little data does not reread it constantly.
 const ROUND_BYTES_MIN: u64 = 480 << 20;
-/// Each database adds this many bytes to what was read. To open and check a small one takes as long as to read that
-/// many bytes of a large one.
+/// Fixed cost per database, in bytes. Opening and checking a small database takes as long as reading this much of a
+/// large one.
 const DATABASE_BYTES_MIN: u64 = 1 << 20;
-/// The same for a blob.
+/// Fixed cost per blob, in bytes.
 const BLOB_BYTES_MIN: u64 = 64 << 10;
-/// How many bytes of the log are read at once.
+/// Number of log bytes to verify per read.
 const LOG_BYTES: u64 = 1 << 20;
-/// A database's write-ahead log grows while the scrubber reads the database. So a database is read at this many times
-/// the normal speed, and the scrubber rests for the difference afterwards.
-const HASTE: u64 = 16;
-/// How often a pause checks whether the process should stop. The scrubber makes no shorter pauses.
+/// A database's WAL grows while it is being scrubbed, so databases are read at this multiple of the normal rate and the
+/// scrubber makes up for it by resting afterwards.
+const BURST_FACTOR: u64 = 16;
+/// Minimum sleep, and how often a longer sleep checks for shutdown.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often the scrubber asks whether a read has met damage.
+/// How often to check whether a read has hit corruption.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(500);
-/// How many databases the scrubber opens in each such interval, at most, so that lists of databases need not.
+/// Maximum number of databases to summarize per interval, so that listing databases does not have to open them.
 const SUMMARIES_MAX: usize = 100;
-/// It leaves out databases that have changed within this time, because they may soon change again.
+/// Databases that changed this recently are not summarized, since they are likely to change again.
 const SUMMARY_QUIET: Duration = Duration::from_secs(5);
-/// How many blobs that no peer could send are remembered for the next round.
+/// Maximum number of unfetchable blobs to retry in the next round.
 const MISSING_MAX: usize = 1_024;
-/// In how many further rounds the scrubber tries to fetch such a blob.
+/// Maximum number of rounds in which such a blob is retried.
 const ATTEMPTS_MAX: u32 = 8;
 /// How long the leader waits for its comparison entry to be applied.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the scrubber uses.
+/// The components that the scrubber uses.
 pub(crate) struct Scrubber {
     pub(crate) replica: ReplicaId,
     /// Proposes comparisons.
@@ -73,7 +72,7 @@ pub(crate) struct Scrubber {
     pub(crate) stop: Arc<Stop>,
 }
 
-/// Starts the threads; they end when the process is asked to stop.
+/// Spawns the scrubber threads, which exit on shutdown.
 pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
     let bytes_per_second = scrubber.bytes_per_second.max(1);
     let new_speed =
@@ -81,7 +80,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
     let readers = scrubber.readers.clone();
     let events = scrubber.events.clone();
     let speed = new_speed();
-    // A round may take hours. A database in which a read has met damage does not wait for its turn.
+    // A round can take hours, so databases in which a read hit corruption are checked immediately.
     let check_suspects = move || {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
         while speed.rest() {
@@ -115,7 +114,7 @@ struct Comparer {
     snapshots: Receiver<PinnedSnapshot>,
     readers: Readers,
     events: Events,
-    /// Shared with the rounds, which rest for the bytes that comparisons read.
+    /// Shared with the regular rounds, so that comparisons count against the same rate limit.
     speed: Arc<ScrubSpeed>,
     planner: Arc<Mutex<ComparisonPlanner>>,
 }
@@ -136,7 +135,7 @@ impl Comparer {
                 if let Err(error) =
                     std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)
                 {
-                    tracing::warn!(%error, "skipping a content comparison: cannot start a thread");
+                    tracing::warn!(%error, "skipping a content comparison: cannot spawn a thread");
                 }
             }
         });
@@ -149,29 +148,29 @@ fn lock(planner: &Mutex<ComparisonPlanner>) -> MutexGuard<'_, ComparisonPlanner>
 
 fn report(events: &Events, id: DatabaseId, scrubbed: Scrubbed) {
     match scrubbed {
-        Scrubbed::Sound { slot, chain, digest } => {
+        Scrubbed::Intact { slot, chain, digest } => {
             let read = Event::ContentRead { database: id, slot, chain: chain.0, digest };
             events.send(read);
         }
-        Scrubbed::Broken { slot, problem } => {
-            tracing::error!(database = %id, problem, "the file of a database is broken");
-            events.send(Event::DatabaseBroken { database: id, slot, problem });
+        Scrubbed::Corrupt { slot, reason } => {
+            tracing::error!(database = %id, reason, "database file is corrupt");
+            events.send(Event::DatabaseCorrupt { database: id, slot, problem: reason });
         }
-        Scrubbed::Unread(problem) => tracing::debug!(database = %id, problem, "a database was not read"),
+        Scrubbed::Skipped(reason) => tracing::debug!(database = %id, reason, "could not scrub a database"),
     }
 }
 
-/// The bytes for which the scrubber still has to rest.
+/// Bytes read but not yet paid for by resting.
 #[derive(Debug, Default)]
 struct Owed {
     bytes: u64,
-    /// The bytes that were read since the last short pause within a database.
+    /// Bytes read since the last short pause within a database.
     fresh: u64,
-    /// All bytes that were read since the round began.
+    /// Bytes read since the round started.
     round: u64,
 }
 
-/// Limits the speed of the scrubber.
+/// The scrubber's rate limiter.
 #[derive(Debug)]
 struct ScrubSpeed {
     bytes_per_second: u64,
@@ -188,7 +187,7 @@ impl ScrubSpeed {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Rests for the bytes that were read. Returns false if the process should stop.
+    /// Sleeps off the bytes read so far. Returns `false` on shutdown.
     fn rest(&self) -> bool {
         let bytes = self.owed().bytes;
         let left = self.time(bytes);
@@ -207,7 +206,7 @@ impl ScrubSpeed {
         }
     }
 
-    /// Waits until the next round may begin.
+    /// Waits until the next round may start.
     fn end_round(&self) {
         let read = std::mem::take(&mut self.owed().round);
         self.owed().bytes += ROUND_BYTES_MIN.saturating_sub(read);
@@ -221,25 +220,25 @@ impl ScrubPace for ScrubSpeed {
         owed.bytes += bytes;
         owed.fresh += bytes;
         owed.round += bytes;
-        let hasty = self.time(owed.fresh / HASTE);
-        if hasty >= PAUSE {
-            owed.bytes = owed.bytes.saturating_sub(owed.fresh / HASTE);
+        let burst_pause = self.time(owed.fresh / BURST_FACTOR);
+        if burst_pause >= PAUSE {
+            owed.bytes = owed.bytes.saturating_sub(owed.fresh / BURST_FACTOR);
             owed.fresh = 0;
             drop(owed);
-            self.pause(hasty);
+            self.pause(burst_pause);
         }
         !self.stop.asked()
     }
 }
 
-/// The state of the thread.
+/// State of the main scrubber thread.
 struct ScrubRound {
     scrubber: Scrubber,
     speed: Arc<ScrubSpeed>,
     planner: Arc<Mutex<ComparisonPlanner>>,
-    /// Damaged blobs that no peer could send yet, with the number of attempts.
+    /// Corrupt blobs that no peer could provide yet, with the number of attempts.
     missing: BTreeMap<Digest, u32>,
-    /// Where the log begins, or will after a cut that the scrubber ordered. The scrubber does not read below it.
+    /// The log base after the scrubber's last compaction request. Nothing below it is read.
     cut: Slot,
 }
 
@@ -247,7 +246,7 @@ impl ScrubRound {
     fn run(mut self) {
         while !self.scrubber.stop.asked() {
             lock(&self.planner).begin_round(self.scrubber.readers.progress().reported());
-            if self.takes_part() {
+            if self.is_active_member() {
                 self.log();
                 self.databases();
                 self.blobs();
@@ -256,9 +255,9 @@ impl ScrubRound {
         }
     }
 
-    /// Whether this replica takes part in its cluster. If not, its data may be replaced at any moment, and is not worth
-    /// a check.
-    fn takes_part(&self) -> bool {
+    /// Returns whether this replica is an active member. If not, its data may be replaced at any moment and is not
+    /// worth checking.
+    fn is_active_member(&self) -> bool {
         match self.scrubber.status.borrow().phase {
             Phase::Follower | Phase::Candidate | Phase::Leader => true,
             Phase::Forming { .. } | Phase::Evicted { .. } | Phase::Quarantined { .. } => false,
@@ -280,33 +279,33 @@ impl ScrubRound {
                     }
                     next = last.next();
                 }
-                LogCheck::Corrupt { slot, problem } => {
-                    // The log may have been cut in the meantime, so that the record is gone and not damaged.
+                LogCheck::Corrupt { slot, reason } => {
+                    // The record may have been compacted concurrently, in which case it is not corrupt.
                     let base = status.borrow().base;
                     if slot >= base {
-                        return self.log_corrupt(slot, &problem);
+                        return self.log_corrupt(slot, &reason);
                     }
                     next = base;
                 }
-                LogCheck::Unread(problem) => {
-                    return tracing::warn!(problem, "the log could not be checked for damage");
+                LogCheck::Unread(reason) => {
+                    return tracing::warn!(reason, "cannot check the log for corruption");
                 }
             }
         }
     }
 
-    fn log_corrupt(&mut self, slot: Slot, problem: &str) {
-        // The applier knows who else needs the record: the databases, a published snapshot, a backup under way.
+    fn log_corrupt(&mut self, slot: Slot, reason: &str) {
+        // The applier checks whether the databases, a published snapshot or a running backup still need the record.
         let (reply, done) = oneshot::channel();
         if self.scrubber.applier_requests.try_send(ApplierRequest::Cut { upto: slot.next(), reply }).is_err() {
-            return; // The next round tries again.
+            return; // The next round retries.
         }
         let Ok(base) = done.blocking_recv() else { return };
         self.cut = base;
         if base > slot {
-            tracing::error!(%slot, problem, "the log is damaged at an entry whose effect is safe: it is cut above it");
+            tracing::error!(%slot, reason, "corrupt log entry is no longer needed; compacting the log past it");
         } else {
-            tracing::error!(%slot, problem, "the log is damaged at an entry that is needed: this replica stops when it reads it");
+            tracing::error!(%slot, reason, "corrupt log entry is still needed; this replica will stop when it reads the entry");
         }
     }
 
@@ -314,7 +313,7 @@ impl ScrubRound {
         let ids = match self.scrubber.readers.ids() {
             Ok(ids) => ids,
             Err(rejection) => {
-                return tracing::warn!(problem = rejection.detail, "the databases could not be listed");
+                return tracing::warn!(reason = rejection.detail, "cannot list the databases");
             }
         };
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
@@ -354,8 +353,8 @@ impl ScrubRound {
             deadline: Instant::now() + COMPARE_TIMEOUT,
             counters: Counters::default(),
         };
-        if let Err(problem) = runtime.block_on(handle.write(Operation::Compare { db }, options)) {
-            tracing::debug!(problem = problem.detail, "cannot propose a content comparison");
+        if let Err(error) = runtime.block_on(handle.write(Operation::Compare { db }, options)) {
+            tracing::debug!(error = error.detail, "cannot propose a content comparison");
             return false;
         }
         while readers.comparisons.in_flight() > 0 && !stop.asked() {
@@ -372,7 +371,7 @@ impl ScrubRound {
             let digests = match self.scrubber.blobs.list(first) {
                 Ok(digests) => digests,
                 Err(error) => {
-                    tracing::error!(%error, "the blobs could not be listed");
+                    tracing::error!(%error, "cannot list the blobs");
                     continue;
                 }
             };
@@ -395,17 +394,17 @@ impl ScrubRound {
                 blobs.set_aside(&digest);
                 self.fetch(digest, Some(length), 0);
             }
-            // Garbage collection has deleted it in the meantime, or the process stops.
+            // The blob was garbage-collected concurrently, or the process is shutting down.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Interrupted) => {}
             Err(error) => {
-                tracing::error!(%digest, %error, "a file on this disk cannot be read");
+                tracing::error!(%digest, %error, "cannot read a local file");
                 blobs.set_aside(&digest);
                 self.fetch(digest, None, 0);
             }
         }
     }
 
-    /// Fetches a blob from a peer. If no peer can send it now, the next round tries again.
+    /// Fetches a blob from a peer. On failure, the next round retries.
     fn fetch(&mut self, digest: Digest, length: Option<u64>, attempts: u32) {
         if self.scrubber.blobs.is_in_bucket(&digest) {
             return;
@@ -413,9 +412,9 @@ impl ScrubRound {
         let sources = self.sources();
         let Scrubber { fetcher, runtime, stop, .. } = &self.scrubber;
         let fetched = async {
-            // The size of the damaged file may be wrong, so it is only used if no peer can tell the size.
-            let told = fetcher.length(digest, &sources).await;
-            let size = told.or_else(|error| length.ok_or(error))?;
+            // The corrupt file's size may be wrong, so use it only if no peer reports one.
+            let reported = fetcher.length(digest, &sources).await;
+            let size = reported.or_else(|error| length.ok_or(error))?;
             fetcher.fetch(BlobReference { digest, size }, &sources).await
         };
         let stopped = async {
@@ -426,13 +425,13 @@ impl ScrubRound {
         let result: Result<(), FetchError> = runtime.block_on(async {
             tokio::select! {
                 result = fetched => result,
-                () = stopped => Err(FetchError::GivenUp),
+                () = stopped => Err(FetchError::Aborted),
             }
         });
         match result {
-            Ok(()) => tracing::info!(%digest, "a damaged file was replaced by a peer's"),
+            Ok(()) => tracing::info!(%digest, "replaced a corrupt file with a peer's copy"),
             Err(error) => {
-                tracing::warn!(%digest, %error, "a damaged file could not be fetched from a peer yet");
+                tracing::warn!(%digest, %error, "failed to fetch a replacement for a corrupt file");
                 if attempts < ATTEMPTS_MAX && self.missing.len() < MISSING_MAX {
                     self.missing.insert(digest, attempts + 1);
                 }
@@ -440,7 +439,7 @@ impl ScrubRound {
         }
     }
 
-    /// The other members, with the reachable ones first.
+    /// Returns the other members, reachable ones first.
     fn sources(&self) -> Vec<ReplicaId> {
         self.scrubber.status.borrow().others(self.scrubber.replica)
     }

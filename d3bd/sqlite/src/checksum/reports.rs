@@ -18,7 +18,7 @@ static REPORTS: Mutex<BTreeMap<FileIdentity, Corruption>> = Mutex::new(BTreeMap:
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Corruption {
     pub path: PathBuf,
-    pub problem: String,
+    pub reason: String,
 }
 
 fn identity(path: &Path) -> Option<FileIdentity> {

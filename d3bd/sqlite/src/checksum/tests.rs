@@ -198,7 +198,7 @@ fn reports_errors_that_sqlite_swallows() {
     connection.query_row("PRAGMA quick_check", [], |_| Ok(())).unwrap();
     assert_mismatch(check(&connection), "check");
     let found = take_corrupt(directory.path());
-    assert_eq!(found.iter().map(|found| &*found.problem).collect::<Vec<_>>(), ["checksum mismatch in page 4"]);
+    assert_eq!(found.iter().map(|found| &*found.reason).collect::<Vec<_>>(), ["checksum mismatch in page 4"]);
     assert_eq!(take_corrupt(directory.path()), []);
 }
 

@@ -75,7 +75,7 @@ fn result_code(error: &io::Error, reported: Option<&(PathBuf, FileIdentity)>, ot
     match error.kind() {
         io::ErrorKind::InvalidData => {
             if let Some((path, identity)) = reported {
-                reports::report(*identity, Corruption { path: path.clone(), problem: error.to_string() });
+                reports::report(*identity, Corruption { path: path.clone(), reason: error.to_string() });
             }
             ffi::SQLITE_IOERR_DATA
         }

@@ -5,7 +5,7 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
-use super::{BYTES_PER_TURN, FunctionCall};
+use super::{BYTES_PER_ITERATION, FunctionCall};
 use crate::limits;
 
 /// Cost of comparing two JSON object keys, in bytes of copying.
@@ -102,7 +102,7 @@ unsafe extern "C" fn d3b_charge_snippet(
         return 1;
     }
     let matches = u64::try_from(matches).unwrap_or(0);
-    call.charge(matches.saturating_mul(matches).saturating_mul(BYTES_PER_TURN))
+    call.charge(matches.saturating_mul(matches).saturating_mul(BYTES_PER_ITERATION))
 }
 
 /// For full-text queries, which are charged by the square of their length. Returns a SQLite result code.

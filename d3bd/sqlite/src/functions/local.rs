@@ -50,7 +50,7 @@ unsafe extern "C" fn d3b_randomblob(
         let missing = blob.size - blob.length;
         blob.push(&bytes[..missing.min(bytes.len())]);
     }
-    blob.give(&call, false);
+    blob.finish(&call, false);
 }
 
 /// Whether this thread is applying an entry.

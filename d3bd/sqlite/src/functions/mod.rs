@@ -130,13 +130,13 @@ impl<'c> FunctionCall<'c> {
         usize::try_from(limit).unwrap_or(0)
     }
 
-    fn give_integer(&self, value: i64) {
+    fn set_integer(&self, value: i64) {
         // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_int64(self.context, value) }
     }
 
     /// Sets the result to a copy of `text`.
-    fn give_text(&self, text: &[u8]) {
+    fn set_text(&self, text: &[u8]) {
         let start = text.as_ptr().cast();
         let length = text.len() as u64;
         // SAFETY: SQLite copies the text before this returns.
@@ -216,7 +216,7 @@ impl ResultBuffer {
         self.length += length;
     }
 
-    fn give(self, call: &FunctionCall<'_>, is_text: bool) {
+    fn finish(self, call: &FunctionCall<'_>, is_text: bool) {
         let start = self.start;
         let length = self.length as u64;
         std::mem::forget(self);
@@ -241,7 +241,7 @@ impl Drop for ResultBuffer {
 }
 
 /// Approximate cost of one loop iteration, in bytes of copying.
-const BYTES_PER_TURN: u64 = 16;
+const BYTES_PER_ITERATION: u64 = 16;
 
 /// Counts loop iterations and periodically reports them to [`crate::limits`].
 #[derive(Default)]
@@ -258,7 +258,7 @@ impl Meter {
 
     /// Reports the counted iterations. Returns `false` if the operation must stop.
     fn report(&mut self) -> bool {
-        limits::spend(std::mem::take(&mut self.iterations) * BYTES_PER_TURN)
+        limits::spend(std::mem::take(&mut self.iterations) * BYTES_PER_ITERATION)
     }
 }
 

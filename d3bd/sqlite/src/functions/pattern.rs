@@ -59,7 +59,7 @@ unsafe extern "C" fn d3b_like(
     }
     let (Some(pattern), Some(text)) = (call.text_to_nul(0), call.text_to_nul(1)) else { return };
     match matches(pattern, text, wildcards, escape) {
-        Some(matches) => call.give_integer(i64::from(matches)),
+        Some(matches) => call.set_integer(i64::from(matches)),
         None => call.interrupt(),
     }
 }

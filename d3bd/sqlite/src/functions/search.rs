@@ -28,11 +28,11 @@ unsafe extern "C" fn d3b_instr(
     match kinds.map(|kind| kind == ffi::SQLITE_BLOB) {
         [true, true] => {
             let found = find(&call, call.blob(0), call.blob(1));
-            call.give_integer(found.map_or(0, |at| at as i64 + 1));
+            call.set_integer(found.map_or(0, |at| at as i64 + 1));
         }
         [false, false] => {
             let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
-            call.give_integer(position(&call, text, part));
+            call.set_integer(position(&call, text, part));
         }
         // Reading an argument as text converts it in place, and the statement may reuse it, so convert copies instead.
         _ => {
@@ -40,7 +40,7 @@ unsafe extern "C" fn d3b_instr(
             unsafe {
                 let copies = [0, 1].map(|index| ffi::sqlite3_value_dup(call.arguments[index]));
                 match copies.map(|copy| text_of(copy)) {
-                    [Some(text), Some(part)] => call.give_integer(position(&call, text, part)),
+                    [Some(text), Some(part)] => call.set_integer(position(&call, text, part)),
                     _ => ffi::sqlite3_result_error_nomem(context),
                 }
                 copies.into_iter().for_each(|copy| ffi::sqlite3_value_free(copy));
@@ -85,7 +85,7 @@ unsafe extern "C" fn d3b_replace(
     let call = unsafe { FunctionCall::new(context, count, arguments) };
     let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
     if part.first().is_none_or(|first| *first == 0) {
-        return call.give_text(text);
+        return call.set_text(text);
     }
     let Some(by) = call.text(2) else { return };
     if !limits::spend(2 * (text.len() + part.len()) as u64) {
@@ -94,7 +94,7 @@ unsafe extern "C" fn d3b_replace(
     let finder = memmem::Finder::new(part);
     let found = finder.find_iter(text).count();
     if found == 0 {
-        return call.give_text(text);
+        return call.set_text(text);
     }
     let size = (text.len() - found * part.len()).saturating_add(found.saturating_mul(by.len()));
     let Some(mut result) = call.buffer(size) else { return };
@@ -105,5 +105,5 @@ unsafe extern "C" fn d3b_replace(
         from = at + part.len();
     }
     result.push(&text[from..]);
-    result.give(&call, true);
+    result.finish(&call, true);
 }

@@ -40,7 +40,7 @@ unsafe extern "C" fn d3b_trim(
             text = &text[..text.len() - length];
         }
     }
-    if meter.report() { call.give_text(text) } else { call.interrupt() }
+    if meter.report() { call.set_text(text) } else { call.interrupt() }
 }
 
 /// Returns the length of the first character in `set` that satisfies `passes`, or `None` if there is none or the
@@ -99,5 +99,5 @@ unsafe extern "C" fn d3b_unhex(
             return;
         }
     }
-    result.give(&call, false);
+    result.finish(&call, false);
 }

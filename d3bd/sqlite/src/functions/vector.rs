@@ -245,7 +245,7 @@ fn convert(call: &FunctionCall<'_>, element: Element) -> Result<(), String> {
     let blob = Vector::of(call, 0)?.encode(element)?;
     if let Some(mut result) = call.buffer(blob.len()) {
         result.push(&blob);
-        result.give(call, false);
+        result.finish(call, false);
     }
     Ok(())
 }
@@ -259,7 +259,7 @@ fn extract(call: &FunctionCall<'_>) -> Result<(), String> {
     };
     let values: Vec<String> = Vector::of(call, 0)?.values.iter().map(digits).collect();
     limits::spend(values.len() as u64 * 64 * BYTES_PER_DIMENSION);
-    call.give_text(format!("[{}]", values.join(",")).as_bytes());
+    call.set_text(format!("[{}]", values.join(",")).as_bytes());
     Ok(())
 }
 
@@ -296,7 +296,7 @@ fn cached(call: &FunctionCall<'_>, index: u8) -> Result<Rc<Vector>, String> {
 fn index_entry(call: &FunctionCall<'_>) -> Result<(), String> {
     INDEXED.set(true);
     if !call.arguments.is_empty() && call.kind(0) != ffi::SQLITE_NULL {
-        call.give_text(Vector::of(call, 0)?.column_type().as_bytes());
+        call.set_text(Vector::of(call, 0)?.column_type().as_bytes());
     }
     Ok(())
 }

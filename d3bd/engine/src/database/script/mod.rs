@@ -57,8 +57,8 @@ pub(crate) fn run(
             ScriptError::Io(error) => {
                 rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_READ), Some(error.to_string())).into()
             }
-            ScriptError::Malformed { line, reason: problem } => {
-                with_location(Rejection::new(Code::SqlError, problem).into(), index, line)
+            ScriptError::Malformed { line, reason } => {
+                with_location(Rejection::new(Code::SqlError, reason).into(), index, line)
             }
         })?;
         let line = statement.line;

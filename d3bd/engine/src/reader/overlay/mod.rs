@@ -37,7 +37,7 @@ const STEPS_MAX: usize = 10_000;
 const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
 /// An interactive transaction and its private view of the database.
-pub struct Branch {
+pub struct Overlay {
     database: Database,
     /// The execution version under which the commit will be applied.
     execution: u32,
@@ -49,7 +49,7 @@ pub struct Branch {
 
 /// The result of running a statement on an overlay.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answered {
+pub struct StepResult {
     /// A rejected statement has no effect, except for any partial effects that SQLite keeps.
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
@@ -70,7 +70,7 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the database does not exist, is the catalogue, or is not served by this replica.
-    pub fn check_branches(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
+    pub fn check_transactions_supported(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
         let id = self.existing(db)?;
         if id == DatabaseId::catalogue() {
             let rejection =
@@ -89,14 +89,14 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the database does not exist, is the catalogue, or cannot be read.
-    pub fn branch(
+    pub fn overlay(
         &self,
         db: &DatabaseName,
         foreign_keys: bool,
         counters: Counters,
         execution: u32,
-    ) -> Result<Branch, Rejection> {
-        let id = self.check_branches(db)?;
+    ) -> Result<Overlay, Rejection> {
+        let id = self.check_transactions_supported(db)?;
         let open = open(&self.watermarks, id, foreign_keys).and_then(|mut database| {
             database.set_counters(counters)?;
             Ok(database)
@@ -109,7 +109,7 @@ impl Readers {
         database.guard.set_slice(&slice);
         let began = database.state.slot;
         let transaction = Transaction { db: db.clone(), began, foreign_keys, counters, steps: Vec::new() };
-        Ok(Branch { database, execution, slice, transaction, statement_bytes: 0 })
+        Ok(Overlay { database, execution, slice, transaction, statement_bytes: 0 })
     }
 }
 
@@ -118,7 +118,7 @@ fn open(watermarks: &Watermarks, id: DatabaseId, foreign_keys: bool) -> Result<D
     // The snapshot is taken by the first read.
     snapshot.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
     let pages = Pages::new(snapshot)?;
-    let (connection, guard) = vfs::with_pages(pages, || connection::open_branch(vfs::VFS))?;
+    let (connection, guard) = vfs::with_pages(pages, || connection::open_overlay(vfs::VFS))?;
     let mut database = Database::with(connection, guard, id)?;
     database.set_foreign_keys(foreign_keys)?;
     database.begin()?;
@@ -128,7 +128,7 @@ fn open(watermarks: &Watermarks, id: DatabaseId, foreign_keys: bool) -> Result<D
     Ok(database)
 }
 
-impl Branch {
+impl Overlay {
     /// Runs a statement for at most `time_max`. `shown` says which parts of the result the client will see. The
     /// statement sees the stamp's random seed, and its log time unless an earlier statement saw a later one.
     pub fn run(
@@ -137,10 +137,10 @@ impl Branch {
         shown: ResultParts,
         StepStamp { time_ms, seed }: StepStamp,
         time_max: Duration,
-    ) -> Answered {
+    ) -> StepResult {
         let bytes = statement.size();
         if self.transaction.steps.len() >= STEPS_MAX || self.statement_bytes + bytes > STATEMENT_BYTES_MAX {
-            return Answered { result: Err(too_long()), open: true };
+            return StepResult { result: Err(too_long()), open: true };
         }
         let reads = text::only_reads(&statement.sql);
         // Query plans are not compared at commit: client logic does not depend on them.
@@ -154,18 +154,18 @@ impl Branch {
             transaction::run(&mut self.database, &step, time_ms, self.execution)
         };
         if vfs::take_full() {
-            return Answered { result: Err(too_large()), open: false };
+            return StepResult { result: Err(too_large()), open: false };
         }
         match d3b_sqlite::checksum::check(self.database.parts().0).and(outcome) {
-            Ok(result) if self.database.has_ended() => Answered { result, open: false },
+            Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
                 step.answer = transaction::digest(&result, shown);
                 self.transaction.steps.push(step);
                 self.statement_bytes += bytes;
-                Answered { result, open: true }
+                StepResult { result, open: true }
             }
-            Err(_) if self.slice.has_preempted() => Answered { result: Err(timed_out()), open: false },
-            Err(error) => Answered { result: Err(failed(&error)), open: false },
+            Err(_) if self.slice.has_preempted() => StepResult { result: Err(timed_out()), open: false },
+            Err(error) => StepResult { result: Err(failed(&error)), open: false },
         }
     }
 
@@ -205,7 +205,7 @@ impl Branch {
 
     /// Takes over from an older read-only overlay by replaying its statements. Returns false if a result differs from
     /// what the client saw, or if the replay takes longer than `time_max`.
-    pub fn replace(&mut self, older: &Branch, time_max: Duration) -> bool {
+    pub fn replace(&mut self, older: &Overlay, time_max: Duration) -> bool {
         let deadline = Instant::now() + time_max;
         older.transaction.steps.iter().all(|step| {
             let time_max = deadline.saturating_duration_since(Instant::now());
@@ -245,7 +245,7 @@ impl Branch {
 /// Whether a statement may write rows or change the schema.
 #[must_use]
 pub fn may_write(sql: &str) -> bool {
-    !text::only_reads(sql) && !text::is_savepoint(sql) && !text::only_asks(sql)
+    !text::only_reads(sql) && !text::is_savepoint(sql) && !text::is_pragma_or_explain(sql)
 }
 
 fn too_long() -> Rejection {

@@ -206,7 +206,7 @@ impl ShapeReading<'_> {
         if let Some(scratch) = scratch {
             let range = CursorRange { after, last: last.as_deref().unwrap_or_default() };
             rows.extend(scratch.select(plan, range, &mut memory)?);
-            scratch.give_back(self.connection)?;
+            scratch.release(self.connection)?;
         }
 
         let slot = self.since;
@@ -237,7 +237,7 @@ impl ShapeReading<'_> {
             }
             Ok(())
         })?;
-        scratch.map_or(Ok(()), |scratch| scratch.give_back(self.connection))?;
+        scratch.map_or(Ok(()), |scratch| scratch.release(self.connection))?;
         Ok(ShapePage { changes, next: ShapeOffset::Following(last), newest: self.newest, memory })
     }
 

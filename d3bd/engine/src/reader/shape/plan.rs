@@ -343,7 +343,7 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
 
 /// Validates filters against a scratch copy of the table, in a database with nothing else for them to read.
 struct FilterChecker<'c> {
-    twin: (Connection, Guard),
+    scratch: (Connection, Guard),
     /// The quoted table name.
     table: &'c str,
     columns: &'c [ShapeColumn],
@@ -367,14 +367,20 @@ impl<'c> FilterChecker<'c> {
             columns.iter().map(|column| &column.name).filter(|name| !visible.contains(name)).cloned().collect();
         let mut restricted = None;
         if !hidden.is_empty() {
-            let (mut twin, _) = connection::open_twin(definition)?;
-            twin.authorizer(Some(move |context: AuthContext<'_>| match context.action {
+            let (mut scratch, _) = connection::open_scratch_table(definition)?;
+            scratch.authorizer(Some(move |context: AuthContext<'_>| match context.action {
                 AuthAction::Read { column_name, .. } if hidden.contains(column_name) => Authorization::Deny,
                 _ => Authorization::Allow,
             }))?;
-            restricted = Some(twin);
+            restricted = Some(scratch);
         }
-        Ok(FilterChecker { twin: connection::open_twin(definition)?, table, columns, of_visible, restricted })
+        Ok(FilterChecker {
+            scratch: connection::open_scratch_table(definition)?,
+            table,
+            columns,
+            of_visible,
+            restricted,
+        })
     }
 
     /// Returns the parenthesized filter, or `1` if it is empty.
@@ -414,8 +420,8 @@ impl<'c> FilterChecker<'c> {
         self.check(&format!("{}{clauses}", self.of_visible))?;
         // Some names, such as `true`, resolve differently against the real table, so the authorizer makes the final
         // decision.
-        let Some(twin) = &self.restricted else { return Ok(()) };
-        match twin.prepare(&format!("SELECT 1 FROM {}{clauses}", self.table)) {
+        let Some(scratch) = &self.restricted else { return Ok(()) };
+        match scratch.prepare(&format!("SELECT 1 FROM {}{clauses}", self.table)) {
             Ok(_) => Ok(()),
             Err(_) => Err(Rejection::new(Code::SqlError, "the expression uses a column that the token does not grant")
                 .with_hint("write 1 and 0 for true and false if the table has columns with those names")
@@ -429,7 +435,7 @@ impl<'c> FilterChecker<'c> {
     }
 
     fn check(&self, sql: &str) -> Result<(), OperationError> {
-        let (connection, guard) = &self.twin;
+        let (connection, guard) = &self.scratch;
         guard.set(Mode::Write);
         let Err(rejection) = prepare_single(connection, guard, sql)? else { return Ok(()) };
         let detail = rejection.detail.replace("partial index WHERE clauses", "filters");

@@ -26,9 +26,9 @@ impl Scratch {
     /// Returns an empty scratch table whose statements are interrupted when the read is cancelled.
     pub fn take(reader: &mut ReadConnection, plan: &ShapePlan, token: &CancelToken) -> Result<Scratch, OperationError> {
         let definition = plan.identity.definition.clone();
-        let (connection, guard) = match reader.twins.remove(&definition) {
+        let (connection, guard) = match reader.scratch_tables.remove(&definition) {
             Some(cached) => cached,
-            None => connection::open_twin(&definition)?,
+            None => connection::open_scratch_table(&definition)?,
         };
         let mut scratch = Scratch { definition, connection, guard };
         scratch.run("BEGIN")?;
@@ -38,13 +38,13 @@ impl Scratch {
     }
 
     /// Empties the scratch table and caches it for the next read.
-    pub fn give_back(mut self, reader: &mut ReadConnection) -> Result<(), OperationError> {
+    pub fn release(mut self, reader: &mut ReadConnection) -> Result<(), OperationError> {
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
         self.run("ROLLBACK")?;
-        if reader.twins.len() >= CACHED_MAX {
-            reader.twins.clear();
+        if reader.scratch_tables.len() >= CACHED_MAX {
+            reader.scratch_tables.clear();
         }
-        reader.twins.insert(self.definition, (self.connection, self.guard));
+        reader.scratch_tables.insert(self.definition, (self.connection, self.guard));
         Ok(())
     }
 

@@ -74,7 +74,7 @@ struct SystemAllocator {
 }
 
 unsafe extern "C" {
-    /// What d3b's build of SQLite calls when `malloc` returns null.
+    /// The hook that the patched SQLite calls when `malloc` returns null.
     safe fn d3b_memory_failed();
     fn __real_sqlite3_step(statement: *mut ffi::sqlite3_stmt) -> c_int;
     fn __real_sqlite3_prepare_v3(
@@ -90,14 +90,14 @@ unsafe extern "C" {
 /// Wraps SQLite's allocator. Must be called before SQLite is initialized.
 pub fn wrap_allocator() {
     unsafe extern "C" fn allocate(size: c_int) -> *mut c_void {
-        // SAFETY: SQLite's own argument goes to its own allocator.
+        // SAFETY: the argument is forwarded unchanged to SQLite's original allocator.
         unless_out_of_memory(|system| unsafe { (system.allocate)(size) })
     }
     unsafe extern "C" fn reallocate(old: *mut c_void, size: c_int) -> *mut c_void {
         // SAFETY: as above.
         unless_out_of_memory(|system| unsafe { (system.reallocate)(old, size) })
     }
-    // SAFETY: both options take a pointer to this structure, which SQLite copies. Zeros are a valid value of it.
+    // SAFETY: both options take a pointer to this struct, which SQLite copies. All zeros is a valid value for it.
     unsafe {
         let mut methods: ffi::sqlite3_mem_methods = std::mem::zeroed();
         assert_eq!(ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods), ffi::SQLITE_OK);
@@ -131,7 +131,7 @@ fn call_sqlite(call: impl FnOnce() -> c_int) -> c_int {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn __wrap_sqlite3_step(statement: *mut ffi::sqlite3_stmt) -> c_int {
-    // SAFETY: the caller's argument goes to the function that it meant.
+    // SAFETY: the argument is forwarded unchanged to the wrapped function.
     call_sqlite(|| unsafe { __real_sqlite3_step(statement) })
 }
 
@@ -144,7 +144,7 @@ unsafe extern "C" fn __wrap_sqlite3_prepare_v3(
     statement: *mut *mut ffi::sqlite3_stmt,
     tail: *mut *const c_char,
 ) -> c_int {
-    // SAFETY: the caller's arguments go to the function that it meant.
+    // SAFETY: the arguments are forwarded unchanged to the wrapped function.
     call_sqlite(|| unsafe { __real_sqlite3_prepare_v3(connection, sql, bytes, flags, statement, tail) })
 }
 
@@ -156,17 +156,17 @@ fn call_system(is_write: bool, call: impl FnOnce() -> c_long) -> c_long {
     } else {
         return call();
     };
-    // SAFETY: the address is that of this thread's errno.
+    // SAFETY: the pointer refers to this thread's errno.
     unsafe { *libc::__errno_location() = errno };
     -1
 }
 
-/// Defines a libc function as the system call behind it, unless a fault is due.
+/// Defines a libc function that makes the underlying system call, unless a fault is due.
 macro_rules! intercept {
     ($($name:ident($($parameter:ident: $type:ty),*) -> $result:ty, writes: $writes:expr => ($($argument:expr),*);)*) => {$(
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name($($parameter: $type),*) -> $result {
-            // SAFETY: the caller's arguments go to the system call that it meant.
+            // SAFETY: the arguments are forwarded unchanged to the corresponding system call.
             call_system($writes, || unsafe { libc::syscall($($argument),*) }) as $result
         }
     )*};

@@ -18,10 +18,11 @@ use injector::Fault;
 
 const OPTIONS: fn() -> Options = || Options { open_entries_max: 16, ..Options::default() };
 
-/// Entries that are applied together, from the files that the earlier stages have left.
+/// Entries that are applied together, starting from the files left by the earlier stages.
 struct Stage {
     name: &'static str,
-    /// Whether a fault may persist. A drop or replacement then gives up on the failing database, which changes the contents.
+    /// Whether a persistent fault may be injected. With one, a drop or replacement abandons the failing database, which
+    /// changes the contents.
     allows_persistent_fault: bool,
     files_before: TempDir,
     log: Vec<Entry>,
@@ -39,7 +40,7 @@ struct Reference {
 impl Reference {
     fn new() -> Reference {
         let mut lab = Lab::in_memory(OPTIONS());
-        let bystander = made(&lab.one(create("bystander"))).0;
+        let bystander = catalogue_result(&lab.one(create("bystander"))).0;
         results(&lab.one(sql("bystander", &["CREATE TABLE t(x)"])));
         settled_content(&mut lab);
         let mut reference = Reference { lab, bystander, stages: Vec::new() };
@@ -68,16 +69,16 @@ impl Reference {
             lab.append(with_media(sql("shop", &[]), change));
         });
         self.stage("interactive transaction", true, |lab| {
-            let mut branch =
-                lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+            let mut overlay =
+                lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
             for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
                 let stamp = StepStamp { time_ms: START_MS, seed: 7 };
-                branch
+                overlay
                     .run(statement(text, vec![]), ResultParts::ALL, stamp, std::time::Duration::from_secs(60))
                     .result
                     .unwrap();
             }
-            lab.append(Operation::Transaction(branch.into_transaction()));
+            lab.append(Operation::Transaction(overlay.into_transaction()));
         });
         self.stage("vacuum", true, |lab| lab.append(sql("shop", &["VACUUM"])));
         self.stage("script with schema changes", true, |lab| {
@@ -139,8 +140,8 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// Applies the rest of the log, one entry at a time, and makes a checkpoint. The jobs of the bystander never fail. A
-    /// persistent fault is that of one database, so it spares the catalogue.
+    /// Applies the rest of the log one entry at a time, then checkpoints. The bystander's jobs never fail. A persistent
+    /// fault belongs to one database, so it spares the catalogue.
     fn apply(&mut self, is_persistent: bool) -> Result<(), Fatal> {
         let engine = self.lab.engine.as_mut().unwrap();
         fn shared<T>(is_persistent: bool, work: impl FnOnce() -> T) -> T {
@@ -150,7 +151,7 @@ impl Trial<'_> {
             let next = self.stage.log.get(engine.queued().0 as usize);
             match next {
                 Some(entry) => _ = shared(is_persistent, || engine.queue([entry.borrow()]))?,
-                None => _ = engine.ask_for_all(engine.queued()),
+                None => _ = engine.request_flush_all(engine.queued()),
             }
             while let Some(mut job) = shared(is_persistent, || engine.next_job())? {
                 let had_fired = injector::has_fired();
@@ -191,7 +192,7 @@ impl Trial<'_> {
             let last = self.stage.results.last().unwrap();
             assert!(self.acknowledged.contains(last), "{context}: the bystander was not served");
         }
-        // The fault is gone. One round may only repeat the acknowledged entries.
+        // The fault is gone. The first round may only re-execute the acknowledged entries.
         for _ in 0..2 {
             self.lab.engine().scheduler.retry_suspended(true);
             self.apply(false).unwrap();
@@ -235,27 +236,27 @@ fn inject(fault: Fault, is_persistent: bool, stride: usize) {
 }
 
 #[test]
-fn a_failed_sqlite_call_is_contained() {
+fn contains_failed_sqlite_call() {
     inject(Fault::SqliteCall, false, 7);
 }
 
 #[test]
-fn a_failed_allocation_is_contained() {
+fn contains_failed_allocation() {
     inject(Fault::Allocation, false, 151);
 }
 
 #[test]
-fn an_io_error_is_contained() {
+fn contains_io_error() {
     inject(Fault::Io, false, 5);
 }
 
 #[test]
-fn a_failed_write_on_a_full_disk_is_contained() {
+fn contains_disk_full_error() {
     inject(Fault::DiskFull, false, 5);
 }
 
 #[test]
-fn a_database_recovers_when_a_persistent_fault_ends() {
+fn recovers_when_persistent_fault_ends() {
     inject(Fault::Allocation, true, 151);
     inject(Fault::Io, true, 5);
     inject(Fault::DiskFull, true, 5);
@@ -286,7 +287,7 @@ fn apply_jobs(lab: &mut Lab, run: impl Fn(&mut Job, &Files)) -> Vec<Applied> {
 }
 
 #[test]
-fn a_failing_database_can_be_replaced_or_dropped_and_its_keys_stay_used() {
+fn replacing_or_dropping_failing_database_preserves_its_keys() {
     for fault in [Fault::DiskFull, Fault::Allocation] {
         for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
             let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
@@ -312,7 +313,7 @@ fn upload_media(id: &str, statements: &[&str]) -> Operation {
 }
 
 #[test]
-fn a_replacement_inherits_the_media_changes_that_a_failing_database_did_not_apply() {
+fn replacement_inherits_unapplied_media_changes() {
     let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
     let busy = lab.id("busy");
     lab.one(upload_media("old", &[]));
@@ -320,7 +321,7 @@ fn a_replacement_inherits_the_media_changes_that_a_failing_database_did_not_appl
     lab.append(upload_media("new", &[]));
     lab.append(Operation::KeepChanges { db: name("busy"), keep: true });
     lab.append(upload("busy", None, InsertMode::Replace));
-    made(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
     let inherited = |lab: &mut Lab| {
         let mut rows = settled_content(lab);
         rows.retain(|row| row.contains(" sqlite_d3b_media ") || row.contains(" sqlite_d3b_changes "));
@@ -332,19 +333,19 @@ fn a_replacement_inherits_the_media_changes_that_a_failing_database_did_not_appl
 }
 
 #[test]
-fn a_replacement_waits_for_a_media_change_that_depends_on_sql_but_a_drop_does_not() {
+fn sql_dependent_media_change_blocks_replacement_but_not_drop() {
     let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
     let busy = lab.id("busy");
     lab.append(upload_media("new", &["INSERT INTO t VALUES(1)"]));
     lab.append(upload("busy", None, InsertMode::Replace));
     assert_eq!(apply_with_fault(&mut lab, busy, Fault::DiskFull), []);
     lab.append(delete("busy"));
-    made(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(7));
 }
 
 #[test]
-fn a_drop_frees_space_while_another_database_waits_for_it() {
+fn drop_frees_space_for_waiting_database() {
     let mut lab = Lab::with_tables(Options::default(), ["large", "shop"]);
     let large = lab.id("large");
     let shop = lab.id("shop");
@@ -352,7 +353,7 @@ fn a_drop_frees_space_while_another_database_waits_for_it() {
     lab.append(sql("large", &["INSERT INTO t VALUES(1)"]));
     lab.append(delete("large"));
     assert_eq!(apply_with_fault(&mut lab, shop, Fault::DiskFull).len(), 2);
-    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the waiting write holds the durable mark");
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the waiting write holds back the durable mark");
     assert!(!crate::database::path(&lab.databases(), large).exists());
     lab.restart();
     lab.catch_up(100);
@@ -366,7 +367,7 @@ struct PanickingBlobs;
 
 impl Blobs for PanickingBlobs {
     fn path(&self, _: &Digest) -> Option<PathBuf> {
-        panic!("a test asked for this panic")
+        panic!("panic requested by a test")
     }
 
     fn set_aside(&self, _: &Digest) {}
@@ -388,7 +389,7 @@ fn with_poison_entry(possibly_applied: Slot) -> Lab {
 }
 
 #[test]
-fn a_poison_entry_is_not_retried_after_a_restart_and_can_be_voided() {
+fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
     let mut lab = with_poison_entry(Slot::ZERO);
     let failed = d3b::entry::FailedEntry { database: lab.id("busy"), slot: Slot(6), is_promised: true };
     assert_eq!(lab.engine().failed_entries(), [failed]);
@@ -405,7 +406,7 @@ fn a_poison_entry_is_not_retried_after_a_restart_and_can_be_voided() {
 }
 
 #[test]
-fn no_promise_is_made_for_an_entry_that_may_have_been_acknowledged() {
+fn no_promise_for_possibly_acknowledged_entry() {
     let mut lab = with_poison_entry(Slot(6));
     assert!(matches!(lab.engine().failed_entries()[..], [entry] if !entry.is_promised));
     lab.engine().scheduler.retry_suspended(true);
@@ -414,7 +415,7 @@ fn no_promise_is_made_for_an_entry_that_may_have_been_acknowledged() {
 }
 
 #[test]
-fn no_promise_is_made_for_a_failure_of_the_machine() {
+fn no_promise_for_environment_failure() {
     for fault in [Fault::Allocation, Fault::Io, Fault::DiskFull] {
         let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
         let busy = lab.id("busy");
@@ -425,7 +426,7 @@ fn no_promise_is_made_for_a_failure_of_the_machine() {
 }
 
 #[test]
-fn a_copy_from_a_peer_repairs_a_database_that_keeps_failing() {
+fn peer_copy_repairs_persistently_failing_database() {
     let mut lab = with_poison_entry(Slot::ZERO);
     let busy = lab.id("busy");
     let after = lab.engine().begin_repair(busy).unwrap().unwrap();

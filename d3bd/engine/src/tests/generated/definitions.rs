@@ -1,4 +1,4 @@
-//! Statements that change the schema: tables of all kinds, indexes, triggers, views, full-text search, and ALTER TABLE.
+//! Generates DDL: tables of all kinds, indexes, triggers, views, full-text tables and ALTER TABLE.
 
 use super::Generator;
 use super::expressions::{COLLATIONS, Scope};
@@ -33,7 +33,7 @@ const COLUMNS: &[&str] = &["a", "b", "c", "d", "e", "f", "\"g h\"", "\u{fc}"];
 const TABLES: &[&str] = &["t0", "t1", "t2", "t3", "t4", "t5", "\"t 6\""];
 
 impl Generator {
-    /// One statement that changes the schema.
+    /// Generates one DDL statement.
     pub fn definition(&mut self, schema: &Schema) -> String {
         let number = self.rng.below(5);
         let tables = schema.of(&[Kind::Table]);
@@ -322,7 +322,7 @@ impl Generator {
         format!("ALTER TABLE {} ADD COLUMN {name} {kind}{rest}", quoted(&table.name))
     }
 
-    /// A condition on the rows of a table that may also depend on time, randomness and the connection.
+    /// A condition on a table's rows, which may depend on time, randomness and connection state.
     fn check(&mut self, table: &Table) -> String {
         // A definition cannot have parameters.
         let unbound = std::mem::replace(&mut self.binds, false);
@@ -336,7 +336,7 @@ impl Generator {
     }
 }
 
-/// The primary key, where it is one column.
+/// The primary key, if it is a single column.
 fn key_of(table: &Table) -> Option<&Column> {
     let mut keys = table.columns.iter().filter(|column| column.key);
     keys.next().filter(|_| keys.next().is_none())

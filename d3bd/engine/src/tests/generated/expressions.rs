@@ -1,7 +1,7 @@
-//! Expressions: shapes with gaps in them, filled until there is no depth left.
+//! Generates expressions by recursively filling in templates, up to a depth limit.
 //!
-//! `{e}` is a gap for any expression, `{c}` for a column, `{l}` for a literal, `{n}` for a small number, `{k}` for a
-//! collation, `{y}` for a type, `{q}` for a query with one column.
+//! Placeholders: `{e}` any expression, `{c}` a column, `{l}` a literal, `{n}` a small number, `{k}` a collation, `{y}`
+//! a type, `{q}` a single-column query.
 
 use d3b::Value;
 
@@ -11,16 +11,16 @@ use super::schema::{Column, Schema};
 /// What an expression may refer to.
 #[derive(Clone, Copy)]
 pub(crate) struct Scope<'a> {
-    /// The columns that can be named, as they are to be written.
+    /// The columns in scope, as SQL.
     pub columns: &'a [String],
-    /// What subqueries can select from; `None` where none are allowed.
+    /// The schema that subqueries select from; `None` where subqueries are not allowed.
     pub schema: Option<&'a Schema>,
     /// Whether functions that depend on time, randomness or the connection are excluded, as in indexes.
     pub constant: bool,
 }
 
 impl<'a> Scope<'a> {
-    /// The scope of a definition: columns and nothing else.
+    /// The scope of a schema definition: columns only.
     pub fn definition(columns: &'a [String]) -> Scope<'a> {
         Scope { columns, schema: None, constant: true }
     }
@@ -79,7 +79,7 @@ const LITERALS: &[&str] = &[
     "'2024-12-31 23:59:59.999'",
 ];
 
-const SHAPES: &[&str] = &[
+const TEMPLATES: &[&str] = &[
     "({e} + {e})",
     "({e} - {e})",
     "({e} * {e})",
@@ -167,8 +167,8 @@ const SHAPES: &[&str] = &[
     "timediff('2024-03-01', '2024-02-{n}1')",
 ];
 
-/// Expressions that have different values on each replica in plain SQLite.
-const REPLICAS_OWN: &[&str] = &[
+/// Expressions whose values would differ between replicas in stock SQLite.
+const NONDETERMINISTIC: &[&str] = &[
     "random()",
     "(random() % 10)",
     "abs(random() % {n})",
@@ -185,8 +185,8 @@ const REPLICAS_OWN: &[&str] = &[
     "(CURRENT_TIME > {e})",
 ];
 
-/// Expressions that depend on earlier statements of the connection in plain SQLite.
-const CONNECTIONS_OWN: &[&str] = &["last_insert_rowid()", "changes()", "total_changes()"];
+/// Expressions that depend on the connection's earlier statements.
+const CONNECTION_STATE: &[&str] = &["last_insert_rowid()", "changes()", "total_changes()"];
 
 const TYPES: &[&str] = &["INTEGER", "TEXT", "REAL", "NUMERIC", "BLOB", "VARCHAR(3)", "FLOATING POINT", "NONE"];
 
@@ -198,22 +198,22 @@ impl Generator {
         if depth == 0 || self.rng.one_in(4) {
             return self.leaf(scope);
         }
-        let shape = self.rng.one_of(SHAPES);
-        if shape.contains("{q}") && scope.schema.is_none() {
+        let template = self.rng.one_of(TEMPLATES);
+        if template.contains("{q}") && scope.schema.is_none() {
             return self.leaf(scope);
         }
-        self.fill(shape, scope, depth - 1)
+        self.fill(template, scope, depth - 1)
     }
 
-    /// Fills the gaps of a shape.
-    pub fn fill(&mut self, shape: &str, scope: Scope<'_>, depth: u64) -> String {
+    /// Fills in a template's placeholders.
+    pub fn fill(&mut self, template: &str, scope: Scope<'_>, depth: u64) -> String {
         let mut text = String::new();
-        let mut rest = shape;
+        let mut rest = template;
         while let Some(at) = rest.find('{') {
             text.push_str(&rest[..at]);
-            let Some(gap) = rest.get(at..at + 3) else { break };
+            let Some(placeholder) = rest.get(at..at + 3) else { break };
             rest = &rest[at + 3..];
-            match gap {
+            match placeholder {
                 "{e}" => text.push_str(&self.expression(scope, depth)),
                 "{c}" => text.push_str(&self.column(scope)),
                 "{l}" => text.push_str(&self.literal(scope)),
@@ -226,7 +226,7 @@ impl Generator {
                 },
                 other => {
                     text.push_str(&other[..1]);
-                    rest = &shape[shape.len() - rest.len() - 2..];
+                    rest = &template[template.len() - rest.len() - 2..];
                 }
             }
         }
@@ -237,10 +237,10 @@ impl Generator {
         match self.rng.below(12) {
             0..=5 => self.column(scope),
             6 if !scope.constant && !self.pure => {
-                let shape = self.rng.one_of(REPLICAS_OWN);
-                self.fill(shape, scope, 0)
+                let template = self.rng.one_of(NONDETERMINISTIC);
+                self.fill(template, scope, 0)
             }
-            7 if !scope.constant => self.rng.one_of(CONNECTIONS_OWN).to_owned(),
+            7 if !scope.constant => self.rng.one_of(CONNECTION_STATE).to_owned(),
             _ => self.literal(scope),
         }
     }
@@ -252,7 +252,7 @@ impl Generator {
         }
     }
 
-    /// A constant, written into the text or bound to it.
+    /// A constant, either inlined or bound as a parameter.
     pub fn literal(&mut self, scope: Scope<'_>) -> String {
         if scope.constant || !self.rng.one_in(5) {
             return self.rng.one_of(LITERALS).to_owned();
@@ -276,7 +276,7 @@ impl Generator {
         }
     }
 
-    /// In most cases a value that fits the column.
+    /// A value that usually matches the column's type.
     pub fn fitting(&mut self, column: &Column, scope: Scope<'_>) -> String {
         if self.rng.one_in(6) {
             return self.expression(scope, 2);
@@ -284,7 +284,7 @@ impl Generator {
         let number = self.rng.below(40);
         let kind = column.kind.to_ascii_uppercase();
         if kind.contains("INT") {
-            // Keys have few values, so that they collide. In rare cases it is the forbidden rowid.
+            // Keys have few distinct values, so that they collide. Occasionally use the forbidden maximum rowid.
             match self.rng.below(40) {
                 0 => "9223372036854775807".to_owned(),
                 _ if column.key => (number % 15).to_string(),

@@ -1,5 +1,4 @@
-//! Generates whole logs: databases that are created and dropped, batches of statements, applications, repeated keys,
-//! and files.
+//! Generates whole logs: creates and drops, statement batches, application requests, duplicate keys and uploads.
 
 use std::fs;
 
@@ -12,40 +11,48 @@ use super::{Generator, Rng};
 use crate::reader::overlay::StepStamp;
 use crate::tests::*;
 
-/// The databases of generated statements, some more often than others, and the one of an application.
+/// The databases for generated statements, weighted by repetition, and the application's database.
 const DATABASES: &[&str] = &["a", "a", "a", "b"];
 const APPLICATION: &str = "app";
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// How many of its last writes without a key a replica sends again.
+/// How many of its most recent keyless writes a replica may retry.
 const NUMBERS_OPEN: u64 = 20;
 
-/// How the cluster recognizes a repetition of a request.
+/// How the cluster detects a retried request.
 #[derive(Debug, Clone)]
-pub(crate) enum Name {
+pub(crate) enum RequestId {
     Key(String),
-    /// A replica's number for a write without a key.
+    /// A replica's serial number for a keyless write.
     Number(u64),
 }
 
-/// A log that is being generated, with the result of each entry when it is applied alone.
-pub(crate) struct Making<'l> {
+/// A log under construction, with the result of each entry when applied on its own.
+pub(crate) struct LogBuilder<'l> {
     pub lab: &'l mut Lab,
     pub applied: Vec<Applied>,
-    /// The operation of each slot, if it has one. For messages and for plain SQLite.
+    /// The operation at each slot, if any. Used for failure messages and by the oracle.
     pub operations: Vec<Option<Operation>>,
     application: &'static Application,
-    /// All requests so far, for repetitions.
-    sent: Vec<(Name, Operation)>,
+    /// All requests so far, for retries.
+    sent: Vec<(RequestId, Operation)>,
     keys: u64,
     numbers: u64,
 }
 
-impl<'l> Making<'l> {
-    pub fn new(lab: &'l mut Lab, seed: u64) -> Making<'l> {
+impl<'l> LogBuilder<'l> {
+    pub fn new(lab: &'l mut Lab, seed: u64) -> LogBuilder<'l> {
         let application = APPLICATIONS[seed as usize % APPLICATIONS.len()];
-        Making { lab, applied: Vec::new(), operations: Vec::new(), application, sent: Vec::new(), keys: 0, numbers: 0 }
+        LogBuilder {
+            lab,
+            applied: Vec::new(),
+            operations: Vec::new(),
+            application,
+            sent: Vec::new(),
+            keys: 0,
+            numbers: 0,
+        }
     }
 
     /// The name of the application.
@@ -53,10 +60,10 @@ impl<'l> Making<'l> {
         self.application.name
     }
 
-    fn push(&mut self, name: Name, operation: Operation) {
+    fn push(&mut self, name: RequestId, operation: Operation) {
         match &name {
-            Name::Key(key) => self.lab.append_keyed(key, operation.clone()),
-            Name::Number(number) => {
+            RequestId::Key(key) => self.lab.append_keyed(key, operation.clone()),
+            RequestId::Number(number) => {
                 let oldest = number.saturating_sub(NUMBERS_OPEN).max(1);
                 self.lab.append_numbered(*number, oldest, operation.clone());
             }
@@ -72,14 +79,14 @@ impl<'l> Making<'l> {
         self.applied.extend(self.lab.catch_up(1));
     }
 
-    fn new_key(&mut self) -> Name {
+    fn new_key(&mut self) -> RequestId {
         self.keys += 1;
-        Name::Key(format!("key {}", self.keys))
+        RequestId::Key(format!("key {}", self.keys))
     }
 
-    fn new_number(&mut self) -> Name {
+    fn new_number(&mut self) -> RequestId {
         self.numbers += 1;
-        Name::Number(self.numbers)
+        RequestId::Number(self.numbers)
     }
 
     /// The current schema of a database.
@@ -102,113 +109,113 @@ fn batch(database: &str, statements: Vec<Statement>, deferred_foreign_keys: bool
 
 impl Generator {
     /// Generates a log with at least `length` entries.
-    pub fn make(&mut self, making: &mut Making<'_>, length: usize) {
-        self.begin(making);
-        while making.lab.log.len() < length {
-            self.step(making);
+    pub fn make(&mut self, builder: &mut LogBuilder<'_>, length: usize) {
+        self.begin(builder);
+        while builder.lab.log.len() < length {
+            self.step(builder);
         }
     }
 
     /// Creates the databases.
-    pub fn begin(&mut self, making: &mut Making<'_>) {
-        // The log time is between 2000 and 2095, so it is rarely that of a replica's clock.
-        making.lab.clock_ms = 946_684_800_000 + self.rng.below(95 * 365) * 24 * HOUR_MS;
-        self.send(making, create(APPLICATION));
-        self.migrate(making);
+    pub fn begin(&mut self, builder: &mut LogBuilder<'_>) {
+        // Log time starts between 2000 and 2095, so it rarely matches the wall clock.
+        builder.lab.clock_ms = 946_684_800_000 + self.rng.below(95 * 365) * 24 * HOUR_MS;
+        self.send(builder, create(APPLICATION));
+        self.migrate(builder);
         for database in ["a", "b"] {
-            self.furnish(making, database);
+            self.populate(builder, database);
         }
     }
 
     /// Creates a database with a few tables.
-    fn furnish(&mut self, making: &mut Making<'_>, database: &str) {
-        self.send(making, create(database));
+    fn populate(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
+        self.send(builder, create(database));
         for step in 0..8 {
-            let schema = making.schema(database);
+            let schema = builder.schema(database);
             let sql = match step {
                 0..=4 => self.create_table(&schema),
                 _ => self.definition(&schema),
             };
-            self.send(making, batch(database, vec![statement(&sql, vec![])], false));
+            self.send(builder, batch(database, vec![statement(&sql, vec![])], false));
         }
     }
 
-    /// Sends the schema of the application.
-    fn migrate(&mut self, making: &mut Making<'_>) {
-        let texts: Vec<String> = making.application.schema.iter().map(|sql| complete(sql, self.pure)).collect();
+    /// Creates the application's schema.
+    fn migrate(&mut self, builder: &mut LogBuilder<'_>) {
+        let texts: Vec<String> = builder.application.schema.iter().map(|sql| complete(sql, self.pure)).collect();
         let statements = texts.iter().map(|sql| statement(sql, vec![])).collect();
-        self.send(making, batch(APPLICATION, statements, false));
+        self.send(builder, batch(APPLICATION, statements, false));
     }
 
-    fn send(&mut self, making: &mut Making<'_>, operation: Operation) {
+    fn send(&mut self, builder: &mut LogBuilder<'_>, operation: Operation) {
         let name = match self.rng.below(24) {
             0 => {
                 // Most of these keys are valid.
                 let offset = [-30, -25, -23, -1, 0, 0, 0, 1][self.rng.below(8) as usize] * HOUR_MS as i64;
-                Name::Key(uuid(making.lab.clock_ms.saturating_add_signed(offset / 12), self.rng.below(4)))
+                RequestId::Key(uuid(builder.lab.clock_ms.saturating_add_signed(offset / 12), self.rng.below(4)))
             }
-            1 => Name::Key(format!("again {}", self.rng.below(6))),
-            2..=9 if matches!(operation, Operation::Sql { .. }) => making.new_number(),
-            _ => making.new_key(),
+            1 => RequestId::Key(format!("again {}", self.rng.below(6))),
+            2..=9 if matches!(operation, Operation::Sql { .. }) => builder.new_number(),
+            _ => builder.new_key(),
         };
-        making.push(name, operation);
+        builder.push(name, operation);
     }
 
     /// Appends one entry, or a few that belong together.
-    pub fn step(&mut self, making: &mut Making<'_>) {
+    pub fn step(&mut self, builder: &mut LogBuilder<'_>) {
         let database = self.rng.one_of(DATABASES);
-        if making.schema(database).tables.is_empty() && self.rng.one_in(2) {
+        if builder.schema(database).tables.is_empty() && self.rng.one_in(2) {
             // Few statements are possible in a database without tables.
-            self.furnish(making, database);
+            self.populate(builder, database);
         }
         match self.rng.below(100) {
-            0 => self.send(making, upload(database, None, InsertMode::Replace)),
-            1 => self.send(making, delete(database)),
-            2..=4 => self.send(making, create(database)),
-            5 | 6 => self.upload_file(making, database),
-            7 => self.raw_change(making, database),
-            8..=11 => self.media(making, database),
-            12 => making.push_bytes(None),
+            0 => self.send(builder, upload(database, None, InsertMode::Replace)),
+            1 => self.send(builder, delete(database)),
+            2..=4 => self.send(builder, create(database)),
+            5 | 6 => self.upload_file(builder, database),
+            7 => self.raw_change(builder, database),
+            8..=11 => self.media(builder, database),
+            12 => builder.push_bytes(None),
             13 if self.rng.one_in(2) => {
                 let keep = !self.rng.one_in(4);
-                self.send(making, Operation::KeepChanges { db: name(database), keep });
+                self.send(builder, Operation::KeepChanges { db: name(database), keep });
             }
-            13 => making.push_bytes(Some(vec![1, self.rng.below(256) as u8, 7])),
+            13 => builder.push_bytes(Some(vec![1, self.rng.below(256) as u8, 7])),
             14..=19 => {
-                if let Some((name, operation)) = self.rng.pick(&making.sent).cloned() {
-                    making.push(name, operation);
+                if let Some((name, operation)) = self.rng.pick(&builder.sent).cloned() {
+                    builder.push(name, operation);
                 }
             }
-            20 | 21 => making.lab.clock_ms += self.rng.below(14) * HOUR_MS,
+            20 | 21 => builder.lab.clock_ms += self.rng.below(14) * HOUR_MS,
             22..=50 => {
-                let statements = (making.application.request)(&mut self.rng);
+                let statements = (builder.application.request)(&mut self.rng);
                 let operation = batch(APPLICATION, statements, self.rng.one_in(12));
-                // A client that gets no answer repeats the request.
+                // A client that receives no response retries the request.
                 let again = self.rng.one_in(8);
-                self.send(making, operation);
-                if again && let Some((name, operation)) = making.sent.last().cloned() {
-                    making.push(name, operation);
+                self.send(builder, operation);
+                if again && let Some((name, operation)) = builder.sent.last().cloned() {
+                    builder.push(name, operation);
                 }
             }
             51 if self.rng.one_in(6) => {
-                self.send(making, upload(APPLICATION, None, InsertMode::Replace));
-                self.migrate(making);
+                self.send(builder, upload(APPLICATION, None, InsertMode::Replace));
+                self.migrate(builder);
             }
-            52..=62 if !self.pure => self.transaction(making, database),
+            52..=62 if !self.pure => self.transaction(builder, database),
             _ => {
-                let operation = self.batch(making, database);
-                self.send(making, operation);
+                let operation = self.batch(builder, database);
+                self.send(builder, operation);
             }
         }
     }
 
-    /// A client's transaction: on a branch first, then as an entry. Sometimes another entry comes in between.
-    fn transaction(&mut self, making: &mut Making<'_>, database: &str) {
+    /// An interactive transaction: run on an overlay, then committed as an entry. Sometimes another entry intervenes.
+    fn transaction(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
         let foreign_keys = !self.rng.one_in(8);
         let counters = Counters::default();
-        let branch = making.lab.engine().readers().branch(&name(database), foreign_keys, counters, EXECUTION);
-        let Ok(mut branch) = branch else { return };
-        let schema = making.schema(database);
+        let overlay = builder.lab.engine().readers().overlay(&name(database), foreign_keys, counters, EXECUTION);
+        let Ok(mut overlay) = overlay else { return };
+        let schema = builder.schema(database);
         for _ in 0..=self.rng.below(6) {
             let next = match self.rng.below(12) {
                 0 => statement("SAVEPOINT s", vec![]),
@@ -217,33 +224,33 @@ impl Generator {
                 3 => statement("PRAGMA defer_foreign_keys = ON", vec![]),
                 _ => self.statement(&schema),
             };
-            let moment =
-                StepStamp { time_ms: making.lab.clock_ms - self.rng.below(1000), seed: self.rng.below(u64::MAX) };
-            if !branch.run(next, ResultParts::ALL, moment, std::time::Duration::from_secs(600)).open {
+            let stamp =
+                StepStamp { time_ms: builder.lab.clock_ms - self.rng.below(1000), seed: self.rng.below(u64::MAX) };
+            if !overlay.run(next, ResultParts::ALL, stamp, std::time::Duration::from_secs(600)).open {
                 return;
             }
         }
-        if branch.check_commit().is_err() {
+        if overlay.check_commit().is_err() {
             return;
         }
         let between = self.rng.below(4);
         match between {
-            0 => self.send(making, sql(database, &["SELECT 1"])),
+            0 => self.send(builder, sql(database, &["SELECT 1"])),
             1 => {
-                let other = self.batch(making, database);
-                self.send(making, other);
+                let other = self.batch(builder, database);
+                self.send(builder, other);
             }
             _ => {}
         }
-        let key = making.new_key();
-        making.push(key, Operation::Transaction(branch.into_transaction()));
-        let outcome = making.applied.last().and_then(|applied| applied.outcome.as_ref());
-        assert!(between == 1 || matches!(outcome, Some(Ok(_))), "no other write came in between: {outcome:?}");
+        let key = builder.new_key();
+        builder.push(key, Operation::Transaction(overlay.into_transaction()));
+        let outcome = builder.applied.last().and_then(|applied| applied.outcome.as_ref());
+        assert!(between == 1 || matches!(outcome, Some(Ok(_))), "no other write intervened: {outcome:?}");
     }
 
-    /// A few statements that fit the current schema of a database.
-    fn batch(&mut self, making: &Making<'_>, database: &str) -> Operation {
-        let schema = making.schema(database);
+    /// A few statements for a database's current schema.
+    fn batch(&mut self, builder: &LogBuilder<'_>, database: &str) -> Operation {
+        let schema = builder.schema(database);
         let count = [1, 1, 1, 2, 2, 3][self.rng.below(6) as usize];
         let statements = (0..count).map(|_| self.statement(&schema)).collect();
         batch(database, statements, self.rng.one_in(6))
@@ -264,14 +271,15 @@ impl Generator {
         Statement { sql, arguments: Arguments::Positional(std::mem::take(&mut self.arguments)), expect }
     }
 
-    fn upload_file(&mut self, making: &mut Making<'_>, database: &str) {
+    fn upload_file(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
         let mode = if self.rng.one_in(2) { InsertMode::Replace } else { InsertMode::CreateOnly };
         let bytes = self.file();
-        let blob = making.lab.blob(&bytes);
-        self.send(making, upload(database, Some(blob), mode));
+        let blob = builder.lab.blob(&bytes);
+        self.send(builder, upload(database, Some(blob), mode));
     }
 
-    /// A file of plain SQLite with other settings. It is valid, because uploads are checked before they are proposed.
+    /// A stock SQLite file with varying settings. It is always valid, because uploads are validated before they are
+    /// proposed.
     fn file(&mut self) -> Vec<u8> {
         let mut script =
             self.rng.one_of(&["", "", "PRAGMA page_size = 1024;", "PRAGMA auto_vacuum = FULL;"]).to_owned();
@@ -294,22 +302,22 @@ impl Generator {
         database_file(&script)
     }
 
-    fn raw_change(&mut self, making: &mut Making<'_>, database: &str) {
+    fn raw_change(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
         let file = format!("raw-{}", self.rng.below(5));
         let change = if self.rng.one_in(3) {
             let sql = format!("DELETE FROM tables WHERE fileid = '{file}'");
             CatalogueChange::RawDelete { statement: statement(&sql, vec![]), file_id: file_id(&file) }
         } else {
             let bytes = self.file();
-            let blob = making.lab.blob(&bytes);
+            let blob = builder.lab.blob(&bytes);
             let or = self.rng.one_of(&["", "OR REPLACE "]);
             let sql = format!("INSERT {or}INTO tables(name, fileid) VALUES('{database}', '{file}')");
             CatalogueChange::RawUpload { statement: statement(&sql, vec![]), file_id: file_id(&file), blob }
         };
-        self.send(making, Operation::Catalogue(change));
+        self.send(builder, Operation::Catalogue(change));
     }
 
-    fn media(&mut self, making: &mut Making<'_>, database: &str) {
+    fn media(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
         let file_id = file_id(&format!("m{}", self.rng.below(4)));
         let change = if self.rng.one_in(3) {
             MediaChange::Delete { file_id }
@@ -318,12 +326,12 @@ impl Generator {
             let blob = BlobReference { digest: Digest::of(&[byte]), size: self.rng.below(9) };
             MediaChange::Upload { file_id, blob, media_type: self.rng.one_of(&["", "image/png"]).to_owned() }
         };
-        let operation = if self.rng.one_in(2) { sql(database, &[]) } else { self.batch(making, database) };
-        self.send(making, with_media(operation, change));
+        let operation = if self.rng.one_in(2) { sql(database, &[]) } else { self.batch(builder, database) };
+        self.send(builder, with_media(operation, change));
     }
 }
 
-/// The blobs in the directory of a lab.
+/// The blobs in a lab's directory.
 pub(crate) fn files_in(directory: &std::path::Path) -> Files {
     let mut files = Files::default();
     for entry in fs::read_dir(directory).unwrap() {
@@ -335,7 +343,7 @@ pub(crate) fn files_in(directory: &std::path::Path) -> Files {
     files
 }
 
-/// Dice that are independent of those for the log.
+/// An RNG that is independent of the one that generates the log.
 pub(crate) fn other_rng(seed: u64, way: u64) -> Rng {
     Rng::new(seed.wrapping_mul(1_000).wrapping_add(way + 1))
 }

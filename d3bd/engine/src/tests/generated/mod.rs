@@ -1,20 +1,20 @@
-//! Random logs from a seed, applied in many ways. The result must always be the same.
+//! Randomized tests: generate a log from a seed, apply it in different ways, and check that the results are identical.
 //!
-//! * `expressions`, `queries`, `statements` and `definitions` generate SQL with choices from `rng`, for the tables
-//!   that `schema` finds in a database. `applications` has the SQL of typical applications.
-//! * `log` combines them to a log with batches, uploads, repeated requests and jumps in time.
-//! * `ways` applies the log in other ways, also in another process. `promises` is a model of idempotency keys. `oracle`
-//!   compares logs without time and randomness with plain SQLite.
+//! * `expressions`, `queries`, `statements` and `definitions` generate SQL using `rng`, for the tables that `schema`
+//!   finds in a database. `applications` has typical application workloads.
+//! * `log` combines them into a log with batches, uploads, retried requests and clock jumps.
+//! * `ways` applies the log with different settings, including in another process. `key_model` is a model of
+//!   idempotency keys. `oracle` compares logs without time and randomness against stock SQLite.
 //!
-//! `D3B_FUZZ_SEED` runs one seed, to replay a failure. `D3B_FUZZ_MINUTES` runs new seeds for some minutes. `D3B_FUZZ_OTHER`
-//! names the test program of another build, whose engine must give the same results.
+//! `D3B_FUZZ_SEED` runs one seed, to reproduce a failure. `D3B_FUZZ_MINUTES` runs new seeds for that many minutes.
+//! `D3B_FUZZ_OTHER` names the test binary of another build, whose engine must produce the same results.
 
 mod applications;
 mod definitions;
 mod expressions;
+mod key_model;
 mod log;
 mod oracle;
-mod promises;
 mod queries;
 pub(crate) mod rng;
 mod schema;
@@ -27,22 +27,22 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::*;
-pub(crate) use log::Making;
+pub(crate) use log::LogBuilder;
 use log::other_rng;
 use oracle::Oracle;
 use rng::Rng;
 use ways::Way;
 
-/// How many entries the log of a seed has.
+/// Number of entries per generated log.
 const LENGTH: usize = 200;
 
-/// The longest message of a failure, in characters.
+/// Maximum length of a failure message, in characters.
 const MESSAGE_CHARS_MAX: usize = 10_000;
 
-/// The seeds of every test run.
+/// The seeds used by default.
 const SEEDS: std::ops::Range<u64> = 0..12;
 
-/// Whether the log of a seed leaves out time and randomness. Each application has seeds with them and without.
+/// Whether a seed's log excludes time and randomness. Each application has seeds of both kinds.
 fn is_pure(seed: u64) -> bool {
     (seed / applications::APPLICATIONS.len() as u64).is_multiple_of(2)
 }
@@ -50,9 +50,9 @@ fn is_pure(seed: u64) -> bool {
 /// Generates SQL.
 pub(crate) struct Generator {
     rng: Rng,
-    /// Whether time and randomness are left out, so that plain SQLite gives the same results.
+    /// Whether time and randomness are excluded, so that stock SQLite produces the same results.
     pure: bool,
-    /// Whether values may be bound instead of written out.
+    /// Whether values may be bound as parameters instead of inlined.
     binds: bool,
     /// The arguments of the current statement.
     arguments: Vec<Value>,
@@ -73,81 +73,86 @@ impl Generator {
     }
 }
 
-/// Counts for the log of a seed.
+/// Statistics for one seed's log.
 #[derive(Debug, Default)]
 pub(crate) struct RunTally {
     pub done: usize,
-    pub refused: usize,
+    pub rejected: usize,
     pub codes: std::collections::BTreeMap<String, usize>,
     pub compared: u64,
 }
 
-/// Generates the log of a seed, applies it in every way, and compares the results.
+/// Generates a seed's log, applies it in every way, and compares the results.
 ///
 /// # Errors
-/// The first difference.
+///
+/// Describes the first difference.
 pub(crate) fn check(seed: u64) -> Result<RunTally, String> {
     let mut lab = Lab::in_memory(Options::default());
-    let mut making = Making::new(&mut lab, seed);
+    let mut builder = LogBuilder::new(&mut lab, seed);
     let mut generator = Generator::new(seed);
-    generator.make(&mut making, LENGTH);
-    let context = |problem: String| format!("with the {} beside generated statements: {problem}", making.application());
-    promises::check(&making).map_err(context)?;
+    generator.make(&mut builder, LENGTH);
+    let context = |reason: String| format!("with the {} workload: {reason}", builder.application());
+    key_model::check(&builder).map_err(context)?;
     let mut tally = RunTally::default();
     if generator.pure {
         let mut oracle = Oracle::new();
-        oracle.check(&making).map_err(context)?;
+        oracle.check(&builder).map_err(context)?;
         tally.compared = oracle.compared;
     }
-    for applied in &making.applied {
+    for applied in &builder.applied {
         match &applied.outcome {
             Some(Ok(_)) => tally.done += 1,
             Some(Err(rejection)) => {
-                tally.refused += 1;
+                tally.rejected += 1;
                 *tally.codes.entry(format!("{:?} {}", rejection.code, rejection.detail)).or_default() += 1;
             }
             None => {}
         }
     }
-    let Making { applied, operations, .. } = making;
-    let explain = |problem: String| {
-        let slot = problem.split_whitespace().nth(1).and_then(|slot| slot.trim_end_matches(':').parse::<usize>().ok());
+    let LogBuilder { applied, operations, .. } = builder;
+    let explain = |reason: String| {
+        let slot = reason.split_whitespace().nth(1).and_then(|slot| slot.trim_end_matches(':').parse::<usize>().ok());
         let operation = slot.and_then(|slot| operations.get(slot.checked_sub(1)?)?.as_ref());
-        format!("{problem}\n{operation:#?}")
+        format!("{reason}\n{operation:#?}")
     };
     let expected = ways::reference(&mut lab, &applied)?;
     for (index, way) in [Way::Restarts, Way::Crashes].into_iter().enumerate() {
         let files = Files(lab.files.0.clone());
         let found = ways::apply_otherwise(&lab.log, files, &mut other_rng(seed, index as u64), way);
-        found.and_then(|found| expected.compare(&found)).map_err(|problem| format!("{way:?}: {}", explain(problem)))?;
+        found.and_then(|found| expected.compare(&found)).map_err(|reason| format!("{way:?}: {}", explain(reason)))?;
     }
     let found = ways::apply_elsewhere(&lab, seed);
-    found.and_then(|found| expected.compare(&found)).map_err(|problem| format!("elsewhere: {}", explain(problem)))?;
+    found.and_then(|found| expected.compare(&found)).map_err(|reason| format!("elsewhere: {}", explain(reason)))?;
     Ok(tally)
 }
 
-/// Prints the smallest log that still shows the failure of a seed.
+/// Prints a minimized log that still reproduces a seed's failure.
 fn explain(seed: u64) {
     let mut lab = Lab::in_memory(Options::default());
-    let mut making = Making::new(&mut lab, seed);
-    Generator::new(seed).make(&mut making, LENGTH);
-    println!("{}", shrink::shrink(&lab.log, &lab.files).unwrap_or_else(|| "restarts alone do not show it".to_owned()));
+    let mut builder = LogBuilder::new(&mut lab, seed);
+    Generator::new(seed).make(&mut builder, LENGTH);
+    println!(
+        "{}",
+        shrink::shrink(&lab.log, &lab.files)
+            .unwrap_or_else(|| "the failure does not reproduce with restarts alone".to_owned())
+    );
 }
 
-/// Checks a seed. A failure says how to replay it.
+/// Checks a seed, and on failure panics with instructions to reproduce it.
 #[track_caller]
-fn check_loudly(seed: u64) -> RunTally {
-    let problem = match catch_unwind(AssertUnwindSafe(|| check(seed))) {
+fn check_or_panic(seed: u64) -> RunTally {
+    let reason = match catch_unwind(AssertUnwindSafe(|| check(seed))) {
         Ok(Ok(tally)) => return tally,
-        Ok(Err(problem)) => problem,
+        Ok(Err(reason)) => reason,
         Err(panic) => panic
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
             .unwrap_or_default(),
     };
-    let problem: String = problem.chars().take(MESSAGE_CHARS_MAX).collect();
-    panic!("seed {seed}; replay with D3B_FUZZ_SEED={seed} cargo test -p d3b-engine generated\n{problem}");
+    let reason: String = reason.chars().take(MESSAGE_CHARS_MAX).collect();
+    panic!("seed {seed}; replay with D3B_FUZZ_SEED={seed} cargo test -p d3b-engine generated\n{reason}");
 }
 
 fn number_from(variable: &str) -> Option<u64> {
@@ -158,28 +163,31 @@ fn number_from(variable: &str) -> Option<u64> {
 fn generated_logs_give_the_same_state_however_they_are_applied() {
     if let Some(seed) = number_from("D3B_FUZZ_SEED") {
         if catch_unwind(AssertUnwindSafe(|| check(seed).is_ok())).unwrap_or(false) {
-            println!("{:#?}", check_loudly(seed));
+            println!("{:#?}", check_or_panic(seed));
         } else {
             explain(seed);
-            check_loudly(seed);
+            check_or_panic(seed);
         }
         return;
     }
     if let Some(minutes) = number_from("D3B_FUZZ_MINUTES") {
         let until = Instant::now() + Duration::from_secs(60 * minutes);
         let first = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64);
-        let seeds = (first..).take_while(|_| Instant::now() < until).map(check_loudly).count();
-        println!("{seeds} seeds from {first} on");
+        let seeds = (first..).take_while(|_| Instant::now() < until).map(check_or_panic).count();
+        println!("checked {seeds} seeds starting at {first}");
         return;
     }
     let mut done = 0;
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut compared = 0;
-    for tally in SEEDS.map(check_loudly) {
+    for tally in SEEDS.map(check_or_panic) {
         done += tally.done;
-        refused += tally.refused;
+        rejected += tally.rejected;
         compared += tally.compared;
     }
-    println!("{done} done, {refused} refused, {compared} compared with plain SQLite");
-    assert!(done > 500 && refused > 200 && compared > 300, "the logs do something: {done} {refused} {compared}");
+    println!("{done} succeeded, {rejected} rejected, {compared} compared with stock SQLite");
+    assert!(
+        done > 500 && rejected > 200 && compared > 300,
+        "the logs exercise too little: {done} {rejected} {compared}"
+    );
 }

@@ -1,34 +1,34 @@
-//! Compares the engine with plain SQLite. For a log without time and randomness, both must give the same results and
-//! rows. Operations that the engine rejects by its own rules are left out, because they change nothing.
+//! Differential test against stock SQLite. For a log without time and randomness, both must produce the same results
+//! and rows. Operations that the engine rejects by its own rules are skipped, because they change nothing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use d3b::{
-    OperationResult, Arguments, CatalogueChange, Code, Counters, Expectation, Operation, Rejection, Statement, StatementResult,
-    Value,
+    Arguments, CatalogueChange, Code, Counters, Expectation, Operation, OperationResult, Rejection, Statement,
+    StatementResult, Value,
 };
 use d3b_sqlite::text::Kind;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 
-use super::log::Making;
+use super::log::LogBuilder;
 use super::ways::same_lines;
 use crate::tests::crash::{read_rows, rows_of};
 use crate::tests::*;
 
-/// Copies of the log's databases, which plain SQLite writes.
+/// Copies of the log's databases, written by stock SQLite.
 pub(crate) struct Oracle {
     directory: TempDir,
     /// The file of each database that exists.
     files: BTreeMap<DatabaseName, PathBuf>,
-    made: usize,
-    /// How many operations were compared.
+    file_count: usize,
+    /// Number of compared operations.
     pub compared: u64,
 }
 
-/// An error of plain SQLite.
+/// An error from stock SQLite.
 #[derive(Debug, PartialEq)]
 struct PlainError {
     statement: Option<u32>,
@@ -37,15 +37,16 @@ struct PlainError {
 
 impl Oracle {
     pub fn new() -> Oracle {
-        Oracle { directory: directory_in_memory(), files: BTreeMap::new(), made: 0, compared: 0 }
+        Oracle { directory: directory_in_memory(), files: BTreeMap::new(), file_count: 0, compared: 0 }
     }
 
-    /// Executes the operations of a log, and compares the results.
+    /// Executes a log's operations and compares the results.
     ///
     /// # Errors
-    /// The first difference.
-    pub fn check(&mut self, making: &Making<'_>) -> Result<(), String> {
-        for (applied, operation) in making.applied.iter().zip(&making.operations) {
+    ///
+    /// Describes the first difference.
+    pub fn check(&mut self, builder: &LogBuilder<'_>) -> Result<(), String> {
+        for (applied, operation) in builder.applied.iter().zip(&builder.operations) {
             let (Some(operation), Some(outcome)) = (operation, &applied.outcome) else { continue };
             if applied.executed_at != applied.slot {
                 continue;
@@ -57,19 +58,19 @@ impl Oracle {
                 },
                 Operation::KeepChanges { .. } | Operation::Compare { .. } => Ok(()),
                 Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } | Operation::Sink(_) => {
-                    unreachable!("logs that are compared with plain SQLite have none")
+                    unreachable!("logs for the oracle contain no such operations")
                 }
                 Operation::Catalogue(change) => {
                     if outcome.is_ok() {
-                        self.follow(change, &making.lab.files);
+                        self.follow(change, &builder.lab.files);
                     }
                     Ok(())
                 }
             };
-            compared.map_err(|problem| format!("slot {}: {problem}\n{operation:#?}", applied.slot))?;
+            compared.map_err(|reason| format!("slot {}: {reason}\n{operation:#?}", applied.slot))?;
             self.compared += 1;
         }
-        self.check_content(making)
+        self.check_content(builder)
     }
 
     /// Creates and removes files as the catalogue does.
@@ -86,14 +87,14 @@ impl Oracle {
             CatalogueChange::Restore { .. } | CatalogueChange::RestoreDatabase { .. } => {
                 unreachable!("no generated log restores a backup")
             }
-            // It is not known which database this was, so none is compared any more.
+            // The deleted database is unknown, so stop comparing all of them.
             CatalogueChange::RawDelete { .. } => {
                 self.files.clear();
                 return;
             }
         };
-        self.made += 1;
-        let path = self.directory.path().join(format!("{}.sqlite3", self.made));
+        self.file_count += 1;
+        let path = self.directory.path().join(format!("{}.sqlite3", self.file_count));
         match blob {
             Some(blob) => drop(fs::copy(&files.0[&blob.digest], &path).unwrap()),
             None => drop(fs::File::create(&path).unwrap()),
@@ -101,22 +102,22 @@ impl Oracle {
         self.files.insert(name, path);
     }
 
-    fn check_content(&self, making: &Making<'_>) -> Result<(), String> {
+    fn check_content(&self, builder: &LogBuilder<'_>) -> Result<(), String> {
         let catalogue = format!("{}.sqlite3", DatabaseId::catalogue());
         for (name, file) in &self.files {
-            let id: String = crate::tests::open_file(making.lab.databases().join(&catalogue))
+            let id: String = crate::tests::open_file(builder.lab.databases().join(&catalogue))
                 .query_row("SELECT id FROM tables WHERE name = ?", [name.as_str()], |row| row.get(0))
                 .unwrap();
-            let engines = crate::tests::open_file(making.lab.databases().join(format!("{id}.sqlite3")));
+            let engines = crate::tests::open_file(builder.lab.databases().join(format!("{id}.sqlite3")));
             same_lines(&visible(&engines), &visible(&open(file)))
-                .map_err(|problem| format!("database {name}: {problem}"))?;
+                .map_err(|reason| format!("database {name}: {reason}"))?;
         }
         Ok(())
     }
 }
 
-/// The rows of all tables, without d3b's own tables and those of virtual tables. How an index for full-text search is
-/// divided into segments depends on when it was written, but its results do not.
+/// Dumps all tables except d3b's internal tables and shadow tables. A full-text index's segment layout depends on when
+/// it was flushed, but its query results do not.
 fn visible(connection: &Connection) -> Vec<String> {
     let sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'virtual') ORDER BY name";
     let tables: Vec<String> =
@@ -124,7 +125,7 @@ fn visible(connection: &Connection) -> Vec<String> {
     let mut lines = Vec::new();
     for table in tables.iter().filter(|name| !name.contains("d3b_") && *name != "sqlite_schema") {
         let rows = if table.starts_with("sqlite_stat") {
-            // The rowids that ANALYZE assigns depend on d3b's own tables.
+            // The rowids that ANALYZE assigns depend on d3b's internal tables.
             let shadows = "SELECT name FROM pragma_table_list WHERE type = 'shadow'";
             read_rows(connection, &format!("SELECT * FROM {table} WHERE tbl NOT IN ({shadows})")).unwrap()
         } else {
@@ -135,7 +136,7 @@ fn visible(connection: &Connection) -> Vec<String> {
     lines
 }
 
-/// Opens a new connection for each operation, so that it has no memory of earlier ones.
+/// Opens a new connection for each operation, so that no state carries over.
 fn open(path: &std::path::Path) -> Connection {
     let connection = Connection::open(path).unwrap();
     for (setting, value) in [
@@ -145,13 +146,13 @@ fn open(path: &std::path::Path) -> Connection {
     ] {
         connection.set_db_config(setting, value).unwrap();
     }
-    // d3b allows the functions of full-text search in views and triggers.
+    // d3b allows full-text functions in views and triggers.
     d3b_sqlite::functions::register(&connection).unwrap();
     connection.execute_batch("PRAGMA synchronous = OFF").unwrap();
     connection
 }
 
-/// Whether a rejection comes from a rule of the engine.
+/// Whether a rejection comes from one of the engine's own rules.
 fn is_rule(rejection: &Rejection) -> bool {
     matches!(
         rejection.code,
@@ -161,8 +162,8 @@ fn is_rule(rejection: &Rejection) -> bool {
             | Code::MediaNotFound
             | Code::KeyReused
             | Code::KeyExpired
-    ) || rejection.detail.contains("the next one would be random")
-        || rejection.detail.contains("has used up its AUTOINCREMENT")
+    ) || rejection.detail.contains("would choose the next rowid at random")
+        || rejection.detail.contains("has exhausted its AUTOINCREMENT")
 }
 
 /// Executes an operation and compares the outcome.
@@ -176,9 +177,13 @@ fn compare(connection: &Connection, operation: &Operation, outcome: &d3b::Outcom
         (Ok(OperationResult::Results(results)), Ok(found)) if equal(results, &found) => Ok(()),
         (Err(rejection), Err(failure)) => {
             let engines = PlainError { statement: rejection.statement, sqlite_code: rejection.sqlite_code };
-            if engines == failure { Ok(()) } else { Err(format!("{rejection:?} where plain SQLite says {failure:?}")) }
+            if engines == failure {
+                Ok(())
+            } else {
+                Err(format!("{rejection:?}, but stock SQLite returned {failure:?}"))
+            }
         }
-        (_, found) => Err(format!("{outcome:?}\nwhere plain SQLite says\n{found:?}")),
+        (_, found) => Err(format!("{outcome:?}\nbut stock SQLite returned\n{found:?}")),
     }
 }
 

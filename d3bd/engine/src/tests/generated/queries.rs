@@ -1,5 +1,5 @@
-//! Queries: joins, aggregates, windows, compounds, common table expressions, recursion, JSON, full-text search, and
-//! the schema.
+//! Generates queries: joins, aggregates, windows, compounds, CTEs, recursion, JSON, full-text search and schema
+//! introspection.
 
 use super::Generator;
 use super::definitions::{quoted, quoted_columns};
@@ -153,7 +153,7 @@ impl Generator {
         match self.rng.below(3) {
             0 => format!("SELECT {one} AS p, {other} AS q FROM {}", source.from),
             1 => format!("SELECT {key} AS k, {one} AS p FROM {} GROUP BY 1{having} LIMIT 30", source.from),
-            // The bare column comes from the row that has the extreme.
+            // The bare column comes from the row with the maximum.
             _ => {
                 self.fill("SELECT {c} AS bare, max({c}) AS p", scope, 0)
                     + &format!(" FROM {} GROUP BY {key}", source.from)
@@ -244,7 +244,7 @@ impl Generator {
         }
     }
 
-    /// A query about the schema. The schema in memory must be the one on disk.
+    /// A schema introspection query, which checks that the in-memory schema matches the one on disk.
     fn about_schema(&mut self, schema: &Schema) -> String {
         let query = if self.rng.one_in(2) { self.simple(schema, 0) } else { self.aggregate(schema, 0) };
         let name = self.any_table(schema).map_or("t0".to_owned(), |table| table.name.clone());
@@ -255,11 +255,11 @@ impl Generator {
             2 => format!("PRAGMA index_list('{name}')"),
             3 => "PRAGMA foreign_key_check".to_owned(),
             4 => format!("SELECT * FROM pragma_foreign_key_list('{name}')"),
-            // These also show d3b's own tables, which plain SQLite does not have.
+            // These also list d3b's internal tables, which stock SQLite does not have.
             5 if !self.pure => "PRAGMA table_list".to_owned(),
             6 if !self.pure => "SELECT type, name, tbl_name FROM sqlite_schema".to_owned(),
-            // The order in which ANALYZE visits tables depends on d3b's own tables. What it finds in the tables of
-            // virtual tables depends on when they were written.
+            // ANALYZE's table order depends on d3b's internal tables, and its results for shadow tables depend on when
+            // they were flushed.
             7 if self.pure => {
                 "SELECT * FROM sqlite_stat1 WHERE tbl NOT GLOB '[fr][0-9]_*' ORDER BY tbl, idx".to_owned()
             }

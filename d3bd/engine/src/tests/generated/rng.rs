@@ -1,6 +1,6 @@
-//! Random choices from a seed.
+//! A small seeded RNG.
 
-/// A generator of random choices. Each seed gives one sequence.
+/// A deterministic random number generator.
 pub(crate) struct Rng {
     state: u64,
 }
@@ -8,14 +8,14 @@ pub(crate) struct Rng {
 impl Rng {
     pub fn new(seed: u64) -> Rng {
         let mut rng = Rng { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) };
-        // Small seeds differ in few bits, so the first numbers would be similar.
+        // Warm up: small seeds differ in few bits, so their first outputs would be similar.
         for _ in 0..4 {
             rng.below(2);
         }
         rng
     }
 
-    /// A number below a bound.
+    /// A number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.state = self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.state >> 33) % bound
@@ -30,12 +30,12 @@ impl Rng {
         texts[self.below(texts.len() as u64) as usize]
     }
 
-    /// One element; `None` if there are none.
+    /// A random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, all: &'a [T]) -> Option<&'a T> {
         if all.is_empty() { None } else { Some(&all[self.below(all.len() as u64) as usize]) }
     }
 
-    /// Between one and `most` of the texts, each at most once, in their order.
+    /// Between one and `most` distinct elements, in their original order.
     pub fn some<'a>(&mut self, all: &[&'a str], most: u64) -> Vec<&'a str> {
         let mut wanted = (1 + self.below(most)).min(all.len() as u64);
         let mut chosen = Vec::new();

@@ -1,4 +1,4 @@
-//! The schema of a database. It is read from the file before each statement is generated, so that most statements fit.
+//! A database's schema, reread before each statement is generated so that most statements are valid.
 
 use rusqlite::Connection;
 
@@ -6,9 +6,9 @@ use rusqlite::Connection;
 #[derive(Debug, Clone)]
 pub(crate) struct Column {
     pub name: String,
-    /// The declared type. It may be any text.
+    /// The declared type, which may be any string.
     pub kind: String,
-    /// Whether it cannot be written to.
+    /// Whether it is generated, and therefore not writable.
     pub generated: bool,
     /// Whether it is in the primary key.
     pub key: bool,
@@ -30,7 +30,7 @@ pub(crate) struct Table {
     pub columns: Vec<Column>,
 }
 
-/// The names in a database.
+/// The objects in a database.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Schema {
     pub tables: Vec<Table>,
@@ -39,7 +39,7 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
-    /// Reads a schema, ordered by names.
+    /// Reads a schema, ordered by name.
     pub fn read(connection: &Connection) -> rusqlite::Result<Schema> {
         let names = |sql: &str| -> rusqlite::Result<Vec<String>> {
             connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect()
@@ -86,7 +86,7 @@ impl Schema {
             .collect()
     }
 
-    /// The tables of some kinds.
+    /// The tables of the given kinds.
     pub fn of(&self, kinds: &[Kind]) -> Vec<&Table> {
         self.tables.iter().filter(|table| kinds.contains(&table.kind)).collect()
     }

@@ -1,14 +1,14 @@
-//! Shrinks a log on which replicas differ, to the entries that are needed for it.
+//! Minimizes a log on which replicas diverge.
 
 use d3b::Operation;
 
 use super::ways::Results;
 use super::*;
 
-/// Finds a small log on which a replica that restarts after every entry differs from one that never restarts, and
-/// describes it; `None` if they do not differ.
+/// Finds and describes a small log on which a replica that restarts after every entry diverges from one that never
+/// restarts. Returns `None` if they do not diverge.
 pub(crate) fn shrink(log: &[Entry], files: &Files) -> Option<String> {
-    let mut problem = difference(log, files)?;
+    let mut reason = difference(log, files)?;
     let mut left = log.to_vec();
     let mut size = left.len() / 2;
     while size > 0 {
@@ -17,7 +17,10 @@ pub(crate) fn shrink(log: &[Entry], files: &Files) -> Option<String> {
             let mut fewer = left.clone();
             fewer.drain(at..(at + size).min(left.len()));
             match difference(&fewer, files) {
-                Some(other) => (left, problem) = (fewer, other),
+                Some(other) => {
+                    left = fewer;
+                    reason = other;
+                }
                 None => at += size,
             }
         }
@@ -27,7 +30,7 @@ pub(crate) fn shrink(log: &[Entry], files: &Files) -> Option<String> {
         Some(Ok(Command { keyed, .. })) => format!("{} {}", keyed.key, describe(&keyed.operation)),
         Some(Err(_)) | None => "nothing".to_owned(),
     });
-    Some(format!("{problem}\nin the log\n{}", operations.collect::<Vec<_>>().join("\n")))
+    Some(format!("{reason}\nin the log\n{}", operations.collect::<Vec<_>>().join("\n")))
 }
 
 fn describe(operation: &Operation) -> String {

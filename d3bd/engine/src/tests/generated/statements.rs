@@ -1,4 +1,4 @@
-//! Statements that change rows.
+//! Generates DML.
 
 use super::Generator;
 use super::definitions::{quoted, quoted_columns};
@@ -10,7 +10,7 @@ const OR: &[&str] = &["", "", "", "", "OR IGNORE ", "OR REPLACE ", "OR ABORT ", 
 impl Generator {
     /// One statement that reads or writes rows.
     pub fn data(&mut self, schema: &Schema) -> String {
-        // Only few views have a trigger that makes them writable.
+        // Few views have a trigger that makes them writable.
         let kinds: &[Kind] = if self.rng.one_in(3) { &[Kind::View, Kind::Virtual] } else { &[Kind::Table] };
         let mut tables = schema.of(kinds);
         if tables.is_empty() {
@@ -46,7 +46,7 @@ impl Generator {
         format!("{with}{verb} INTO {name}{alias}({}) {source}{upsert}{returning}", names.join(", "))
     }
 
-    /// The rows of an insertion, and the alias that an upsert may use.
+    /// The rows for an INSERT, and the alias that an upsert may use.
     fn rows(&mut self, schema: &Schema, columns: &[&Column]) -> (String, &'static str) {
         let alias = self.rng.one_of(&["", "", " AS me"]);
         let scope = Scope { columns: &[], schema: Some(schema), constant: false };
@@ -136,7 +136,7 @@ impl Generator {
         format!("DELETE FROM {}{condition}{}", quoted(&table.name), self.returning(table))
     }
 
-    /// Inserts rows that exist. In most cases that ends the transaction.
+    /// Reinserts existing rows, which usually rolls back the transaction.
     fn again(or: &str, table: &Table) -> String {
         let name = quoted(&table.name);
         let all = table.columns.iter().filter(|column| !column.generated);
@@ -179,7 +179,7 @@ impl Generator {
         if self.rng.one_in(2) { all } else { all.into_iter().filter(|_| !self.rng.one_in(3)).collect() }
     }
 
-    /// A statement for a virtual table: a command of its module, or a change of rows.
+    /// A statement for a virtual table: a module command or a row change.
     fn maintenance(&mut self, table: &Table) -> String {
         let name = &table.name;
         if name.starts_with('r') {

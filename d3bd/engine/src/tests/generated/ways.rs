@@ -1,43 +1,44 @@
-//! Other ways to apply the same log: in other batches, with fewer connections, databases in another order, with work that is
-//! put off, with restarts, with crashes at any write, and in a process with another time zone. Outcomes, fingerprints
-//! and content must be the same.
+//! Applies the same log under different conditions: other batch sizes, fewer connections, another job order, deferred
+//! work, restarts, crashes at any write, and a process in another time zone. Outcomes, fingerprints and contents must
+//! be identical.
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
+use super::key_model::is_omitted;
 use super::log::{files_in, other_rng};
-use super::promises::is_omitted;
 use super::*;
 use crate::tests::crash::content;
 
-/// The environment variable with the directory of the log, for the child process.
+/// Environment variable that passes the log's directory to the child process.
 const DIRECTORY: &str = "D3B_FUZZ_DIRECTORY";
-/// The environment variable with the seed of the choices, for the child process.
+/// Environment variable that passes the RNG seed to the child process.
 const CHOICES: &str = "D3B_FUZZ_CHOICES";
 
-/// The results of a replica for each slot, and its content at the end.
+/// A replica's result for each slot, and its final contents.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Results {
-    /// The outcomes that were known.
-    answers: Vec<Option<String>>,
-    /// The fingerprints that were known.
+    /// The outcome of each slot, where known.
+    outcomes: Vec<Option<String>>,
+    /// The fingerprint of each slot, where known.
     fingerprints: Vec<Option<String>>,
     content: Vec<String>,
 }
 
 impl Results {
-    /// Adds the result of an entry.
+    /// Records an entry's result.
     ///
     /// # Errors
-    /// The slot has another result already.
+    ///
+    /// Fails if the slot already has a different result.
     fn add(&mut self, applied: &Applied) -> Result<(), String> {
         let at = applied.slot.0 as usize;
-        self.answers.resize(self.answers.len().max(at), None);
+        self.outcomes.resize(self.outcomes.len().max(at), None);
         self.fingerprints.resize(self.fingerprints.len().max(at), None);
-        let kept = applied.outcome.as_ref().filter(|outcome| !is_omitted(outcome));
-        let answer = kept.map(|outcome| format!("{} {outcome:?}", applied.executed_at));
-        agree(applied.slot, &mut self.answers[at - 1], answer)?;
+        let stored = applied.outcome.as_ref().filter(|outcome| !is_omitted(outcome));
+        let formatted = stored.map(|outcome| format!("{} {outcome:?}", applied.executed_at));
+        agree(applied.slot, &mut self.outcomes[at - 1], formatted)?;
         agree(
             applied.slot,
             &mut self.fingerprints[at - 1],
@@ -45,13 +46,14 @@ impl Results {
         )
     }
 
-    /// Compares with the results of another replica.
+    /// Compares with another replica's results.
     ///
     /// # Errors
-    /// The first difference.
+    ///
+    /// Describes the first difference.
     pub fn compare(&self, other: &Results) -> Result<(), String> {
         for (kind, mine, theirs) in
-            [("answers", &self.answers, &other.answers), ("fingerprints", &self.fingerprints, &other.fingerprints)]
+            [("outcomes", &self.outcomes, &other.outcomes), ("fingerprints", &self.fingerprints, &other.fingerprints)]
         {
             for (index, pair) in mine.iter().zip(theirs).enumerate() {
                 if let (Some(mine), Some(theirs)) = pair
@@ -67,8 +69,8 @@ impl Results {
     /// Encodes the results for another process.
     fn write(&self) -> String {
         let line = |value: &Option<String>| value.clone().unwrap_or_default().replace('\n', "\u{2028}") + "\n";
-        let mut text = format!("{}\n", self.answers.len());
-        self.answers.iter().chain(&self.fingerprints).for_each(|value| text += &line(value));
+        let mut text = format!("{}\n", self.outcomes.len());
+        self.outcomes.iter().chain(&self.fingerprints).for_each(|value| text += &line(value));
         self.content.iter().for_each(|content| text += &line(&Some(content.clone())));
         text
     }
@@ -81,7 +83,7 @@ impl Results {
             let part: Vec<String> = rest.by_ref().take(count).collect();
             part.into_iter().map(|value| if value.is_empty() { None } else { Some(value) }).collect()
         };
-        Results { answers: part(), fingerprints: part(), content: rest.collect() }
+        Results { outcomes: part(), fingerprints: part(), content: rest.collect() }
     }
 }
 
@@ -98,10 +100,11 @@ fn agree(slot: Slot, known: &mut Option<String>, new: Option<String>) -> Result<
     }
 }
 
-/// Compares content line by line.
+/// Compares contents line by line.
 ///
 /// # Errors
-/// The first line that is only on one side.
+///
+/// Describes the first line that appears on only one side.
 pub(crate) fn same_lines(mine: &[String], theirs: &[String]) -> Result<(), String> {
     let only = |some: &[String], others: &[String]| some.iter().find(|line| !others.contains(line)).cloned();
     if mine == theirs {
@@ -110,7 +113,7 @@ pub(crate) fn same_lines(mine: &[String], theirs: &[String]) -> Result<(), Strin
     Err(format!("content differs:\n  {:?}\n  {:?}", only(mine, theirs), only(theirs, mine)))
 }
 
-/// The results of the lab that has generated the log.
+/// The results of the lab that generated the log.
 pub(crate) fn reference(lab: &mut Lab, applied: &[Applied]) -> Result<Results, String> {
     let mut results = Results::default();
     applied.iter().try_for_each(|applied| results.add(applied))?;
@@ -149,10 +152,10 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, rng: &mut Rng, way: W
         let marks = rng.one_in(3);
         let end = Slot(lab.engine().queued().0 + batch as u64);
         if marks && !rng.one_in(4) {
-            lab.engine().ask_for_all(end);
+            lab.engine().request_flush_all(end);
         }
         let result = lab.try_pull(batch);
-        // A job that is still out may have met the failing writes.
+        // A job that has not been collected yet may have hit the failing writes.
         let has_failed = !lab.engine().scheduler.failures.by_database.is_empty();
         if has_failed && !crashes {
             return Err(format!("a job failed: {:?}", lab.engine().scheduler.failures));
@@ -178,7 +181,7 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, rng: &mut Rng, way: W
     Ok(results)
 }
 
-/// Applies the log of a lab in another process with another time zone.
+/// Applies a lab's log in a child process with a different time zone.
 pub(crate) fn apply_elsewhere(lab: &Lab, seed: u64) -> Result<Results, String> {
     let entries: Vec<(u64, Option<Vec<u8>>)> =
         lab.log.iter().map(|entry| (entry.time_ms, entry.command.clone())).collect();
@@ -197,7 +200,7 @@ pub(crate) fn apply_elsewhere(lab: &Lab, seed: u64) -> Result<Results, String> {
     Ok(Results::read(&fs::read_to_string(lab.directory.path().join("results")).unwrap()))
 }
 
-/// The child process of `apply_elsewhere`, which is not a test by itself.
+/// Entry point for the child process of `apply_elsewhere`. Does nothing when run as an ordinary test.
 #[test]
 fn elsewhere() {
     let Some(directory) = env::var_os(DIRECTORY).map(PathBuf::from) else { return };

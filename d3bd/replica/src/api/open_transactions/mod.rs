@@ -1,12 +1,13 @@
-//! The interactive transactions that are open on this replica, each on a branch of its database.
+//! Interactive transactions open on this replica. Each runs on a private overlay of its database.
 //!
-//! Other replicas send statements for them over the connections between replicas (`remote`). A transaction ends when
-//! it is committed or rolled back, or when it was idle or open for too long. Nothing of it has taken effect until then.
+//! Other replicas forward statements over peer connections (see `remote`). A transaction ends when it commits, rolls
+//! back, or exceeds its idle or total time limit. It has no effect until it commits.
 //!
-//! **Turns.** Transactions that insert into one table, or that read and change the same rows, would refuse each other again
-//! and again. So the leader gives turns to those that write, see `d3b_driver`'s module `turns`. A transaction asks for its
-//! turn before its first statement that writes, and after a conflict before its first statement. Then it looks at the
-//! database as it is now. If it has read something before, it reads that again, and goes on if the answers are the same.
+//! **Write locks.** Transactions that insert into the same table, or that read and modify the same rows, would conflict
+//! repeatedly. The leader therefore grants write locks (see the `turns` module of `d3b_driver`). A transaction requests
+//! the lock before its first write, or before its first statement if the database has had recent conflicts. It then
+//! moves to the latest database state: any earlier reads are re-executed, and the transaction continues there if their
+//! results are unchanged.
 
 mod remote;
 mod wal_limit;
@@ -19,39 +20,39 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::{
-    ApiError, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, Shown, Slot, Statement,
+    ApiError, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, ResultParts, Slot, Statement,
     Transaction,
 };
 use d3b_driver::Event;
 use d3b_driver::Turn;
-use d3b_engine::overlay::{Answered, Branch, StepStamp, may_write};
+use d3b_engine::overlay::{Overlay, StepResult, StepStamp, may_write};
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::api::fair_share::{Share, Shares};
+use crate::api::fair_share::{Permit, PermitPool};
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::Events;
-pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, answer};
+pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, handle_request};
 use wal_limit::Logs;
 
-/// A transaction that gets no statement for this long is rolled back.
+/// A transaction that is idle for this long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
-/// A transaction is rolled back this long after its beginning. Until then its database keeps all older pages.
+/// Maximum lifetime of a transaction. While it is open, its database must retain old page versions.
 const OPEN_MAX: Duration = Duration::from_secs(600);
-/// How many transactions may be open on a replica. One client gets half of the places.
+/// Maximum number of open transactions per replica. A single client may use half.
 const TRANSACTIONS_MAX: u64 = 256;
-/// When a transaction gets its turn, it repeats its statements before if they have taken no longer than this.
-const REPEATED_MAX: Duration = Duration::from_millis(250);
-/// A transaction that is to end is looked at again this long after one of its statements was running.
-const BUSY_AGAIN: Duration = Duration::from_secs(1);
-/// How often a cancelled statement is told to end.
-const CANCEL_AGAIN: Duration = Duration::from_millis(50);
-/// For this long after a conflict, transactions on the same database take turns.
-const CONTENDED: Duration = Duration::from_secs(2);
+/// On acquiring the write lock, a transaction re-executes its earlier statements only if they took at most this long.
+const REPLAY_TIME_MAX: Duration = Duration::from_millis(250);
+/// How soon to recheck an expired transaction that is still running a statement.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to re-interrupt a cancelled statement.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long after a conflict new transactions on that database take the write lock up front.
+const CONTENTION_WINDOW: Duration = Duration::from_secs(2);
 
-/// Names an open transaction and the replica that holds it. It cannot be guessed.
+/// An unguessable identifier for an open transaction and the replica that hosts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
     replica: ReplicaId,
@@ -59,13 +60,13 @@ pub struct TransactionId {
 }
 
 impl TransactionId {
-    /// The replica that holds the transaction.
+    /// Returns the replica that hosts the transaction.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.replica
     }
 
-    /// The key under which the transaction is committed, so that it is committed once.
+    /// Returns the idempotency key that makes the transaction commit at most once.
     pub(crate) fn key(&self) -> IdempotencyKey {
         IdempotencyKey::new(self.to_string()).expect("digits and a dash are printable ASCII")
     }
@@ -86,49 +87,62 @@ impl FromStr for TransactionId {
             Some(TransactionId { replica, secret: u128::from_str_radix(secret, 16).ok()? })
         });
         let id = parsed.filter(|id| id.to_string() == text);
-        id.ok_or_else(|| ApiError::new(Code::TransactionNotFound, "this is no id of a transaction"))
+        id.ok_or_else(|| {
+            ApiError::new(
+                Code::TransactionNotFound,
+                format!("invalid transaction ID {:?}", d3b::truncate_bytes(text, 64)),
+            )
+        })
     }
 }
 
-/// What is left of a transaction when its client commits it.
+/// A transaction whose client has requested a commit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Finished {
-    /// It has only read, so the commit is done. It saw the database after this slot.
+    /// It was read-only, so there is nothing to commit. It saw the database as of this slot.
     Reads(Slot),
-    /// It must be proposed.
+    /// It has writes and must be proposed.
     Writes(Transaction),
 }
 
-/// How a transaction begins.
+/// A statement to run in a transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StatementRequest {
+    pub statement: Statement,
+    pub shown: ResultParts,
+    pub after: Option<u64>,
+}
+
+/// Options for starting a transaction.
 #[derive(Debug, Clone)]
 pub struct BeginOptions {
-    /// Whether it has its turn from the beginning, and not only from its first statement that writes.
+    /// Whether to acquire the write lock immediately rather than on the first write.
     pub immediate: bool,
-    /// Whether SQLite enforces foreign keys in it.
+    /// Whether SQLite enforces foreign keys.
     pub foreign_keys: bool,
-    /// What the client's connection remembers of earlier statements.
+    /// Connection state carried over from earlier statements.
     pub counters: Counters,
     /// Whether the client may write to the database.
     pub may_write: bool,
-    /// Whose place it takes.
+    /// The client whose fair-share limit applies.
     pub client: Client,
-    /// When the client gives up.
+    /// When the request times out.
     pub deadline: Instant,
 }
 
-/// What transactions need of their replica.
+/// The replica services that transactions depend on.
 pub(crate) trait TransactionHost: Send + Sync {
-    /// Waits until the replica has applied every write to a database that was acknowledged before.
+    /// Waits until the replica has applied every previously acknowledged write to `db`.
     fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>>;
 
-    /// Waits until a transaction has its turn, and until the replica has applied the writes before it. Returns `None` if the
-    /// transaction must go on without.
+    /// Waits for the write lock and for all earlier writes to be applied. Returns `None` if the transaction must
+    /// proceed without the lock.
     fn take_turn(&self, turn: Turn, deadline: Instant) -> BoxFuture<'static, Option<HeldTurn>>;
 
-    /// Opens databases, for entries of an execution version.
+    /// Returns the database readers and the current execution version.
     fn readers(&self) -> Result<(Readers, u32), Rejection>;
 
-    /// The time that the next entry of the log would have, in milliseconds since 1970.
+    /// Returns the timestamp that the next log entry would have, in milliseconds since the Unix epoch.
     fn log_time_ms(&self) -> Result<u64, Rejection>;
 }
 
@@ -136,8 +150,8 @@ pub(crate) trait TransactionHost: Send + Sync {
 pub(crate) struct Transactions {
     replica: ReplicaId,
     open: Mutex<HashMap<TransactionId, Arc<Open>>>,
-    places: Shares,
-    /// When transactions on a database were last in conflict with other writes.
+    permits: PermitPool,
+    /// Time of the most recent conflict on each database.
     conflicts: Mutex<HashMap<DatabaseName, Instant>>,
     /// Set when the replica has started.
     host: OnceLock<Box<dyn TransactionHost>>,
@@ -149,50 +163,50 @@ pub(crate) struct Open {
     db: DatabaseName,
     foreign_keys: bool,
     counters: Counters,
-    /// Whether its client may write to the database. If not, it gets no turn.
+    /// Whether the client may write to the database. If not, it is never granted the write lock.
     may_write: bool,
     client: Client,
     stage: Arc<tokio::sync::Mutex<TransactionStage>>,
-    began: Instant,
-    /// When a statement of it was last answered.
+    started_at: Instant,
+    /// When the last statement finished.
     used: Mutex<Instant>,
-    /// How many statements were run.
+    /// Number of statements run so far.
     statements: AtomicU64,
-    /// Ends the statement that runs now, and the transaction with it.
+    /// Interrupts the running statement, which also aborts the transaction.
     cancel: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
-    /// Whether it is to end because of the write-ahead log.
+    /// Whether the transaction is being aborted because the WAL is too large.
     is_outgrown: AtomicBool,
-    /// Whether it has asked for a turn.
-    has_asked: AtomicBool,
+    /// Whether the transaction has requested the write lock.
+    lock_requested: AtomicBool,
     turn: Mutex<Option<HeldTurn>>,
-    _place: Share,
+    _permit: Permit,
 }
 
 enum TransactionStage {
-    /// It has not looked at the database yet.
+    /// Has not accessed the database yet.
     New,
     Open {
-        branch: Box<Branch>,
-        /// How long its statements have taken.
+        overlay: Box<Overlay>,
+        /// Total execution time of its statements.
         took: Duration,
     },
-    /// It is being committed, or an error has ended it.
+    /// Committing, or aborted by an error.
     Ended,
-    /// It was ended because of the write-ahead log, and its client does not know that yet.
+    /// Aborted because the WAL grew too large. The client has not been notified yet.
     Outgrown,
 }
 
-/// A turn that the leader has given. It ends when this is dropped, if not before.
+/// A write lock granted by the leader. Released on drop at the latest.
 pub(crate) struct HeldTurn {
     pub turn: Turn,
     pub events: Events,
-    /// Whether the client has asked for the commit.
+    /// Whether the client has requested a commit.
     pub committed: bool,
 }
 
 impl Drop for HeldTurn {
     fn drop(&mut self) {
-        // If the queue of events is full, the turn ends by itself.
+        // If the event queue is full, the lock expires instead.
         let _ = self.events.try_send(Event::TurnEnd { turn: self.turn.clone(), committed: self.committed });
     }
 }
@@ -202,7 +216,7 @@ impl Transactions {
         Arc::new(Transactions {
             replica,
             open: Mutex::default(),
-            places: Shares::new("places for transactions", TRANSACTIONS_MAX),
+            permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
             conflicts: Mutex::default(),
             host: OnceLock::new(),
             logs: Logs::default(),
@@ -210,7 +224,7 @@ impl Transactions {
     }
 
     pub fn start(&self, host: impl TransactionHost + 'static) {
-        // A replica starts once.
+        // A replica starts only once.
         let _ = self.host.set(Box::new(host));
     }
 
@@ -219,14 +233,15 @@ impl Transactions {
         host.ok_or_else(|| Rejection::new(Code::NotReady, "this replica is starting"))
     }
 
-    /// Begins a transaction as soon as there is a place for it. It looks at the database with its first statement, or now if
-    /// it is immediate.
+    /// Starts a transaction once a permit is available. The database snapshot is taken at the first statement, or now
+    /// if the transaction is immediate.
     ///
     /// # Errors
-    /// `overloaded`, or this replica cannot answer.
+    ///
+    /// Returns `overloaded`, or fails if this replica is unavailable.
     pub async fn begin(self: &Arc<Self>, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         let BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline } = options;
-        let place = self.places.wait(&client, 1, deadline).await?;
+        let permit = self.permits.wait(&client, 1, deadline).await?;
         let id = TransactionId { replica: self.replica, secret: u128::from_le_bytes(random()?) };
         let now = Instant::now();
         let open = Arc::new(Open {
@@ -237,14 +252,14 @@ impl Transactions {
             may_write,
             client,
             stage: Arc::new(tokio::sync::Mutex::new(TransactionStage::New)),
-            began: now,
+            started_at: now,
             used: Mutex::new(now),
             statements: AtomicU64::new(0),
             cancel: Mutex::new(None),
             is_outgrown: AtomicBool::new(false),
-            has_asked: AtomicBool::new(false),
+            lock_requested: AtomicBool::new(false),
             turn: Mutex::new(None),
-            _place: place,
+            _permit: permit,
         });
         if immediate && may_write {
             let host = self.host()?;
@@ -254,7 +269,7 @@ impl Transactions {
             blocking(move || stage.renew(&source)).await??;
         }
         lock(&self.open).insert(id, open);
-        tokio::spawn(watch(Arc::downgrade(self), id));
+        tokio::spawn(expire(Arc::downgrade(self), id));
         self.watch_logs();
         Ok(id)
     }
@@ -264,18 +279,21 @@ impl Transactions {
         open.ok_or_else(not_found)
     }
 
-    /// Runs a statement in a transaction, until it ends or is cancelled. A second one waits until the first has ended.
-    /// `after` is the number of statements that the client knows to have run.
+    /// Runs a statement until it finishes or is cancelled. Statements in the same transaction run one at a time.
+    /// `after` is the number of statements that the client has seen complete.
     ///
     /// # Errors
-    /// There is no such transaction, the statement waited too long, or more statements were run than `after`.
+    ///
+    /// Fails if the transaction does not exist, the wait times out, or the statement count differs from `after`.
     pub async fn run(
         &self,
         id: &TransactionId,
         db: &DatabaseName,
-        (statement, shown, after): (Statement, Shown, Option<u64>),
-        (time_max, cancelled): (Duration, impl Future<Output = ()>),
-    ) -> Result<Answered, Rejection> {
+        request: StatementRequest,
+        time_max: Duration,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<StepResult, Rejection> {
+        let StatementRequest { statement, shown, after } = request;
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
         let mut stage = open.lock_stage(deadline).await?;
@@ -284,72 +302,72 @@ impl Transactions {
         }
         let statements = open.statements.load(Ordering::Relaxed);
         if after.is_some_and(|after| after != statements) {
-            let detail = format!("the transaction has run {statements} statements, and the client knows of fewer");
+            let detail = format!("statement out of sequence: the transaction has already run {statements} statements");
             return Err(Rejection::new(Code::BadRequest, detail)
-                .with_hint("a request was sent twice, or its answer was lost; roll the transaction back"));
+                .with_hint("a request was duplicated or its response was lost; roll back the transaction"));
         }
         let host = self.host()?;
-        let wants_turn = open.wants_turn(&stage, &statement.sql, || self.is_contended(db));
+        let wants_lock = open.wants_lock(&stage, &statement.sql, || self.is_contended(db));
         let mut cancelled = std::pin::pin!(cancelled);
         let is_first = matches!(*stage, TransactionStage::New);
-        let mut looks_anew = is_first;
-        if is_first || wants_turn {
-            looks_anew |= tokio::select! {
+        let mut needs_refresh = is_first;
+        if is_first || wants_lock {
+            needs_refresh |= tokio::select! {
                 biased;
-                has_turn = open.prepare(host, wants_turn, deadline) => has_turn?,
+                has_lock = open.prepare(host, wants_lock, deadline) => has_lock?,
                 () = &mut cancelled => return Err(timed_out()),
             };
         }
         open.statements.store(statements + 1, Ordering::Relaxed);
-        let moment = StepStamp { time_ms: host.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
-        if looks_anew {
+        let stamp = StepStamp { time_ms: host.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        if needs_refresh {
             self.logs.pass(db, deadline).await;
         }
         let source = open.source(host)?;
         let running = Arc::clone(&open);
-        // If the client goes away, the statement still ends and leaves the branch in order.
-        let mut answered = blocking(move || {
-            let is_newest = !looks_anew || stage.renew(&source)?;
-            let TransactionStage::Open { branch, took } = &mut *stage else { return Err(not_found()) };
-            *lock(&running.cancel) = Some(Box::new(branch.canceller()));
-            let began = Instant::now();
-            let answered = branch.run(statement, shown, moment, deadline.saturating_duration_since(began));
-            *took += began.elapsed();
+        // If the client disconnects, the statement still finishes and leaves the overlay consistent.
+        let mut outcome = blocking(move || {
+            let is_newest = !needs_refresh || stage.renew(&source)?;
+            let TransactionStage::Open { overlay, took } = &mut *stage else { return Err(not_found()) };
+            *lock(&running.cancel) = Some(Box::new(overlay.canceller()));
+            let started_at = Instant::now();
+            let outcome = overlay.run(statement, shown, stamp, deadline.saturating_duration_since(started_at));
+            *took += started_at.elapsed();
             *lock(&running.cancel) = None;
-            if !answered.open {
+            if !outcome.open {
                 let is_outgrown = running.is_outgrown.load(Ordering::Relaxed);
                 *stage = if is_outgrown { TransactionStage::Outgrown } else { TransactionStage::Ended };
                 if is_outgrown {
                     return Err(wal_limit::outgrown());
                 }
             }
-            Ok((answered, is_newest))
+            Ok((outcome, is_newest))
         });
-        let answered = tokio::select! {
+        let outcome = tokio::select! {
             biased;
-            answered = &mut answered => answered,
+            outcome = &mut outcome => outcome,
             () = cancelled => loop {
-                // Repeated, because the statement may not have begun yet.
+                // Cancel repeatedly, because the statement may not have started yet.
                 open.cancel();
-                if let Ok(answered) = tokio::time::timeout(CANCEL_AGAIN, &mut answered).await {
-                    break answered;
+                if let Ok(outcome) = tokio::time::timeout(CANCEL_INTERVAL, &mut outcome).await {
+                    break outcome;
                 }
             },
         };
-        let (answered, is_newest): (Answered, bool) = answered??;
+        let (outcome, is_newest): (StepResult, bool) = outcome??;
         *lock(&open.used) = Instant::now();
         if !is_newest {
-            // The commit will probably be refused. The next attempt has its turn from its beginning.
+            // The commit will probably conflict. Make the retry take the write lock up front.
             open.end_turn();
             self.note_conflict(db);
         }
-        if !answered.open {
+        if !outcome.open {
             self.end(id);
         }
-        Ok(answered)
+        Ok(outcome)
     }
 
-    /// Inspects a statement on the branch of a transaction. `None` if it has no branch.
+    /// Inspects a statement against the transaction's overlay. Returns `None` if there is no overlay.
     async fn inspect(
         &self,
         id: &TransactionId,
@@ -359,16 +377,18 @@ impl Transactions {
     ) -> Result<Option<Inspection>, Rejection> {
         let mut stage = self.find(id, db)?.lock_stage(Instant::now() + time_max).await?;
         blocking(move || {
-            let TransactionStage::Open { branch, .. } = &mut *stage else { return Ok(None) };
-            branch.inspect(&sql, time_max).inspect_err(|_| *stage = TransactionStage::Ended)?.map(Some)
+            let TransactionStage::Open { overlay, .. } = &mut *stage else { return Ok(None) };
+            overlay.inspect(&sql, time_max).inspect_err(|_| *stage = TransactionStage::Ended)?.map(Some)
         })
         .await?
     }
 
-    /// Takes a transaction that its client commits. Its turn lasts until [`Transactions::end`].
+    /// Closes a transaction for commit. Its write lock is held until [`Transactions::end`].
     ///
     /// # Errors
-    /// There is no such transaction; or a deferred foreign key is violated, and it goes on.
+    ///
+    /// Fails if the transaction does not exist, or if a deferred foreign key is violated. In the latter case it stays
+    /// open.
     pub async fn finish(
         &self,
         id: &TransactionId,
@@ -377,12 +397,12 @@ impl Transactions {
     ) -> Result<Finished, Rejection> {
         let open = self.find(id, db)?;
         let mut stage = open.lock_stage(Instant::now() + time_max).await?;
-        let branch = match std::mem::replace(&mut *stage, TransactionStage::Ended) {
+        let overlay = match std::mem::replace(&mut *stage, TransactionStage::Ended) {
             TransactionStage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.progress().queued())),
-            TransactionStage::Open { branch, took } => match branch.check_commit() {
-                Ok(()) => branch,
+            TransactionStage::Open { overlay, took } => match overlay.check_commit() {
+                Ok(()) => overlay,
                 Err(rejection) => {
-                    *stage = TransactionStage::Open { branch, took };
+                    *stage = TransactionStage::Open { overlay, took };
                     return Err(rejection);
                 }
             },
@@ -395,34 +415,34 @@ impl Transactions {
         if let Some(turn) = &mut *lock(&open.turn) {
             turn.committed = true;
         }
-        let only_reads = branch.only_reads();
-        let transaction = blocking(move || branch.into_transaction()).await?;
+        let only_reads = overlay.only_reads();
+        let transaction = blocking(move || overlay.into_transaction()).await?;
         Ok(if only_reads { Finished::Reads(transaction.began) } else { Finished::Writes(transaction) })
     }
 
-    /// Forgets a transaction. Nothing more of it takes effect.
+    /// Discards a transaction and releases its write lock.
     pub fn end(&self, id: &TransactionId) {
         if let Some(ended) = lock(&self.open).remove(id) {
             ended.end_turn();
-            // Closing a branch frees much memory at once.
+            // Dropping an overlay can free a lot of memory, so do it off the async threads.
             drop(blocking(move || drop(ended)));
         }
     }
 
-    /// How many transactions are open.
+    /// Returns the number of open transactions.
     pub fn count(&self) -> usize {
         lock(&self.open).len()
     }
 
-    /// Notes that a transaction was in conflict with another write.
+    /// Records a conflict on `db`.
     pub fn note_conflict(&self, db: &DatabaseName) {
         let mut conflicts = lock(&self.conflicts);
-        conflicts.retain(|_, at| at.elapsed() < CONTENDED);
+        conflicts.retain(|_, at| at.elapsed() < CONTENTION_WINDOW);
         conflicts.insert(db.clone(), Instant::now());
     }
 
     fn is_contended(&self, db: &DatabaseName) -> bool {
-        lock(&self.conflicts).get(db).is_some_and(|at| at.elapsed() < CONTENDED)
+        lock(&self.conflicts).get(db).is_some_and(|at| at.elapsed() < CONTENTION_WINDOW)
     }
 }
 
@@ -430,18 +450,21 @@ impl Open {
     async fn lock_stage(&self, deadline: Instant) -> Result<OwnedMutexGuard<TransactionStage>, Rejection> {
         let stage = tokio::time::timeout_at(deadline.into(), Arc::clone(&self.stage).lock_owned()).await;
         stage.map_err(|_| {
-            Rejection::new(Code::RequestTimeout, "another statement of this transaction was running all the time")
+            Rejection::new(
+                Code::RequestTimeout,
+                "timed out waiting for another statement in this transaction to finish",
+            )
         })
     }
 
-    /// Whether the transaction should have a turn before it runs a statement: the first one that writes, or if there were
-    /// conflicts lately, the first one of all.
-    fn wants_turn(&self, stage: &TransactionStage, sql: &str, is_contended: impl FnOnce() -> bool) -> bool {
-        let may_ask = self.may_write && !self.has_asked.load(Ordering::Relaxed);
-        may_ask
+    /// Returns whether to acquire the write lock before this statement: before the first write, or before the very
+    /// first statement if there have been recent conflicts.
+    fn wants_lock(&self, stage: &TransactionStage, sql: &str, is_contended: impl FnOnce() -> bool) -> bool {
+        let may_request = self.may_write && !self.lock_requested.load(Ordering::Relaxed);
+        may_request
             && match stage {
                 TransactionStage::New => may_write(sql) || is_contended(),
-                TransactionStage::Open { took, .. } => *took <= REPEATED_MAX && may_write(sql),
+                TransactionStage::Open { took, .. } => *took <= REPLAY_TIME_MAX && may_write(sql),
                 TransactionStage::Ended | TransactionStage::Outgrown => false,
             }
     }
@@ -450,28 +473,28 @@ impl Open {
         lock(&self.cancel).iter().for_each(|cancel| cancel());
     }
 
-    /// Waits until the transaction may look at the database. Returns whether it has got a turn.
+    /// Waits until the transaction may access the database. Returns whether it acquired the write lock.
     async fn prepare(
         &self,
         host: &dyn TransactionHost,
-        wants_turn: bool,
+        wants_lock: bool,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
         let fresh = host.wait_until_newest(&self.db, deadline);
-        if !wants_turn {
+        if !wants_lock {
             return fresh.await.map(|()| false);
         }
-        self.has_asked.store(true, Ordering::Relaxed);
+        self.lock_requested.store(true, Ordering::Relaxed);
         let turn = Turn { db: self.db.clone(), key: self.id.key(), client: self.client.clone() };
         let (turn, fresh) = tokio::join!(host.take_turn(turn, deadline), fresh);
-        let has_turn = turn.is_some();
+        let has_lock = turn.is_some();
         *lock(&self.turn) = turn;
-        fresh.map(|()| has_turn)
+        fresh.map(|()| has_lock)
     }
 
-    fn source(&self, host: &dyn TransactionHost) -> Result<BranchSource, Rejection> {
+    fn source(&self, host: &dyn TransactionHost) -> Result<OverlaySource, Rejection> {
         let (readers, execution) = host.readers()?;
-        Ok(BranchSource {
+        Ok(OverlaySource {
             readers,
             db: self.db.clone(),
             foreign_keys: self.foreign_keys,
@@ -484,15 +507,15 @@ impl Open {
         drop(lock(&self.turn).take());
     }
 
-    /// How long the transaction may stay open if it gets no more statements.
+    /// Returns the time until the transaction expires, assuming no further statements.
     fn time_left(&self) -> Duration {
         let used = *lock(&self.used);
-        (used + IDLE_MAX).min(self.began + OPEN_MAX).saturating_duration_since(Instant::now())
+        (used + IDLE_MAX).min(self.started_at + OPEN_MAX).saturating_duration_since(Instant::now())
     }
 }
 
-/// What it takes to open a branch.
-struct BranchSource {
+/// Parameters for opening an overlay.
+struct OverlaySource {
     readers: Readers,
     db: DatabaseName,
     foreign_keys: bool,
@@ -501,28 +524,28 @@ struct BranchSource {
 }
 
 impl TransactionStage {
-    /// Opens a branch of the database as it is now. If the transaction has read other answers than it would get now, it keeps
-    /// its older branch, and this returns false.
-    fn renew(&mut self, source: &BranchSource) -> Result<bool, Rejection> {
-        let newest = source.readers.branch(&source.db, source.foreign_keys, source.counters, source.execution);
-        if let TransactionStage::Open { branch: older, .. } = self {
+    /// Moves to an overlay of the latest database state. If earlier reads would now return different results, keeps the
+    /// old overlay and returns `false`.
+    fn renew(&mut self, source: &OverlaySource) -> Result<bool, Rejection> {
+        let newest = source.readers.overlay(&source.db, source.foreign_keys, source.counters, source.execution);
+        if let TransactionStage::Open { overlay: older, .. } = self {
             let Ok(mut newest) = newest else { return Ok(false) };
             if older.began() == newest.began() {
                 return Ok(true);
             }
-            let is_equal = newest.replace(older, REPEATED_MAX);
+            let is_equal = newest.replace(older, REPLAY_TIME_MAX);
             if is_equal {
                 **older = newest;
             }
             return Ok(is_equal);
         }
-        *self = TransactionStage::Open { branch: Box::new(newest?), took: Duration::ZERO };
+        *self = TransactionStage::Open { overlay: Box::new(newest?), took: Duration::ZERO };
         Ok(true)
     }
 }
 
-/// Ends a transaction that takes too long.
-async fn watch(transactions: Weak<Transactions>, id: TransactionId) {
+/// Rolls back a transaction when it times out.
+async fn expire(transactions: Weak<Transactions>, id: TransactionId) {
     let mut wait = IDLE_MAX;
     loop {
         tokio::time::sleep(wait).await;
@@ -531,7 +554,7 @@ async fn watch(transactions: Weak<Transactions>, id: TransactionId) {
         wait = open.time_left();
         if wait.is_zero() {
             let Ok(_idle) = open.stage.try_lock() else {
-                wait = BUSY_AGAIN;
+                wait = BUSY_POLL_INTERVAL;
                 continue;
             };
             return transactions.end(&id);
@@ -540,8 +563,9 @@ async fn watch(transactions: Weak<Transactions>, id: TransactionId) {
 }
 
 fn not_found() -> Rejection {
-    Rejection::new(Code::TransactionNotFound, "there is no such open transaction").with_hint(
-        "it was committed, rolled back or idle for a minute, or its replica stopped; ask for its commit to know",
+    Rejection::new(Code::TransactionNotFound, "transaction not found").with_hint(
+        "it was committed, rolled back or idle for a minute, or its replica stopped; send a commit to learn the \
+         outcome",
     )
 }
 
@@ -564,7 +588,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_they_are_written() {
+    fn id_round_trips_and_rejects_malformed_input() {
         let id = TransactionId { replica: ReplicaId(12), secret: 7 };
         assert_eq!(id.to_string().parse::<TransactionId>().unwrap(), id);
         for wrong in ["", "1", "1-", "1-7", "x-00000000000000000000000000000007", "1-+0000000000000000000000000000007"]

@@ -1,12 +1,12 @@
-//! Requests for transactions that another replica holds: `POST /transactions` on a connection between replicas, with
-//! bodies in postcard.
+//! Forwards requests to the replica that hosts a transaction, as `POST /transactions` on a peer connection. Bodies are
+//! encoded with postcard.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{Code, DatabaseName, Rejection, ReplicaId, Shown, Statement, StatementResult};
-use d3b_engine::overlay::Answered;
+use d3b::{Code, DatabaseName, Rejection, ReplicaId, StatementResult};
+use d3b_engine::overlay::StepResult;
 use d3b_engine::reader::Inspection;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
@@ -14,20 +14,20 @@ use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::{Finished, TransactionId, Transactions};
+use super::{Finished, StatementRequest, TransactionId, Transactions};
 use crate::storage::blobs::{Connect, send};
 
-/// The path of all requests for transactions.
+/// Path of the transaction endpoint.
 pub(crate) const PATH: &str = "/transactions";
-/// The longest body. The result of a statement is shorter, see `d3b_engine`.
+/// Maximum body size in bytes. `d3b_engine` limits statement results to less than this.
 const BODY_BYTES_MAX: usize = 128 << 20;
-/// How much longer than the request allows the holder may take.
+/// Extra time allowed to the hosting replica beyond the request's timeout.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What to do with a transaction.
+/// An operation on an open transaction.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum TransactionAction {
-    Run { statement: Statement, shown: Shown, after: Option<u64> },
+    Run(StatementRequest),
     Finish,
     End,
     Inspect { sql: String },
@@ -41,7 +41,7 @@ struct RemoteCall {
     action: TransactionAction,
 }
 
-/// The answer to a [`TransactionAction`].
+/// The response to a [`TransactionAction`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
@@ -51,18 +51,18 @@ pub(crate) enum TransactionReply {
 }
 
 impl Transactions {
-    /// Carries out an action on a transaction of this replica. `cancelled` ends a statement early.
+    /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
     pub async fn act(
         &self,
         id: &TransactionId,
         db: &DatabaseName,
-        (time_max, cancelled): (Duration, impl Future<Output = ()>),
+        time_max: Duration,
+        cancelled: impl Future<Output = ()>,
         action: TransactionAction,
     ) -> Result<TransactionReply, Rejection> {
         Ok(match action {
-            TransactionAction::Run { statement, shown, after } => {
-                let Answered { result, open } =
-                    self.run(id, db, (statement, shown, after), (time_max, cancelled)).await?;
+            TransactionAction::Run(request) => {
+                let StepResult { result, open } = self.run(id, db, request, time_max, cancelled).await?;
                 TransactionReply::Ran { result, open }
             }
             TransactionAction::Finish => TransactionReply::Finished(self.finish(id, db, time_max).await?),
@@ -78,16 +78,19 @@ impl Transactions {
     }
 }
 
-/// Answers a request of a peer.
-pub(crate) async fn answer(request: Request<Incoming>, transactions: &Transactions) -> Result<Bytes, StatusCode> {
+/// Handles a request from a peer.
+pub(crate) async fn handle_request(
+    request: Request<Incoming>,
+    transactions: &Transactions,
+) -> Result<Bytes, StatusCode> {
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|_| StatusCode::BAD_REQUEST)?.to_bytes();
     let RemoteCall { id, db, time_max, action } = postcard::from_bytes(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reply = transactions.act(&id, &db, (time_max, std::future::pending()), action).await;
+    let reply = transactions.act(&id, &db, time_max, std::future::pending(), action).await;
     postcard::to_allocvec(&reply).map(Bytes::from).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-/// Sends actions to the replicas that hold transactions.
+/// Client for transactions hosted by other replicas.
 pub(crate) struct Remote {
     connect: Connect,
 }
@@ -97,10 +100,11 @@ impl Remote {
         Remote { connect }
     }
 
-    /// Carries out an action on a transaction of another replica.
+    /// Executes an action on a remote transaction.
     ///
     /// # Errors
-    /// What the other replica refuses; `not-ready` if it cannot be reached.
+    ///
+    /// Returns the remote replica's error, or `not-ready` if it is unreachable.
     pub async fn act(
         &self,
         id: &TransactionId,
@@ -109,12 +113,12 @@ impl Remote {
         action: TransactionAction,
     ) -> Result<TransactionReply, Rejection> {
         let call = RemoteCall { id: *id, db: db.clone(), time_max, action };
-        let body = postcard::to_allocvec(&call).expect("a request is made of what postcard can write");
+        let body = postcard::to_allocvec(&call).expect("postcard can serialize every request");
         let reply = tokio::time::timeout(time_max + GRACE, self.send(id.replica(), body)).await;
         let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         reply.unwrap_or_else(|error| {
-            let detail = format!("replica {} holds this transaction and cannot be reached: {error}", id.replica());
-            Err(Rejection::new(Code::NotReady, detail).with_hint("begin a new transaction"))
+            let detail = format!("cannot reach replica {}, which hosts this transaction: {error}", id.replica());
+            Err(Rejection::new(Code::NotReady, detail).with_hint("start a new transaction"))
         })
     }
 
@@ -122,7 +126,7 @@ impl Remote {
         let request = Request::post(PATH).header(HOST, "peer").body(Full::new(Bytes::from(body)));
         let response = send(&self.connect, to, request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
         if response.status() != StatusCode::OK {
-            return Err(io::Error::other(format!("it answered {}", response.status())));
+            return Err(io::Error::other(format!("unexpected HTTP status {}", response.status())));
         }
         let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.map_err(io::Error::other)?;
         postcard::from_bytes(&body.to_bytes()).map_err(io::Error::other)

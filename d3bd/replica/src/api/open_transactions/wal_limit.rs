@@ -1,8 +1,9 @@
-//! Ends transactions that keep a write-ahead log from starting over.
+//! Aborts transactions that prevent a WAL from being reset.
 //!
-//! SQLite appends to the log of a database as long as anybody reads an older state from it. So a client that always has some
-//! transaction open would let the log grow until the disk is full. When the log is too long and still grows, all transactions
-//! on the database end at once, because any of them would be enough to keep it.
+//! SQLite keeps appending to a database's WAL while any reader uses an older snapshot, so a client that always has a
+//! transaction open could fill the disk. When the WAL is over the limit and still growing, all transactions on the
+//! database are aborted together, since any one of them would block the reset. See
+//! <https://www.sqlite.org/wal.html#avoiding_excessively_large_wal_files>.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,47 +16,45 @@ use d3b::{Code, DatabaseName, Rejection};
 use super::{Open, TransactionHost, TransactionStage, Transactions, lock};
 use crate::tasks::blocking::blocking;
 
-/// How long a write-ahead log may become while transactions are open. It is longer than a log that has started over, which
-/// keeps 64 MiB of its file.
+/// Maximum WAL size while transactions are open. Must exceed the 64 MiB that a WAL file retains after a reset.
 const LOG_BYTES_MAX: u64 = 128 << 20;
-/// How often the logs are looked at.
-const LOOK: Duration = Duration::from_millis(250);
-/// How long new transactions wait for a log to start over.
-const START_OVER_MAX: Duration = Duration::from_millis(500);
+/// How often to check WAL sizes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long new transactions wait for a WAL reset.
+const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// SQLITE_BUSY, after which clients of SQLite run a transaction again.
+/// `SQLITE_BUSY`, which makes SQLite clients retry the transaction.
 const BUSY: i32 = 5;
 
 #[derive(Default)]
 pub(super) struct Logs {
     is_watching: AtomicBool,
-    /// The databases whose logs are to start over. Each mutex is held until then.
+    /// Databases whose WAL is being reset. Each mutex is held until the reset finishes.
     closed: Mutex<HashMap<DatabaseName, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-/// The limit. In a build with debug assertions, tests can set another one.
+/// Returns the WAL size limit. Tests can override it in builds with debug assertions.
 fn log_bytes_max() -> u64 {
-    static TOLD: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let told = if cfg!(debug_assertions) { std::env::var("D3B_TEST_LOG_MAX").ok() } else { None };
-        told.and_then(|told| told.parse().ok())
+    static OVERRIDE: LazyLock<Option<u64>> = LazyLock::new(|| {
+        let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_LOG_MAX").ok() } else { None };
+        value.and_then(|value| value.parse().ok())
     });
-    TOLD.unwrap_or(LOG_BYTES_MAX)
+    OVERRIDE.unwrap_or(LOG_BYTES_MAX)
 }
 
-/// The answer to a client whose transaction was ended.
+/// Returns the error for a transaction aborted by this limit.
 pub(super) fn outgrown() -> Rejection {
     let detail = format!(
-        "the transaction was ended: while transactions were open, the database changed so much that its write-ahead log grew \
-         beyond {} MiB",
+        "transaction aborted: the write-ahead log grew beyond {} MiB while transactions were open",
         log_bytes_max() >> 20
     );
     let rejection = Rejection::new(Code::Conflict, detail);
-    let hint = "nothing was changed; run the transaction again, and end transactions sooner";
+    let hint = "nothing was changed; retry the transaction, and keep transactions short";
     Rejection { sqlite_code: Some(BUSY), ..rejection.with_hint(hint) }
 }
 
 impl Logs {
-    /// Waits while the log of a database is to start over.
+    /// Waits for any WAL reset in progress on `db`.
     pub async fn pass(&self, db: &DatabaseName, deadline: Instant) {
         let closed = lock(&self.closed).get(db).cloned();
         if let Some(closed) = closed {
@@ -65,7 +64,7 @@ impl Logs {
 }
 
 impl Transactions {
-    /// Begins to look at the logs, if that has not begun yet.
+    /// Starts the WAL monitor if it is not already running.
     pub(super) fn watch_logs(self: &Arc<Self>) {
         if self.logs.is_watching.swap(true, Ordering::Relaxed) {
             return;
@@ -74,16 +73,16 @@ impl Transactions {
         tokio::spawn(async move {
             let mut before = HashMap::new();
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 let Some(transactions) = transactions.upgrade() else { return };
                 let Ok((readers, _)) = transactions.host().and_then(TransactionHost::readers) else { return };
                 let databases = lock(&transactions.open).values().map(|open| open.db.clone()).collect::<Vec<_>>();
                 let lengths: HashMap<DatabaseName, u64> =
                     databases.into_iter().map(|db| (db.clone(), readers.log_bytes(&db))).collect();
                 for (db, length) in &lengths {
-                    // A long log that no client writes to does no harm.
+                    // A large WAL is harmless as long as it does not grow.
                     if *length > log_bytes_max() && before.get(db).is_some_and(|before| before < length) {
-                        tokio::spawn(Arc::clone(&transactions).start_over(db.clone(), *length));
+                        tokio::spawn(Arc::clone(&transactions).reset_wal(db.clone(), *length));
                     }
                 }
                 before = lengths;
@@ -91,23 +90,23 @@ impl Transactions {
         });
     }
 
-    /// Ends all transactions on a database, and has its log start over before new ones look at it.
-    async fn start_over(self: Arc<Self>, db: DatabaseName, length: u64) {
+    /// Aborts all transactions on a database and resets its WAL before admitting new ones.
+    async fn reset_wal(self: Arc<Self>, db: DatabaseName, length: u64) {
         let closed = Arc::new(tokio::sync::Mutex::new(()));
         let _closed = closed.lock().await;
         match lock(&self.logs.closed).entry(db.clone()) {
             Entry::Vacant(entry) => _ = entry.insert(Arc::clone(&closed)),
-            // Another task is at it.
+            // Another task is already resetting it.
             Entry::Occupied(_) => return,
         }
         let open: Vec<Arc<Open>> = lock(&self.open).values().filter(|open| open.db == db).map(Arc::clone).collect();
-        tracing::warn!(%db, bytes = length, "transactions end, because they keep a long write-ahead log from starting over");
+        tracing::warn!(%db, bytes = length, "aborting transactions that prevent a large write-ahead log from being reset");
         for open in &open {
             open.is_outgrown.store(true, Ordering::Relaxed);
             open.cancel();
         }
         for open in &open {
-            let Ok(mut stage) = open.lock_stage(Instant::now() + START_OVER_MAX).await else { continue };
+            let Ok(mut stage) = open.lock_stage(Instant::now() + RESET_TIMEOUT).await else { continue };
             match std::mem::replace(&mut *stage, TransactionStage::Outgrown) {
                 ended @ TransactionStage::Open { .. } => {
                     open.end_turn();
@@ -120,12 +119,12 @@ impl Transactions {
             }
         }
         if let Ok((readers, _)) = self.host().and_then(TransactionHost::readers) {
-            let folded = readers.clone();
+            let checkpointer = readers.clone();
             let name = db.clone();
-            let _ = blocking(move || folded.fold_log(&name)).await;
-            let until = Instant::now() + START_OVER_MAX;
+            let _ = blocking(move || checkpointer.checkpoint_wal(&name)).await;
+            let until = Instant::now() + RESET_TIMEOUT;
             while readers.log_bytes(&db) >= length && Instant::now() < until {
-                tokio::time::sleep(START_OVER_MAX / 20).await;
+                tokio::time::sleep(RESET_TIMEOUT / 20).await;
             }
         }
         lock(&self.logs.closed).remove(&db);

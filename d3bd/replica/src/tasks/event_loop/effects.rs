@@ -1,4 +1,4 @@
-//! Carries out the driver's effects, in their order.
+//! Executes the driver's effects in order.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
@@ -18,19 +18,19 @@ use crate::storage::snapshot::exchange::{CopyPurpose, SnapshotFetcher};
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::{DriverEvent, Events};
 use crate::tasks::event_loop::replies::Replies;
-use crate::tasks::event_loop::timeline::Steps;
+use crate::tasks::event_loop::timeline::Timeline;
 use crate::tasks::process::Stop;
 use crate::tasks::repair::Repairer;
 
-/// The parts of the replica that effects use.
+/// The components that effects act on.
 pub(crate) struct EffectRunner {
     pub(crate) data_dir: PathBuf,
     pub(crate) log: Log,
     pub(crate) reader: LogReader,
-    /// When this replica reached which slots.
-    pub(crate) steps: Arc<Mutex<Steps>>,
+    /// When recent slots were written, chosen and applied.
+    pub(crate) steps: Arc<Mutex<Timeline>>,
     pub(crate) peers: PeerNetwork,
-    /// The peer addresses that the operator has given.
+    /// Peer addresses set by the operator.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) applier: Arc<Sender<Work>>,
     pub(crate) orders: Sender<EngineOrder>,
@@ -42,18 +42,18 @@ pub(crate) struct EffectRunner {
     /// Fetches snapshots for this replica.
     pub(crate) snapshots: SnapshotFetcher,
     pub(crate) repairer: Repairer,
-    /// The applier takes snapshots for peers.
+    /// Used to ask the applier for snapshots for peers.
     pub(crate) applier_requests: ApplierRequests,
-    /// The offered blobs that are being fetched, each with the peer that offers it.
+    /// Offered blobs being fetched, with the peer that offered each.
     pub(crate) fetching: Arc<Mutex<HashSet<(ReplicaId, d3b::Digest)>>>,
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) stop: Arc<Stop>,
 }
 
 impl EffectRunner {
-    /// Carries out one effect. If the result is known at once, returns it as an event. This must not wait for the log:
-    /// the log thread itself runs the driver when it sends an event.
-    pub(crate) fn carry_out(&mut self, effect: Effect<Durable>) -> Option<DriverEvent> {
+    /// Executes one effect, returning its result as an event if it is available immediately. Must not block on the log,
+    /// because the log thread runs the driver when it sends an event.
+    pub(crate) fn execute(&mut self, effect: Effect<Durable>) -> Option<DriverEvent> {
         match effect {
             Effect::Persist(batch) => self.log.persist(batch),
             Effect::PersistConfiguration(configuration) => {
@@ -71,23 +71,23 @@ impl EffectRunner {
             }
             Effect::Send { to, message } => self.peers.send(to, &message),
             Effect::SendDependent { proof, messages } => self.peers.send_dependent(&proof, messages),
-            // They may depend on a mark that could not be written.
+            // These may depend on a marker that could not be written.
             Effect::Apply { .. } | Effect::InstallSnapshot { .. }
                 if self.stop.asked() && self.stop.cause().is_some() => {}
-            // The driver sends the next range of entries only when the last one is applied, so the queue is short. The
-            // applier may have ended.
+            // The driver sends the next range only after the previous one, so the queue stays short. The applier may
+            // have exited.
             Effect::Apply { range, voided } => {
                 drop(self.applier.send(Work::Apply(ApplyRange { slots: range, voided })))
             }
             Effect::FetchBlob { from, reference } => return self.fetch(from, reference),
             Effect::PersistQuarantine(reason) => {
                 if let Err(error) = quarantine::write(&self.data_dir, &reason) {
-                    self.stop.fatal(format!("the quarantine of this replica cannot be written to disk: {error}"));
+                    self.stop.fatal(format!("cannot write the quarantine marker: {error}"));
                 }
             }
-            Effect::PersistReleaseMark(mark) => {
+            Effect::PersistUpgradeMarker(mark) => {
                 if let Err(error) = crate::storage::sqlite_version::write(&self.data_dir, mark) {
-                    self.stop.fatal(format!("the release of SQLite cannot be written to disk: {error}"));
+                    self.stop.fatal(format!("cannot write the SQLite version marker: {error}"));
                 }
             }
             Effect::ReadChains { asker, databases } => {
@@ -96,18 +96,20 @@ impl EffectRunner {
                 self.runtime
                     .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
             }
-            Effect::StopServing { database, problem } => self.order(EngineOrder::StopServing { database, problem }),
+            Effect::StopServing { database, problem } => {
+                self.order(EngineOrder::StopServing { database, reason: problem })
+            }
             Effect::Void(entry) => self.order(EngineOrder::Void(entry)),
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }
             Effect::CheckDatabase { database } => self.repairer.readers.suspect(database),
-            Effect::ServeRemains { database } => self.repairer.readers.serve_remains(database),
+            Effect::ServeRemains { database } => self.repairer.readers.allow_degraded_reads(database),
             Effect::Connect(configuration) => {
                 self.peers.connect_with(&crate::net::join::addresses(&configuration, &self.given_addresses));
                 self.peers.set_configuration(configuration);
             }
-            Effect::StartOver(configuration) => {
+            Effect::RestartWith(configuration) => {
                 let stop = Arc::clone(&self.stop);
                 self.log.persist_configuration(configuration, move |_| stop.request_restart());
             }
@@ -117,7 +119,7 @@ impl EffectRunner {
                     .try_send(ApplierRequest::Copy(CopyPurpose::Snapshot { to, configuration, above }))
                     .is_err()
                 {
-                    let result = Err("too many requests for snapshots are waiting".to_owned());
+                    let result = Err("too many snapshot requests are queued".to_owned());
                     return Some(Event::SnapshotTaken { to, result });
                 }
             }
@@ -131,7 +133,7 @@ impl EffectRunner {
                 }
             },
             Effect::MemberRequestDone { ticket, result } => self.replies.member_requests.done(ticket, result),
-            Effect::CutLog(base) => self.log.cut(base),
+            Effect::CompactLog(base) => self.log.cut(base),
             Effect::WriteDone { ticket, result } => self.replies.write_done(ticket, result),
             Effect::TurnDone { ticket, result } => self.replies.turns.done(ticket, result),
             Effect::ReadDone { ticket, result } => self.replies.reads.done(ticket, result),
@@ -140,32 +142,32 @@ impl EffectRunner {
     }
 
     fn order(&self, order: EngineOrder) {
-        // The applier may have ended.
+        // The applier may have exited.
         let _ = self.orders.send(order);
-        let _ = self.applier.send(Work::Look);
+        let _ = self.applier.send(Work::Wake);
     }
 
-    /// Fetches a blob that a peer offers, and tells the driver when it is durable on this disk.
+    /// Fetches a blob offered by a peer, and notifies the driver once it is durable locally.
     fn fetch(&self, from: ReplicaId, reference: BlobReference) -> Option<DriverEvent> {
-        if !self.fetching.lock().expect("no panic while held").insert((from, reference.digest)) {
-            // The peer has repeated its offer, and the fetch is still under way. The driver tells the peer so.
-            return Some(Event::BlobUnderWay { from, reference });
+        if !self.fetching.lock().expect("mutex poisoned").insert((from, reference.digest)) {
+            // The peer repeated its offer while the fetch is in flight. The driver reports that to the peer.
+            return Some(Event::BlobFetching { from, reference });
         }
         let blobs = self.blobs.clone();
         let fetcher = self.fetcher.clone();
         let events = self.events.clone();
         let fetching = Arc::clone(&self.fetching);
         self.runtime.spawn(async move {
-            let result = take_over(&blobs, &fetcher, from, reference).await;
-            fetching.lock().expect("no panic while held").remove(&(from, reference.digest));
+            let result = store_blob(&blobs, &fetcher, from, reference).await;
+            fetching.lock().expect("mutex poisoned").remove(&(from, reference.digest));
             let _ = events.try_send(Event::BlobFetched { from, reference, result });
         });
         None
     }
 }
 
-/// Makes sure that a blob is durable on this disk, and restarts its grace period.
-async fn take_over(
+/// Ensures that a blob is durable locally, and restarts its grace period.
+async fn store_blob(
     blobs: &BlobStore,
     fetcher: &Fetcher,
     from: ReplicaId,

@@ -1,5 +1,5 @@
-//! A ledger: entries that must balance when their batch ends, balances kept by triggers, and nothing that can be
-//! undone.
+//! A ledger: postings that must balance by the end of their batch, trigger-maintained balances, and an append-only
+//! history.
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
     match rng.below(12) {
         0 | 1 => {
             let parent = if rng.one_in(2) { Value::Null } else { to };
-            vec![say(
+            vec![positional(
                 "INSERT INTO account(name, kind, parent) VALUES(?, ?, ?)",
                 vec![
                     text(format!("account {}", rng.below(8))),
@@ -46,47 +46,47 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
             )]
         }
         2..=5 => vec![
-            say("INSERT INTO booking(text) VALUES('transfer') RETURNING id", vec![]),
-            say(
+            positional("INSERT INTO booking(text) VALUES('transfer') RETURNING id", vec![]),
+            positional(
                 "INSERT INTO posting(booking, account, cents) SELECT max(id), ?, ? FROM booking",
                 vec![from, Value::Integer(-cents)],
             ),
-            say(
+            positional(
                 "INSERT INTO posting(booking, account, cents) SELECT max(id), ?, ? FROM booking",
                 vec![to, Value::Integer(cents)],
             ),
-            affecting(say("UPDATE booking SET closed = 1 WHERE id = (SELECT max(id) FROM booking)", vec![]), 1),
+            affecting(positional("UPDATE booking SET closed = 1 WHERE id = (SELECT max(id) FROM booking)", vec![]), 1),
         ],
         6 => vec![
-            say(
+            positional(
                 "INSERT INTO posting(booking, account, cents) VALUES(?, ?, ?)",
                 vec![number(1 + rng.below(9)), from, Value::Integer(cents)],
             ),
-            say("UPDATE booking SET closed = 1 WHERE id = ?", vec![number(1 + rng.below(9))]),
+            positional("UPDATE booking SET closed = 1 WHERE id = ?", vec![number(1 + rng.below(9))]),
         ],
-        7 => vec![say(
+        7 => vec![positional(
             "INSERT INTO entry(text, account, cents) VALUES('by the view', ?, ?)",
             vec![text(format!("account {}", rng.below(8))), Value::Integer(cents)],
         )],
-        8 => vec![say("UPDATE posting SET cents = cents + 1 WHERE id = ?", vec![to])],
+        8 => vec![positional("UPDATE posting SET cents = cents + 1 WHERE id = ?", vec![to])],
         9 => vec![
-            say("INSERT INTO booking(text) VALUES('x')", vec![]),
-            say("DELETE FROM posting WHERE id >= ?", vec![to]),
+            positional("INSERT INTO booking(text) VALUES('x')", vec![]),
+            positional("DELETE FROM posting WHERE id >= ?", vec![to]),
         ],
         10 => vec![
-            say("SELECT * FROM tree", vec![]),
-            say("SELECT account, count(*) FROM entry GROUP BY account ORDER BY account", vec![]),
+            positional("SELECT * FROM tree", vec![]),
+            positional("SELECT account, count(*) FROM entry GROUP BY account ORDER BY account", vec![]),
         ],
         _ => vec![
-            say(
+            positional(
                 "SELECT *, sum(cents) OVER (PARTITION BY account ORDER BY id) AS running FROM posting ORDER BY id DESC LIMIT 12",
                 vec![],
             ),
-            say(
+            positional(
                 "SELECT kind, sum(balance) AS cents, printf('%,.2f', sum(balance) / 100.0) AS shown FROM account GROUP BY kind ORDER BY kind",
                 vec![],
             ),
-            say("DELETE FROM account WHERE balance = 0 AND id = ?", vec![to]),
+            positional("DELETE FROM account WHERE balance = 0 AND id = ?", vec![to]),
         ],
     }
 }

@@ -1,7 +1,7 @@
-//! The SQL of typical applications: their schemas, and the requests of their users.
+//! Workloads modelled on typical applications.
 //!
-//! Each application has a schema, and a function that generates a random request. `{now}` and `{random}` stand for the
-//! time and a random value, or for constants if plain SQLite must give the same results.
+//! Each application has a schema and a function that generates a random request. `{now}` and `{random}` expand to the
+//! current time and a random value, or to constants when results must match stock SQLite.
 
 mod ledger;
 mod queue;
@@ -15,40 +15,40 @@ use d3b::{Arguments, Expectation, Statement, Value};
 use super::rng::Rng;
 
 pub(crate) struct Application {
-    /// For messages.
+    /// Used in failure messages.
     pub name: &'static str,
     /// The statements that create it, sent as one batch.
     pub schema: &'static [&'static str],
-    /// Generates the request of a user.
+    /// Generates a user request.
     pub request: fn(&mut Rng) -> Vec<Statement>,
 }
 
 pub(crate) const APPLICATIONS: [&Application; 6] =
     [&tracker::TRACKER, &shop::SHOP, &wiki::WIKI, &series::SERIES, &queue::QUEUE, &ledger::LEDGER];
 
-/// Replaces `{now}` and `{random}` in a text.
+/// Expands `{now}` and `{random}`.
 pub(crate) fn complete(sql: &str, pure: bool) -> String {
     let (now, random) = if pure { ("'2024-05-01 12:00:00'", "42") } else { ("CURRENT_TIMESTAMP", "random()") };
     sql.replace("{now}", now).replace("{random}", random)
 }
 
-/// A statement with arguments by position.
-fn say(sql: &str, arguments: Vec<Value>) -> Statement {
+/// A statement with positional arguments.
+fn positional(sql: &str, arguments: Vec<Value>) -> Statement {
     Statement { sql: sql.to_owned(), arguments: Arguments::Positional(arguments), expect: None }
 }
 
-/// A statement with arguments by name.
-fn say_named(sql: &str, arguments: Vec<(&str, Value)>) -> Statement {
+/// A statement with named arguments.
+fn named(sql: &str, arguments: Vec<(&str, Value)>) -> Statement {
     let arguments = arguments.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     Statement { sql: sql.to_owned(), arguments: Arguments::Named(arguments), expect: None }
 }
 
-/// The same statement, which must change this number of rows.
+/// Adds the expectation that the statement changes `rows` rows.
 fn affecting(statement: Statement, rows: u64) -> Statement {
     Statement { expect: Some(Expectation::RowsAffected(rows)), ..statement }
 }
 
-/// The same statement, which must return this number of rows.
+/// Adds the expectation that the statement returns `rows` rows.
 fn returning(statement: Statement, rows: u64) -> Statement {
     Statement { expect: Some(Expectation::RowsReturned(rows)), ..statement }
 }

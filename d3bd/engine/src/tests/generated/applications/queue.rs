@@ -1,4 +1,4 @@
-//! A job queue: workers claim the next job in one statement, finish it, or lose it when their claim runs out.
+//! A job queue: workers claim the next job in one statement, then finish it or lose it when their lease expires.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
     match rng.below(12) {
         0..=3 => {
             let key = if rng.one_in(3) { text(format!("once {}", rng.below(6))) } else { Value::Null };
-            vec![say_named(
+            vec![named(
                 "INSERT INTO job(queue, payload, priority, run_at, unique_key) VALUES($queue, json_object('to', $to), $priority, $at, $key) ON CONFLICT DO NOTHING RETURNING id",
                 vec![
                     ("$queue", queue),
@@ -37,30 +37,33 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
                 ],
             )]
         }
-        4..=6 => vec![say(
+        4..=6 => vec![positional(
             "UPDATE job SET worker = ?1, claimed_until = ?2 + 30, tries = tries + 1 WHERE id = (SELECT id FROM job WHERE queue = ?3 \
              AND worker IS NULL AND run_at <= ?2 ORDER BY priority DESC, run_at, id LIMIT 1) RETURNING id, payload, tries",
             vec![worker, number(now), queue],
         )],
         7 | 8 => vec![affecting(
-            say("DELETE FROM job WHERE id = (SELECT min(id) FROM job WHERE worker = ?1) AND worker = ?1", vec![worker]),
+            positional(
+                "DELETE FROM job WHERE id = (SELECT min(id) FROM job WHERE worker = ?1) AND worker = ?1",
+                vec![worker],
+            ),
             1,
         )],
-        9 => vec![say(
+        9 => vec![positional(
             "UPDATE job SET worker = NULL, claimed_until = NULL, run_at = run_at + (tries << 2) WHERE claimed_until < ? RETURNING id",
             vec![number(now + 20)],
         )],
         10 => vec![
-            say(
+            positional(
                 "SELECT queue, count(*), sum(worker IS NULL), min(run_at) FROM job GROUP BY queue ORDER BY queue",
                 vec![],
             ),
-            say("SELECT * FROM stat", vec![]),
-            say("SELECT * FROM dead ORDER BY id DESC LIMIT 3", vec![]),
+            positional("SELECT * FROM stat", vec![]),
+            positional("SELECT * FROM dead ORDER BY id DESC LIMIT 3", vec![]),
         ],
         _ => vec![
-            say("INSERT INTO job(payload, run_at) SELECT payload, ? FROM dead", vec![number(now)]),
-            say("DELETE FROM dead", vec![]),
+            positional("INSERT INTO job(payload, run_at) SELECT payload, ? FROM dead", vec![number(now)]),
+            positional("DELETE FROM dead", vec![]),
         ],
     }
 }

@@ -34,7 +34,7 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
                 rng.one_of(&["red", "blue", "gr\u{fc}n"]),
                 rng.below(5)
             );
-            vec![say(
+            vec![positional(
                 "INSERT INTO product(sku, name, cents, stock, facts) VALUES(?1, ?2, ?3, ?4, ?5) \
                  ON CONFLICT(sku) DO UPDATE SET stock = stock + excluded.stock, cents = excluded.cents, facts = json_patch(facts, excluded.facts) RETURNING *",
                 vec![
@@ -46,46 +46,46 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
                 ],
             )]
         }
-        2 => vec![say(
+        2 => vec![positional(
             "INSERT INTO customer(mail) VALUES(?) RETURNING id",
             vec![text(format!("{}@example.org", rng.one_of(&["a", "A", "b", "c", "d"])))],
         )],
-        3..=5 => vec![say(
+        3..=5 => vec![positional(
             "INSERT INTO cart(customer, sku, pieces) VALUES(?, ?, ?) ON CONFLICT DO UPDATE SET pieces = pieces + excluded.pieces RETURNING pieces",
             vec![customer, sku, number(rng.below(4))],
         )],
         6..=8 => vec![
-            say("INSERT INTO purchase(customer) VALUES(?) RETURNING id", vec![customer.clone()]),
-            say(
+            positional("INSERT INTO purchase(customer) VALUES(?) RETURNING id", vec![customer.clone()]),
+            positional(
                 "INSERT INTO item(purchase, sku, pieces, cents) SELECT last_insert_rowid(), c.sku, c.pieces, c.pieces * p.cents \
                  FROM cart AS c JOIN product AS p USING(sku) WHERE c.customer = ? ORDER BY c.sku",
                 vec![customer.clone()],
             ),
-            say(
+            positional(
                 "UPDATE purchase SET cents = (SELECT total(cents) FROM item WHERE purchase = purchase.id) WHERE id = (SELECT max(id) FROM purchase)",
                 vec![],
             ),
-            say("DELETE FROM cart WHERE customer = ? RETURNING sku, pieces", vec![customer]),
+            positional("DELETE FROM cart WHERE customer = ? RETURNING sku, pieces", vec![customer]),
         ],
-        9 => vec![say("DELETE FROM purchase WHERE id = ?", vec![number(1 + rng.below(15))])],
+        9 => vec![positional("DELETE FROM purchase WHERE id = ?", vec![number(1 + rng.below(15))])],
         10 => vec![
-            say("SELECT * FROM best WHERE place <= 3 ORDER BY place, sku", vec![]),
-            say(
+            positional("SELECT * FROM best WHERE place <= 3 ORDER BY place, sku", vec![]),
+            positional(
                 "SELECT colour, count(*), avg(cents), min(name) FROM product GROUP BY colour HAVING count(*) > 0",
                 vec![],
             ),
-            say(
+            positional(
                 "SELECT sku, value FROM product, json_each(facts, '$.sizes') WHERE value > 1 ORDER BY sku, value",
                 vec![],
             ),
         ],
-        11 => vec![say(
+        11 => vec![positional(
             "UPDATE product SET sku = ?, facts = json_set(facts, '$.old', sku) WHERE sku = ?",
             vec![text(format!("P{}", rng.below(8))), sku],
         )],
         _ => match rng.below(2) {
-            0 => vec![say("DELETE FROM product WHERE sku = ?", vec![sku])],
-            _ => vec![affecting(say("DELETE FROM customer WHERE id = ?", vec![customer]), 1)],
+            0 => vec![positional("DELETE FROM product WHERE sku = ?", vec![sku])],
+            _ => vec![affecting(positional("DELETE FROM customer WHERE id = ?", vec![customer]), 1)],
         },
     }
 }

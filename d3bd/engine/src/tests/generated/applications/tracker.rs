@@ -1,4 +1,4 @@
-//! An issue tracker: projects with issues that count by themselves, labels, comments, and a history kept by triggers.
+//! An issue tracker: projects with auto-numbered issues, labels, comments, and a trigger-maintained history.
 
 use super::*;
 
@@ -32,56 +32,56 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
     let issue = number(1 + rng.below(25));
     let person = number(1 + rng.below(6));
     match rng.below(14) {
-        0 => vec![say(
+        0 => vec![positional(
             "INSERT INTO project(key, title) VALUES(?, ?) ON CONFLICT(key) DO UPDATE SET title = excluded.title RETURNING *",
             vec![text(key), text(format!("The {key}"))],
         )],
-        1 => vec![say(
+        1 => vec![positional(
             "INSERT INTO person(login) VALUES(?) ON CONFLICT DO NOTHING RETURNING id",
             vec![text(rng.one_of(&["ann", "bob", "x", "\u{e9}lo\u{ef}se", "dan"]))],
         )],
         2..=4 => vec![
-            returning(say("SELECT next FROM project WHERE key = ?", vec![text(key)]), 1),
-            say(
+            returning(positional("SELECT next FROM project WHERE key = ?", vec![text(key)]), 1),
+            positional(
                 "INSERT INTO issue(project, number, title) SELECT key, next, ?2 FROM project WHERE key = ?1 RETURNING id, slug, opened",
                 vec![text(key), text(format!("problem {}", rng.below(99)))],
             ),
-            say("INSERT INTO label VALUES(last_insert_rowid(), 'new')", vec![]),
+            positional("INSERT INTO label VALUES(last_insert_rowid(), 'new')", vec![]),
         ],
-        5 => vec![say(
+        5 => vec![positional(
             "INSERT OR IGNORE INTO label VALUES(?, ?)",
             vec![issue, text(rng.one_of(&["bug", "idea", "new"]))],
         )],
         6 | 7 => vec![affecting(
-            say(
+            positional(
                 "UPDATE issue SET state = ? WHERE id = ? AND state <> ?1",
                 vec![text(rng.one_of(&["open", "doing", "done", "lost"])), issue],
             ),
             1,
         )],
-        8 => vec![say("UPDATE issue SET assignee = ? WHERE id = ?", vec![person, issue])],
-        9 => vec![say_named(
+        8 => vec![positional("UPDATE issue SET assignee = ? WHERE id = ?", vec![person, issue])],
+        9 => vec![named(
             "INSERT INTO comment(issue, author, body) VALUES(:issue, :author, :body) RETURNING id, at",
             vec![(":issue", issue), (":author", person), (":body", text("I see this **too**"))],
         )],
         10 => vec![
-            say("SELECT * FROM board ORDER BY state", vec![]),
-            say("SELECT * FROM history ORDER BY id DESC LIMIT 5", vec![]),
+            positional("SELECT * FROM board ORDER BY state", vec![]),
+            positional("SELECT * FROM history ORDER BY id DESC LIMIT 5", vec![]),
         ],
-        11 => vec![say(
+        11 => vec![positional(
             "SELECT i.slug, i.title, p.login, count(c.id) AS comments, json_group_array(DISTINCT l.name) AS labels FROM issue AS i \
              LEFT JOIN person AS p ON p.id = i.assignee LEFT JOIN comment AS c ON c.issue = i.id LEFT JOIN label AS l ON l.issue = i.id \
              WHERE i.state <> 'done' GROUP BY i.id ORDER BY i.id DESC LIMIT 10",
             vec![],
         )],
-        12 => vec![say("DELETE FROM person WHERE id = ?", vec![person])],
+        12 => vec![positional("DELETE FROM person WHERE id = ?", vec![person])],
         _ => match rng.below(3) {
-            0 => vec![say("DELETE FROM issue WHERE id = ? RETURNING slug", vec![issue])],
-            1 => vec![say(
+            0 => vec![positional("DELETE FROM issue WHERE id = ? RETURNING slug", vec![issue])],
+            1 => vec![positional(
                 "UPDATE project SET key = ? WHERE key = ?",
                 vec![text(format!("{key}{}", rng.below(3))), text(key)],
             )],
-            _ => vec![say("DELETE FROM project WHERE key = ?", vec![text(key)])],
+            _ => vec![positional("DELETE FROM project WHERE key = ?", vec![text(key)])],
         },
     }
 }

@@ -1,4 +1,4 @@
-//! A wiki: pages with revisions, links found in their text, and a full-text index that triggers keep.
+//! A wiki: pages with revisions, links, and a trigger-maintained full-text index.
 
 use super::*;
 
@@ -37,22 +37,25 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
     let title = rng.one_of(TITLES);
     match rng.below(13) {
         0..=2 => {
-            vec![say("INSERT INTO page(title, body) VALUES(?, ?) RETURNING id", vec![text(title), text(prose(rng))])]
+            vec![positional(
+                "INSERT INTO page(title, body) VALUES(?, ?) RETURNING id",
+                vec![text(title), text(prose(rng))],
+            )]
         }
         3..=5 => vec![
             affecting(
-                say(
+                positional(
                     "UPDATE page SET body = ?, version = version + 1 WHERE title = ? AND version = ?",
                     vec![text(prose(rng)), text(title), number(1 + rng.below(4))],
                 ),
                 1,
             ),
-            say(
+            positional(
                 "INSERT INTO link(source, target) SELECT id, ? FROM page WHERE title = ?",
                 vec![text(rng.one_of(TITLES)), text(title)],
             ),
         ],
-        6 | 7 => vec![say(
+        6 | 7 => vec![positional(
             "SELECT p.title, snippet(search, 1, '[', ']', '...', 6) AS found, round(bm25(search, 10.0, 1.0), 6) AS score \
              FROM search JOIN page AS p ON p.id = search.rowid WHERE search MATCH ? ORDER BY rank, p.id LIMIT 10",
             vec![text(rng.one_of(&[
@@ -65,18 +68,18 @@ fn request(rng: &mut Rng) -> Vec<Statement> {
                 "AND",
             ]))],
         )],
-        8 => vec![say("UPDATE page SET title = ? WHERE title = ?", vec![text(rng.one_of(TITLES)), text(title)])],
-        9 => vec![say("DELETE FROM page WHERE title = ? RETURNING id, version", vec![text(title)])],
+        8 => vec![positional("UPDATE page SET title = ? WHERE title = ?", vec![text(rng.one_of(TITLES)), text(title)])],
+        9 => vec![positional("DELETE FROM page WHERE title = ? RETURNING id, version", vec![text(title)])],
         10 => vec![
-            say("SELECT * FROM dangling ORDER BY 1", vec![]),
-            say("DELETE FROM dangling WHERE target LIKE ?", vec![text(format!("%{}%", &title[..1]))]),
+            positional("SELECT * FROM dangling ORDER BY 1", vec![]),
+            positional("DELETE FROM dangling WHERE target LIKE ?", vec![text(format!("%{}%", &title[..1]))]),
         ],
-        11 => vec![say(
+        11 => vec![positional(
             "WITH RECURSIVE reach(id, depth) AS (SELECT id, 0 FROM page WHERE title = ? UNION SELECT p.id, depth + 1 FROM reach \
              JOIN link AS l ON l.source = reach.id JOIN page AS p ON p.title = l.target WHERE depth < 5) SELECT title, min(depth) FROM reach JOIN page USING(id) GROUP BY id ORDER BY 2, 1",
             vec![text(title)],
         )],
-        _ => vec![say(
+        _ => vec![positional(
             rng.one_of(&[
                 "INSERT INTO search(search) VALUES('optimize')",
                 "INSERT INTO search(search) VALUES('rebuild')",

@@ -1,8 +1,9 @@
-//! The memory of a process must not matter: a replica that was restarted gives the same results as one that was not.
+//! In-memory process state must not affect results: a restarted replica produces the same results as one that kept
+//! running.
 
 use super::*;
 
-/// Applies a log at once, in small batches, and with a restart after every batch.
+/// Applies a log in one batch, in small batches, and with a restart after every batch, and compares the results.
 #[track_caller]
 fn check_same(lab: &mut Lab) {
     let expected = lab.catch_up(1_000);
@@ -28,7 +29,7 @@ fn check_same(lab: &mut Lab) {
 }
 
 #[test]
-fn the_order_of_the_schema_in_memory_does_not_matter() {
+fn in_memory_schema_order_does_not_affect_results() {
     let mut lab = Lab::with_database("shop");
     for table in 0..40 {
         lab.append(sql("shop", &[&format!("CREATE TABLE t{table}(x)"), &format!("INSERT INTO t{table} VALUES(1)")]));
@@ -44,7 +45,7 @@ fn the_order_of_the_schema_in_memory_does_not_matter() {
 }
 
 #[test]
-fn statistics_in_memory_are_those_on_disk() {
+fn in_memory_statistics_match_disk() {
     let mut lab = Lab::with_database("shop");
     lab.append(sql(
         "shop",
@@ -74,7 +75,7 @@ fn statistics_in_memory_are_those_on_disk() {
 }
 
 #[test]
-fn repeated_operations_use_the_old_statistics() {
+fn reexecuted_operations_use_old_statistics() {
     let mut lab = Lab::with_database("shop");
     lab.append(sql(
         "shop",
@@ -98,7 +99,7 @@ fn repeated_operations_use_the_old_statistics() {
     check_same(&mut lab);
 }
 
-/// SQLite looks at values and evaluates `datetime('now')` when it plans a statement, and a process may keep the plan.
+/// SQLite inspects bound values and evaluates `datetime('now')` while planning, and a process may cache the plan.
 #[test]
 fn plans_do_not_depend_on_earlier_entries() {
     let mut lab = Lab::with_database("shop");
@@ -110,7 +111,7 @@ fn plans_do_not_depend_on_earlier_entries() {
     let due = "INSERT INTO o SELECT id FROM e WHERE at > datetime('now') AND kind = 1";
     lab.append(sql("shop", &[due]));
     lab.append(sql("shop", &[due]));
-    // Now few rows are due, so another index is better.
+    // Few rows match now, so a different index is better.
     lab.clock_ms += 3_150 * 86_400_000;
     lab.append(sql("shop", &[due]));
     for since in ["2023-11-14", "2023-11-15", "2032-06-30", "2023-11-14"] {
@@ -126,7 +127,7 @@ fn plans_do_not_depend_on_earlier_entries() {
 }
 
 #[test]
-fn the_rows_of_create_table_as_are_in_the_fingerprint() {
+fn fingerprint_covers_create_table_as_rows() {
     let fingerprints = ["1, 2", "1, 3", "2, 1", "1", "'1', 2"].map(|row| {
         let mut lab = Lab::with_database("shop");
         // The schema is the same for all of them.
@@ -159,10 +160,10 @@ fn full_text_search_merges_after_each_operation() {
 }
 
 #[test]
-fn buffers_of_full_text_search_are_in_the_fingerprint() {
+fn fingerprint_covers_fts_buffers() {
     let fingerprints = ["one", "two"].map(|word| {
         let mut lab = Lab::with_database("shop");
-        // A contentless table only stores the index, and writes it last.
+        // A contentless table stores only the index, which it flushes last.
         results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x, content='')"])));
         lab.append(sql("shop", &[&format!("INSERT INTO f(rowid, x) VALUES(1, '{word}')")]));
         lab.append(sql("shop", &["SELECT changes(), total_changes(), last_insert_rowid()"]));
@@ -174,22 +175,22 @@ fn buffers_of_full_text_search_are_in_the_fingerprint() {
 }
 
 #[test]
-fn settings_of_full_text_search_in_memory_do_not_matter() {
+fn cached_fts_settings_do_not_affect_results() {
     let mut lab = Lab::with_database("shop");
     lab.append(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES('one'), ('two')"]));
     lab.append(sql("shop", &["INSERT INTO f(f, rank) VALUES('crisismerge', 3)"]));
-    // It writes the version of the settings, which a new process has not read yet.
+    // This writes the config version, which a new process has not read yet.
     lab.append(sql("shop", &["INSERT INTO f(f) VALUES('rebuild')"]));
     lab.append(sql("shop", &["SELECT id, hex(block) FROM f_data"]));
     check_same(&mut lab);
 }
 
 #[test]
-fn bound_values_of_full_text_search_do_not_matter() {
+fn stale_fts_bindings_do_not_affect_results() {
     let mut lab = Lab::with_database("shop");
     lab.append(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x, content='', contentless_delete=1)"]));
     lab.append(sql("shop", &["INSERT INTO f(rowid, x) VALUES(21, 'one')", "SELECT * FROM nowhere"]));
-    // FTS5 first writes a row without a rowid with the rowid that is still bound to its statement.
+    // For a row without a rowid, FTS5 first writes with the rowid that is still bound to its statement.
     lab.append(sql("shop", &["INSERT INTO f(x) VALUES('two')"]));
     lab.append(sql("shop", &["INSERT INTO f(x) VALUES('three')"]));
     check_same(&mut lab);

@@ -1,4 +1,4 @@
-//! A model of idempotency keys and serials: a request is executed once, however often it is sent within 24 hours.
+//! A model of idempotency keys and serials: a request is executed once, no matter how often it is sent within 24 hours.
 
 use std::collections::{HashMap, HashSet};
 
@@ -6,7 +6,7 @@ use d3b::{
     CatalogueChange, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, OperationResult, Outcome, Slot, command,
 };
 
-use super::log::Making;
+use super::log::LogBuilder;
 use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
 
 /// The last request with a key.
@@ -18,16 +18,17 @@ struct Known {
     outcome: Outcome,
 }
 
-/// Compares every outcome of a log with the model.
+/// Compares every outcome in a log with the model.
 ///
 /// # Errors
-/// The first outcome that differs from the model.
-pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
+///
+/// Describes the first outcome that differs.
+pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
     let mut keys: HashMap<DatabaseId, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut latest: HashMap<DatabaseName, DatabaseId> = HashMap::new();
     let mut numbers = HashSet::new();
     let mut oldest = 0;
-    for (entry, applied) in making.lab.log.iter().zip(&making.applied) {
+    for (entry, applied) in builder.lab.log.iter().zip(&builder.applied) {
         let Some(Ok(command)) = entry.command.as_deref().map(command::decode) else { continue };
         if let Some(serial) = command.serial {
             let repeated = serial.number < oldest || !numbers.insert(serial.number);
@@ -35,7 +36,7 @@ pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
             expect(applied.slot, applied.outcome.is_none() == repeated, "a write without a key")?;
             continue;
         }
-        let Some(outcome) = applied.outcome.clone() else { return Err(format!("slot {} has no answer", entry.slot)) };
+        let Some(outcome) = applied.outcome.clone() else { return Err(format!("slot {} has no outcome", entry.slot)) };
         let keyed = command.keyed;
         let id = applied.database.unwrap_or_else(DatabaseId::catalogue);
         let known = keys.entry(id).or_default();
@@ -43,18 +44,18 @@ pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
             known.get(&keyed.key).filter(|found| entry.time_ms <= found.time_ms + KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS);
         let executed = match found {
             Some(found) if found.request != keyed.request => {
-                expect(applied.slot, outcome.as_ref().is_err_and(|it| it.code == Code::KeyReused), "a key used again")?;
+                expect(applied.slot, outcome.as_ref().is_err_and(|it| it.code == Code::KeyReused), "a reused key")?;
                 false
             }
             Some(found) => {
                 expect(
                     applied.slot,
                     applied.executed_at == found.slot && (outcome == found.outcome || is_omitted(&outcome)),
-                    "a repeated request",
+                    "a retried request",
                 )?;
                 false
             }
-            // An old key that was never used may be executed or refused.
+            // An old key that was never used may be either executed or rejected.
             None if is_old(&keyed.key, entry.time_ms)
                 && !known.contains_key(&keyed.key)
                 && outcome.as_ref().is_err_and(|it| it.code == Code::KeyExpired) =>
@@ -67,7 +68,7 @@ pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
                 expect(
                     applied.slot,
                     outcome.as_ref().is_err_and(|it| it.code == Code::KeyExpired),
-                    "a key out of time",
+                    "an expired or future key",
                 )?;
                 false
             }
@@ -86,15 +87,16 @@ pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the outcome was too long to be stored, or was stored for a database that was dropped.
+/// Whether the outcome was too large to store, or belonged to a database that has since been dropped.
 pub(crate) fn is_omitted(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|rejection| {
-        rejection.detail.contains("too large to be kept") || rejection.detail.ends_with("which was dropped or replaced")
+        rejection.detail.contains("too large to store")
+            || rejection.detail.ends_with("has since been dropped or replaced")
     })
 }
 
 fn expect(slot: Slot, holds: bool, what: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(format!("slot {slot}: {what} was not answered as promised")) }
+    if holds { Ok(()) } else { Err(format!("slot {slot}: the outcome of {what} does not match the model")) }
 }
 
 fn is_old(key: &IdempotencyKey, now_ms: u64) -> bool {
@@ -113,7 +115,7 @@ fn follow(
     keys: &mut HashMap<DatabaseId, HashMap<IdempotencyKey, Known>>,
     latest: &mut HashMap<DatabaseName, DatabaseId>,
 ) {
-    let made = match (operation, outcome) {
+    let created = match (operation, outcome) {
         (Operation::Catalogue(CatalogueChange::Upload { name, .. }), Ok(OperationResult::Catalogue { id, .. })) => {
             (name.clone(), *id)
         }
@@ -135,7 +137,7 @@ fn follow(
             _,
         ) => return,
     };
-    let (name, id) = made;
+    let (name, id) = created;
     if let Some(before) = latest.insert(name, id) {
         let inherited = keys.get(&before).cloned().unwrap_or_default();
         keys.insert(id, inherited);

@@ -1,4 +1,4 @@
-//! Work that is put off: the engine defers entries, and returns results before it commits. Clients see no difference.
+//! Deferred work: the engine defers entries and returns results before it commits, invisibly to clients.
 
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::reader::CancelToken;
 
-/// A lab that puts work off, with the databases `shop` and `depot`, which have a table `t`.
+/// A lab that defers work, with the databases `shop` and `depot`, each with a table `t`.
 fn lazy() -> Lab {
     Lab::with_tables(
         Options { open_entries_max: 10, defers_on: Some(ReplicaId(1)), ..Options::default() },
@@ -14,7 +14,7 @@ fn lazy() -> Lab {
     )
 }
 
-/// Inserts a row, and returns with its transaction still open.
+/// Inserts a row and leaves its transaction open.
 #[track_caller]
 fn insert(lab: &mut Lab, database: &str) {
     lab.append(sql(database, &["INSERT INTO t VALUES(1)"]));
@@ -24,7 +24,7 @@ fn insert(lab: &mut Lab, database: &str) {
     assert!(lab.open_database(id).in_transaction());
 }
 
-/// The number of rows, by a read beside the engine.
+/// Counts the rows through a snapshot read.
 fn read(readers: &crate::Readers, database: &str) -> Value {
     struct Only(Option<Value>);
     impl d3b::RowSink for Only {
@@ -45,10 +45,10 @@ fn read(readers: &crate::Readers, database: &str) -> Value {
 }
 
 #[test]
-fn a_read_waits_for_the_commit() {
+fn read_waits_for_commit() {
     let mut lab = lazy();
     let (waiting, waits) = channel();
-    lab.engine().readers().progress().set_on_asked(move || waiting.send(()).unwrap());
+    lab.engine().readers().progress().set_on_flush_request(move || waiting.send(()).unwrap());
     insert(&mut lab, "shop");
     insert(&mut lab, "shop");
     insert(&mut lab, "depot");
@@ -57,7 +57,7 @@ fn a_read_waits_for_the_commit() {
     lab.pull(0);
     assert!(lab.ask("shop", 7));
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(2));
-    // For a while every job commits, so the next read does not wait.
+    // Every job commits for a while now, so the next read does not wait.
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.pull(1);
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(3));
@@ -65,7 +65,7 @@ fn a_read_waits_for_the_commit() {
 }
 
 #[test]
-fn a_crash_loses_nothing() {
+fn crash_loses_no_deferred_work() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     insert(&mut lab, "depot");
@@ -74,7 +74,7 @@ fn a_crash_loses_nothing() {
     let mut work = lab.engine().begin_checkpoint();
     insert(&mut lab, "depot");
     work.run();
-    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), Slot(6), "the mark stays below what is not committed");
+    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), Slot(6), "the durable mark stays below uncommitted entries");
     lab.restart();
     lab.catch_up(100);
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
@@ -83,20 +83,20 @@ fn a_crash_loses_nothing() {
 }
 
 #[test]
-fn an_operation_that_ends_the_transaction_fails_alone() {
+fn transaction_rollback_fails_only_its_operation() {
     let mut lab = lazy();
     let trigger = "CREATE TRIGGER r BEFORE INSERT ON t WHEN new.x = 2 BEGIN SELECT RAISE(ROLLBACK, 'no'); END";
     lab.one(sql("shop", &[trigger]));
     insert(&mut lab, "shop");
     insert(&mut lab, "shop");
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
-    assert_eq!(refused(&lab.pull(1).applied[0]).detail, "no");
+    assert_eq!(rejected(&lab.pull(1).applied[0]).detail, "no");
     insert(&mut lab, "shop");
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(3));
 }
 
 #[test]
-fn the_search_for_unused_files_sees_all_references() {
+fn media_scan_sees_all_references() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     let blob = lab.blob(b"a picture");
@@ -109,20 +109,20 @@ fn the_search_for_unused_files_sees_all_references() {
 }
 
 #[test]
-fn a_change_of_the_catalogue_only_concerns_the_database_that_it_names() {
+fn catalogue_change_does_not_flush_other_databases() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     insert(&mut lab, "depot");
     let id = lab.engine().readers().resolve(&name("shop")).unwrap().unwrap();
     for change in [create("new"), delete("depot")] {
         lab.append(change);
-        made(&lab.pull(1).applied[0]);
+        catalogue_result(&lab.pull(1).applied[0]);
         assert!(lab.open_database(id).in_transaction());
     }
 }
 
 #[test]
-fn what_was_answered_is_committed_when_the_next_entry_takes_long() {
+fn commits_acknowledged_entries_before_slow_entry() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     insert(&mut lab, "shop");
@@ -130,7 +130,7 @@ fn what_was_answered_is_committed_when_the_next_entry_takes_long() {
     lab.append(sql("shop", &["INSERT INTO t SELECT x FROM t"]));
     lab.slow = Some(lab.id("shop"));
     lab.pull(1);
-    // The first job is interrupted, and the second one repeats what was answered.
+    // The first job is interrupted, and the second re-executes the acknowledged entries.
     for _ in 0..2 {
         let (mut job, _) = lab.jobs.pop().unwrap();
         job.run(&lab.files);
@@ -143,19 +143,19 @@ fn what_was_answered_is_committed_when_the_next_entry_takes_long() {
 }
 
 #[test]
-fn what_was_answered_outlasts_a_full_disk() {
+fn acknowledged_entries_survive_full_disk() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     let full = d3b_sqlite::testing::FullDisk::of(crate::database::path(&lab.databases(), lab.id("shop")));
     assert!(lab.finish().is_empty() && !lab.ask("shop", 5));
-    assert_eq!((lab.engine().load().without_room, lab.engine().checkpoint().unwrap()), (1, Slot(4)));
+    assert_eq!((lab.engine().load().waiting_for_space, lab.engine().checkpoint().unwrap()), (1, Slot(4)));
     drop(full);
-    assert!(lab.finish().is_empty(), "no entry is answered twice");
+    assert!(lab.finish().is_empty(), "no entry is acknowledged twice");
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(1));
 }
 
 #[test]
-fn entries_of_other_replicas_wait_until_they_are_needed() {
+fn defers_entries_of_other_replicas_until_needed() {
     for need in ["read", "write", "checkpoint", "bound", "schema", "drop"] {
         let mut lab = lazy();
         lab.restart();
@@ -167,7 +167,7 @@ fn entries_of_other_replicas_wait_until_they_are_needed() {
         assert_eq!((lab.engine().applied(), lab.engine().checkpoint().unwrap()), (Slot(7), Slot(4)));
         match need {
             "read" => assert!(lab.ask("depot", 7) && !lab.ask("shop", 7)),
-            "checkpoint" => assert!(!lab.engine().ask_for_all(Slot(7))),
+            "checkpoint" => assert!(!lab.engine().request_flush_all(Slot(7))),
             "bound" => append(&mut lab, 14),
             "schema" => lab.append(sql("shop", &["CREATE INDEX i ON t(x)"])),
             "drop" => lab.append(delete("shop")),
@@ -181,7 +181,7 @@ fn entries_of_other_replicas_wait_until_they_are_needed() {
 }
 
 #[test]
-fn a_busy_database_takes_the_place_of_an_idle_one() {
+fn busy_database_evicts_idle_one() {
     let mut lab = Lab::with_tables(Options { connections_max: 1, ..Options::default() }, ["shop", "depot"]);
     for database in ["shop", "depot", "shop"] {
         (0..100).for_each(|_| _ = lab.one(sql(database, &["INSERT INTO t VALUES(1)"])));

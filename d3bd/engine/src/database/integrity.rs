@@ -29,13 +29,13 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    fn of(problem: &str) -> Cause {
+    fn of(finding: &str) -> Cause {
         let index =
             ["wrong # of entries in index ", "non-unique entry in index ", "rowid not at end-of-record for row "];
-        if problem.starts_with("*** in database ") {
+        if finding.starts_with("*** in database ") {
             Cause::Structure
-        } else if index.iter().any(|known| problem.starts_with(known))
-            || problem.starts_with("row ") && problem.contains(" missing from index ")
+        } else if index.iter().any(|known| finding.starts_with(known))
+            || finding.starts_with("row ") && finding.contains(" missing from index ")
         {
             Cause::Index
         } else {
@@ -63,13 +63,13 @@ pub(crate) fn find(
         let mut check = connection.prepare(check)?;
         let mut rows = check.query([])?;
         while let Some(row) = rows.next()? {
-            let problem: String = row.get(0)?;
-            let cause = Cause::of(&problem);
-            let is_ignored = has_missing_collations && problem.starts_with("row not in PRIMARY KEY order")
-                || has_missing_functions && problem.starts_with("NULL value in")
-                || cause != Cause::Structure && ignored.iter().any(|index| is_about(&problem, index));
-            if problem != "ok" && !is_ignored && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
-                *worst = Some((cause, problem));
+            let finding: String = row.get(0)?;
+            let cause = Cause::of(&finding);
+            let is_ignored = has_missing_collations && finding.starts_with("row not in PRIMARY KEY order")
+                || has_missing_functions && finding.starts_with("NULL value in")
+                || cause != Cause::Structure && ignored.iter().any(|index| is_about(&finding, index));
+            if finding != "ok" && !is_ignored && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
+                *worst = Some((cause, finding));
             }
         }
         Ok(())
@@ -100,12 +100,12 @@ pub(crate) fn keep_modules(connection: &Connection, modules: &[&CStr]) {
 }
 
 /// Describes a finding for the database's users, with a hint on how to fix it.
-pub(crate) fn describe(cause: Cause, problem: &str) -> IntegrityWarning {
+pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
     let hint = match cause {
         Cause::Structure => "see A DATABASE IS DAMAGED in d3b-recovery(7)".to_owned(),
         Cause::Index => "run REINDEX to rebuild the indexes".to_owned(),
         Cause::Contents | Cause::Unchecked => {
-            match problem.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main.")) {
+            match finding.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main.")) {
                 Some((_, table)) => {
                     let table = quoted_name(table.split(':').next().unwrap_or(table));
                     format!("INSERT INTO {table}({table}) VALUES('rebuild') rebuilds the full-text index")
@@ -114,21 +114,21 @@ pub(crate) fn describe(cause: Cause, problem: &str) -> IntegrityWarning {
             }
         }
     };
-    IntegrityWarning { problem: shorten(problem), hint }
+    IntegrityWarning { problem: shorten(finding), hint }
 }
 
 /// Truncates a finding to one line. SQLite may list a hundred errors in one message.
-pub(crate) fn shorten(problem: &str) -> String {
-    problem.replace('\n', " ").chars().take(FINDING_CHARS_MAX).collect()
+pub(crate) fn shorten(finding: &str) -> String {
+    finding.replace('\n', " ").chars().take(FINDING_CHARS_MAX).collect()
 }
 
 /// Integrity warnings for databases that remain in service, each with the database name.
 #[derive(Debug, Default)]
-pub(crate) struct Complaints(BTreeMap<DatabaseId, (String, IntegrityWarning)>);
+pub(crate) struct IntegrityWarnings(BTreeMap<DatabaseId, (String, IntegrityWarning)>);
 
-impl Complaints {
+impl IntegrityWarnings {
     pub fn of(&self, id: DatabaseId) -> Option<IntegrityWarning> {
-        self.0.get(&id).map(|(_, complaint)| complaint.clone())
+        self.0.get(&id).map(|(_, warning)| warning.clone())
     }
 
     pub fn by_name(&self) -> BTreeMap<String, IntegrityWarning> {
@@ -155,7 +155,7 @@ mod tests {
             "malformed inverted index for FTS4 table main.f",
             "unable to validate the inverted index for FTS5 table main.f: SQL logic error",
         ];
-        assert!(contents.iter().all(|problem| Cause::of(problem) == Cause::Contents));
+        assert!(contents.iter().all(|finding| Cause::of(finding) == Cause::Contents));
         assert_eq!(Cause::of("row 7 missing from index i"), Cause::Index);
         assert_eq!(
             Cause::of("*** in database main ***\nTree 2 page 2: btreeInitPage() returns error code 11"),

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::wal_index::{folded_bytes, log_path};
+use crate::wal_index::{checkpointed_bytes, log_path};
 
 /// Initial and maximum backoff while free space has not grown.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -27,7 +27,7 @@ thread_local! {
     static USES_RESERVE: Cell<bool> = const { Cell::new(false) };
 }
 
-pub fn kept_free() -> u64 {
+pub fn reserve_bytes() -> u64 {
     if USES_RESERVE.get() { 0 } else { RESERVE_BYTES.load(Ordering::Relaxed) }
 }
 
@@ -45,13 +45,13 @@ pub fn using_reserve<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Sets the process-wide reserve: how many bytes databases must leave free for the log and the catalogue.
-pub fn keep_free(bytes: u64) {
+pub fn set_disk_reserve(bytes: u64) {
     RESERVE_BYTES.store(bytes, Ordering::Relaxed);
 }
 
 /// The backoff of a database whose job has failed. It ends early when free space grows.
 #[derive(Debug)]
-pub struct RoomRetry {
+pub struct SpaceBackoff {
     path: PathBuf,
     failed_at: Instant,
     /// Free bytes at the time of the failure.
@@ -59,11 +59,11 @@ pub struct RoomRetry {
     backoff: Duration,
 }
 
-impl RoomRetry {
+impl SpaceBackoff {
     /// Starts a backoff twice as long as the previous one.
-    pub fn after(last: Option<RoomRetry>, path: PathBuf) -> RoomRetry {
+    pub fn after(last: Option<SpaceBackoff>, path: PathBuf) -> SpaceBackoff {
         let backoff = last.map_or(BACKOFF.0, |last| (last.backoff * 2).min(BACKOFF.1));
-        RoomRetry { failed_at: Instant::now(), free: free(&path), path, backoff }
+        SpaceBackoff { failed_at: Instant::now(), free: free(&path), path, backoff }
     }
 
     pub fn is_due(&self) -> bool {
@@ -94,7 +94,7 @@ impl Sizes {
             let Some(file) = path.metadata().ok().filter(|_| path.extension().is_some_and(|it| it == "sqlite3")) else {
                 continue;
             };
-            let checkpointed = folded_bytes((file.dev(), file.ino()));
+            let checkpointed = checkpointed_bytes((file.dev(), file.ino()));
             let checkpointed =
                 checkpointed.unwrap_or_else(|| file.len() + log_path(&path).metadata().map_or(0, |log| log.len()));
             sizes.largest = sizes.largest.max(file.len()).max(checkpointed);
