@@ -66,11 +66,11 @@ const CODES_BY_MESSAGE: &[(Code, &str, &str)] = &[
     (Code::SqlError, "\": syntax error", "SQL_PARSE_ERROR"),
     (Code::SqlError, "unrecognized token: ", "SQL_PARSE_ERROR"),
     (Code::SqlError, "incomplete input", "SQL_PARSE_ERROR"),
-    (Code::BadRequest, "holds no statement", "SQL_NO_STATEMENT"),
+    (Code::BadRequest, "contains no statement", "SQL_NO_STATEMENT"),
     (Code::BadRequest, "more than one statement", "SQL_MANY_STATEMENTS"),
-    (Code::BadRequest, " parameters, and ", "ARGS_INVALID"),
+    (Code::BadRequest, " parameters, but ", "ARGS_INVALID"),
     (Code::BadRequest, "the statement has no parameter", "ARGS_INVALID"),
-    (Code::BadRequest, "no argument was given", "ARGS_INVALID"),
+    (Code::BadRequest, "missing argument for parameter", "ARGS_INVALID"),
     (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
 ];
 

@@ -53,7 +53,7 @@ fn floats_round_trip() {
     cluster.create_with("shop", "t(x REAL)");
     let mut noise = Noise::new(3, 8_000);
     let mut bytes = [0; 8];
-    while noise.read(&mut bytes).expect("bytes") == bytes.len() {
+    while noise.read(&mut bytes).expect("read failed") == bytes.len() {
         let number = f64::from_le_bytes(bytes);
         if !number.is_finite() {
             continue;
@@ -122,7 +122,7 @@ fn transaction_inherits_stream_counters() {
     let inserts = json!({"batch": {"steps": [{"stmt": {"sql": "INSERT INTO parent VALUES(40), (42)"}}]}});
     let lines = cluster.replica(1).post("/v1/db/shop/v3/cursor", &inserts).expect(200);
     let first = serde_json::Deserializer::from_slice(&lines.body).into_iter::<Value>().next();
-    let mut baton = first.expect("a line").expect("JSON")["baton"].clone();
+    let mut baton = first.expect("expected a line").expect("invalid JSON")["baton"].clone();
     let child = "INSERT INTO child VALUES(last_insert_rowid(), changes(), total_changes())";
     let statements =
         ["BEGIN", child, "INSERT INTO parent VALUES(7)", "COMMIT", child, "UPDATE child SET total = total"];
@@ -217,7 +217,8 @@ fn single_request_transaction_is_one_operation() {
     let response = run(json!([transaction(&["INSERT INTO t VALUES(5)", "INSERT INTO t VALUES(1)", "SELECT 1"])]));
     let batch = result(&response, 0);
     assert_eq!(batch["step_errors"][2]["extended_code"], "SQLITE_CONSTRAINT_UNIQUE");
-    let is_null: Vec<bool> = batch["step_results"].as_array().expect("results").iter().map(Value::is_null).collect();
+    let is_null: Vec<bool> =
+        batch["step_results"].as_array().expect("expected results").iter().map(Value::is_null).collect();
     assert_eq!(is_null, [false, false, true, true, true, false]);
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t WHERE n = 5"), 0);
     cluster.assert_same_everywhere();
@@ -293,7 +294,10 @@ fn cursor_streams_json_lines() {
     let cursor = |steps: Value| -> Vec<Value> {
         let response =
             cluster.replica(2).post("/v1/db/shop/v3/cursor", &json!({"batch": {"steps": steps}})).expect(200);
-        serde_json::Deserializer::from_slice(&response.body).into_iter().map(|line| line.expect("JSON")).collect()
+        serde_json::Deserializer::from_slice(&response.body)
+            .into_iter()
+            .map(|line| line.expect("invalid JSON"))
+            .collect()
     };
     let lines = cursor(json!([
         {"stmt": {"sql": "VALUES(1), (2.5)"}},
@@ -450,7 +454,7 @@ fn errors_are_readable_by_libsql_clients() {
     for (path, status, reason) in [
         ("/v2/pipeline", 404, "--default-database"),
         ("/v1/db/v2/pipeline", 404, "end the URL with a slash"),
-        ("/v1/db/shop/v2/pipeline", 401, "has accounts"),
+        ("/v1/db/shop/v2/pipeline", 401, "authentication required"),
         ("/v1/db/shop/v2", 405, "POST is not allowed"),
     ] {
         let response = cluster.replica(1).post(path, &json!({"requests": []})).expect(status);

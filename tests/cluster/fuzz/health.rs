@@ -1,4 +1,4 @@
-//! Watches the replicas for exits, excess memory, and databases that go out of service without cause.
+//! Monitors replicas for exits, excessive memory use and databases that unexpectedly go out of service.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -9,22 +9,22 @@ use serde_json::Value;
 
 use crate::FuzzFindings;
 
-/// A log line with one of these reports a failure.
-const ALARMS: [&str; 5] = ["ERROR", "panicked", "out of service", "applying entries failed", "closed after an error"];
+/// A log line that contains any of these indicates a failure.
+const ALARMS: [&str; 5] = ["ERROR", "panicked", "out of service", "failed to apply entries", "closed after an error"];
 
 pub struct Health {
     http: Http,
-    /// The log of each replica, positioned after the lines that were checked.
+    /// Each replica's log, positioned after the last checked line.
     logs: Vec<BufReader<File>>,
-    /// The memory cap of a replica, in bytes.
+    /// Per-replica memory limit, in bytes.
     memory_max: u64,
-    /// The highest resident memory of any replica, in bytes.
+    /// Peak resident memory of any replica, in bytes.
     pub memory_peak: u64,
 }
 
 impl Health {
     pub fn new(cluster: &Cluster, memory_max: u64) -> Health {
-        let open = |id| BufReader::new(File::open(&cluster.replica(id).log).expect("a started replica has a log"));
+        let open = |id| BufReader::new(File::open(&cluster.replica(id).log).expect("failed to open replica log"));
         let logs = cluster.ids().into_iter().map(open).collect();
         Health { http: Http::persistent(Duration::from_secs(5)), logs, memory_max, memory_peak: 0 }
     }
@@ -33,19 +33,19 @@ impl Health {
     pub fn check(&mut self, cluster: &mut Cluster, findings: &FuzzFindings) -> Result<(), String> {
         for (id, log) in cluster.ids().into_iter().zip(&mut self.logs) {
             let replica = cluster.replica_mut(id);
-            if let Some(status) = replica.has_ended() {
-                return Err(format!("replica {id} has exited: {status}"));
+            if let Some(status) = replica.exit_status() {
+                return Err(format!("replica {id} exited: {status}"));
             }
             self.memory_peak = self.memory_peak.max(peak_memory(replica.pid()).unwrap_or(0));
             if self.memory_peak > self.memory_max {
-                return Err(format!("replica {id} has used {} MiB of memory", self.memory_peak >> 20));
+                return Err(format!("replica {id} used {} MiB of memory", self.memory_peak >> 20));
             }
             // The log also shows outages that are too short for the status to catch.
             while let Some(line) = next_line(log) {
                 if is_about_full_disk(&line) {
                     findings.note_disk_full();
                 } else if ALARMS.iter().any(|word| line.contains(word)) {
-                    return Err(format!("replica {id} has logged: {line}"));
+                    return Err(format!("replica {id} logged: {line}"));
                 }
             }
             let Ok(response) = self.http.try_get(&replica.url("/v1/cluster")) else { continue };
@@ -66,7 +66,7 @@ impl Health {
     }
 }
 
-/// The highest resident memory of a process, in bytes. `None` while it exits.
+/// Peak resident memory of a process, in bytes, or `None` if it is exiting.
 fn peak_memory(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.trim().strip_suffix(" kB")?;

@@ -1,16 +1,16 @@
-//! Failures and slow work of one database leave the process and all other databases alone.
+//! Failures and slow work in one database do not affect the process or other databases.
 
 use d3b::api::LogPage;
 use d3b::{Code, Digest};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
-use crate::limits::slow_queries::{LASTING, PAUSE};
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 
-/// Panics in builds with assertions, if `D3B_TEST_DEADLY` is `poison`.
+/// Panics in builds with debug assertions if `D3B_TEST_DEADLY` is `poison`.
 const POISON: &str = "INSERT INTO t VALUES('poison that panics')";
 
-/// Replicas with the databases `shop` and `other`. Those in `buggy` panic at [`POISON`].
+/// Starts replicas with the databases `shop` and `other`. Those in `buggy` panic on [`POISON`].
 fn start(replicas: u32, buggy: &[u32]) -> Cluster {
     let mut cluster = Cluster::prepare(ClusterOptions::replicas(replicas));
     buggy.iter().for_each(|id| cluster.replica_mut(*id).set_environment("D3B_TEST_DEADLY", "poison"));
@@ -23,7 +23,7 @@ fn start(replicas: u32, buggy: &[u32]) -> Cluster {
 #[track_caller]
 fn check_all_serve(cluster: &mut Cluster, poisoned_rows: u32) {
     for id in cluster.live() {
-        assert_eq!(cluster.replica_mut(id).has_ended(), None, "{}", cluster.replica(id).said());
+        assert_eq!(cluster.replica_mut(id).exit_status(), None, "{}", cluster.replica(id).output());
         let replica = cluster.replica(id);
         wait_until("the database is back in service", || {
             replica.cluster_info().corrupt.is_empty() && replica.try_sql("shop", "SELECT 1", json!([])).status == 200
@@ -35,7 +35,7 @@ fn check_all_serve(cluster: &mut Cluster, poisoned_rows: u32) {
 }
 
 #[test]
-fn an_entry_that_panics_on_every_replica_is_voided_without_a_restart() {
+fn entry_panicking_everywhere_is_voided_without_restart() {
     for replicas in [1, 3] {
         let ids: Vec<u32> = (1..=replicas).collect();
         let mut cluster = start(replicas, &ids);
@@ -46,15 +46,15 @@ fn an_entry_that_panics_on_every_replica_is_voided_without_a_restart() {
 }
 
 #[test]
-fn an_entry_that_panics_on_one_replica_is_repaired_from_a_peer() {
+fn entry_panicking_on_one_replica_is_repaired_from_peer() {
     let mut cluster = start(3, &[2]);
     cluster.replica(1).run("shop", POISON);
-    wait_until("replica 2 has a repaired copy", || cluster.replica(2).said().contains("was repaired"));
+    wait_until("replica 2 has a repaired copy", || cluster.replica(2).output().contains("repaired a database from"));
     check_all_serve(&mut cluster, 1);
 }
 
 #[test]
-fn only_its_database_waits_for_an_operator_while_a_replica_is_down() {
+fn failed_entry_blocks_only_its_database_while_replica_is_down() {
     let mut cluster = start(3, &[1, 2, 3]);
     cluster.replica_mut(3).kill();
     let leader = cluster.leader_among(&[1, 2]);
@@ -76,7 +76,7 @@ fn only_its_database_waits_for_an_operator_while_a_replica_is_down() {
 }
 
 #[test]
-fn an_unreadable_database_keeps_its_media_and_is_dropped_rather_than_replaced() {
+fn unreadable_database_keeps_media_and_must_be_dropped() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--blob-grace", "1s"));
     ["shop", "other"].iter().for_each(|db| cluster.create(db));
     let replica = cluster.replica(1);
@@ -88,25 +88,25 @@ fn an_unreadable_database_keeps_its_media_and_is_dropped_rather_than_replaced() 
     std::fs::write(&file, [0xa5; 8192]).unwrap();
     cluster.replica_mut(1).start_ready();
     let replica = cluster.replica(1);
-    // The first one is the search for missing files, and the last one shows that a sweep has ended.
+    // The first message comes from the scan for missing files; the third shows that a full sweep has completed.
     wait_until("two sweeps have run", || {
-        replica.said().matches("the media of a database cannot be listed").count() > 2
+        replica.output().matches("failed to list the database's media files").count() > 2
     });
     assert!(replica.blob(&Digest::of(b"precious")).exists());
 
-    wait_until("it is out of service", || {
+    wait_until("the database is out of service", || {
         replica.try_sql("shop", "CREATE TABLE t(x)", json!([]));
         !replica.cluster_info().corrupt.is_empty()
     });
-    let refusal = replica.put("/v1/db/shop/file", b"").expect_error(Code::DatabaseFenced);
-    assert!(refusal.hint.unwrap().contains("drop the database"));
+    let rejection = replica.put("/v1/db/shop/file", b"").expect_error(Code::DatabaseFenced);
+    assert!(rejection.hint.unwrap().contains("drop the database"));
     replica.delete("/v1/db/shop").expect(200);
     cluster.create_with("shop", "t(x)");
 }
 
 #[test]
-fn a_drop_behind_a_long_write_delays_no_account_change_and_no_other_database() {
-    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE));
+fn drop_behind_long_write_blocks_no_other_work() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
     cluster.create_with("busy", "t(x)");
     cluster.create_with("other", "t(x)");
     let replica = cluster.replica(1);
@@ -115,7 +115,7 @@ fn a_drop_behind_a_long_write_delays_no_account_change_and_no_other_database() {
     let long_write = json!({ "sql": format!("INSERT INTO t {LASTING}") });
     replica.post("/v1/db/busy/query?timeout=200ms", &long_write).expect_error(Code::OutcomeUnknown);
     replica.delete("/v1/db/busy?timeout=200ms").expect_error(Code::OutcomeUnknown);
-    wait_until("both are in the log", || entries() == before + 2);
+    wait_until("both operations are in the log", || entries() == before + 2);
 
     cluster.create_with("new", "t(x)");
     let account = json!({ "account": "root", "password": "a long password", "role": "admin" });
