@@ -1,4 +1,4 @@
-//! The errors that end a replica, and the translation of errors for clients and logs.
+//! Fatal replica errors, and error conversions for clients and logs.
 
 use std::path::PathBuf;
 
@@ -7,27 +7,27 @@ use d3b::{ApiError, Code, ReplicaId};
 use crate::storage::log::LogError;
 use crate::storage::snapshot;
 
-/// Why a replica could not start, or had to stop.
+/// An error that prevents a replica from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    #[error("cannot make the directory {}", path.display())]
+    #[error("cannot create directory {}", path.display())]
     Directory {
         path: PathBuf,
         #[source]
         source: std::io::Error,
     },
-    #[error("the log: {0}")]
+    #[error("log error: {0}")]
     Log(#[from] LogError),
-    #[error("the databases: {0}")]
+    #[error("database error: {0}")]
     Engine(#[from] d3b_engine::Fatal),
     #[error(
-        "the catalogue is corrupt: {problem} (hint: this replica has no peer and cannot replay its whole log; restore a backup, see \
+        "the catalogue is corrupt: {reason} (hint: this replica has no peer and cannot replay its whole log; restore a backup, see \
          d3b-recovery(7))"
     )]
-    CorruptCatalogue { problem: String },
-    #[error("the snapshot that was fetched: {0}")]
+    CorruptCatalogue { reason: String },
+    #[error("cannot install the fetched snapshot: {0}")]
     Snapshot(#[from] snapshot::SnapshotInstallError),
-    #[error("the blob store")]
+    #[error("blob store error")]
     Blobs(#[source] std::io::Error),
     #[error("cannot listen on {address} ({what})")]
     Listen {
@@ -37,38 +37,39 @@ pub enum ReplicaError {
         #[source]
         source: std::io::Error,
     },
-    #[error("cannot join the cluster at {url}: {problem}")]
-    Join { url: String, problem: String },
+    #[error("cannot join the cluster at {url}: {reason}")]
+    Join { url: String, reason: String },
     #[error(
-        "the data directory {} holds a cluster of replica {replica} alone, but {setting} (hint: to give up its \
-         databases, move the directory away; to keep them, remove that setting, and start the others with --join)",
+        "the data directory {} belongs to a single-replica cluster (replica {replica}), but {setting} (hint: to \
+         discard its databases, move the directory away; to keep them, remove that setting and start the other \
+         replicas with --join)",
         path.display()
     )]
     Alone {
         path: PathBuf,
         replica: ReplicaId,
-        /// What the settings say instead.
+        /// Describes the conflicting setting.
         setting: String,
     },
-    #[error("this replica cannot be a reader: {problem} (hint: {hint})")]
-    Reader { problem: &'static str, hint: &'static str },
-    #[error("the system refused {what}")]
+    #[error("cannot start as a read replica: {reason} (hint: {hint})")]
+    Reader { reason: &'static str, hint: &'static str },
+    #[error("cannot obtain {what} from the operating system")]
     System {
         /// For example "a thread".
         what: &'static str,
         #[source]
         source: std::io::Error,
     },
-    /// A fatal error while the replica ran. The log line has all details.
-    #[error("the replica stopped itself: {0}")]
+    /// A fatal error at run time. The details have been logged.
+    #[error("the replica stopped after a fatal error: {0}")]
     Poisoned(String),
 }
 
-/// Why the applier cannot go on.
+/// An error that stops the applier.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) cause: String,
-    /// Whether the disk has no room. Then the replica starts again in the same process, and waits for room.
+    /// Whether the disk is full. If so, the replica restarts in-process and waits for free space.
     pub(crate) is_full: bool,
 }
 
@@ -84,7 +85,7 @@ impl From<String> for Failure {
     }
 }
 
-/// Writes an error and its causes on one line.
+/// Formats an error and its chain of causes on one line.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -95,19 +96,20 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Translates an I/O error of one of this replica's files for the client.
+/// Converts a local I/O error to an API error.
 pub(crate) fn io_error(error: std::io::Error) -> ApiError {
     match error.kind() {
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            ApiError::new(Code::DiskFull, "this replica's disk is full").with_hint("free space, or ask another replica")
+            ApiError::new(Code::DiskFull, "this replica's disk is full")
+                .with_hint("free up disk space, or use another replica")
         }
         std::io::ErrorKind::FileTooLarge => ApiError::new(Code::TooLarge, error.to_string()),
         _ => {
-            // Nothing was proposed, and another replica may succeed. So the client gets `not-ready` and not `internal`.
-            // The operator finds the error in the log.
-            tracing::error!(%error, "a file of this replica failed");
-            ApiError::new(Code::NotReady, format!("a file of this replica failed: {error}"))
-                .with_hint("ask another replica")
+            // Nothing was proposed and another replica may succeed, so return `not-ready` rather than `internal`. Log
+            // the error for the operator.
+            tracing::error!(%error, "local file I/O failed");
+            ApiError::new(Code::NotReady, format!("file I/O failed on this replica: {error}"))
+                .with_hint("use another replica")
         }
     }
 }

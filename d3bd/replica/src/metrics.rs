@@ -1,17 +1,17 @@
-//! What this process measures about itself. To count is to add to atomics, without locks and memory.
+//! Lock-free, allocation-free metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use d3b::api::history::RequestRate;
 
-/// The upper bounds of the buckets, in microseconds. One more bucket has what is longer.
+/// Bucket upper bounds in microseconds. There is one additional overflow bucket.
 const BOUNDS: [u64; 15] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     10_000_000,
 ];
 
-/// How often something took how long.
+/// A latency histogram.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDS.len() + 1],
@@ -30,13 +30,13 @@ impl Histogram {
         self.nanoseconds.fetch_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    pub fn add_since(&self, began: Instant) {
-        self.add(began.elapsed());
+    pub fn add_since(&self, started_at: Instant) {
+        self.add(started_at.elapsed());
     }
 
-    /// Adds the time until the stopwatch is dropped.
+    /// Returns a guard that records the elapsed time on drop.
     pub(crate) fn stopwatch(&self) -> Stopwatch<'_> {
-        Stopwatch { histogram: self, began: Instant::now() }
+        Stopwatch { histogram: self, started_at: Instant::now() }
     }
 
     pub(crate) fn read(&self) -> HistogramReading {
@@ -44,8 +44,8 @@ impl Histogram {
         HistogramReading { buckets, nanoseconds: self.nanoseconds.load(Relaxed) }
     }
 
-    /// For each bound in seconds, how many durations were at most this long. The last bound is infinite.
-    pub fn cumulated(&self) -> impl Iterator<Item = (f64, u64)> {
+    /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound is infinite.
+    pub fn cumulative_counts(&self) -> impl Iterator<Item = (f64, u64)> {
         let bounds = BOUNDS.iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
         let counts = self.buckets.iter().scan(0, |sum, bucket| {
             *sum += bucket.load(Relaxed);
@@ -54,7 +54,7 @@ impl Histogram {
         bounds.zip(counts)
     }
 
-    /// The sum of all durations, in seconds.
+    /// Returns the sum of all observations in seconds.
     pub fn seconds(&self) -> f64 {
         self.nanoseconds.load(Relaxed) as f64 / 1e9
     }
@@ -68,35 +68,35 @@ impl Default for Histogram {
 
 pub(crate) struct Stopwatch<'h> {
     histogram: &'h Histogram,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Drop for Stopwatch<'_> {
     fn drop(&mut self) {
-        self.histogram.add_since(self.began);
+        self.histogram.add_since(self.started_at);
     }
 }
 
-/// The counts of a histogram at one moment.
+/// A snapshot of a histogram.
 pub(crate) struct HistogramReading {
     buckets: [u64; BOUNDS.len() + 1],
     nanoseconds: u64,
 }
 
 impl HistogramReading {
-    /// What was added in the period since an earlier reading; `None` if nothing was.
+    /// Returns the rate and latency since an earlier snapshot, or `None` if nothing was observed.
     pub(crate) fn rate_since(&self, earlier: &HistogramReading, period: Duration) -> Option<RequestRate> {
         let added: Vec<u64> = self.buckets.iter().zip(earlier.buckets).map(|(now, then)| now - then).collect();
         let count: u64 = added.iter().sum();
         let sum_us = self.nanoseconds.wrapping_sub(earlier.nanoseconds) / 1_000;
         let mean_us = sum_us.checked_div(count)?;
-        // No duration is longer than the sum of all. That makes the estimate better if there are few.
+        // No observation can exceed the sum, which tightens the estimate when there are few.
         let p99_us = percentile_99(&added).min(sum_us);
         Some(RequestRate { per_second: count as f64 / period.as_secs_f64(), mean_us, p99_us })
     }
 }
 
-/// In microseconds. As Prometheus does, it assumes that the durations of a bucket are spread evenly.
+/// Estimates the 99th percentile in microseconds. Like Prometheus, interpolates linearly within a bucket.
 fn percentile_99(buckets: &[u64]) -> u64 {
     let mut rank = (buckets.iter().sum::<u64>() * 99).div_ceil(100);
     let mut lower = 0;
@@ -110,19 +110,19 @@ fn percentile_99(buckets: &[u64]) -> u64 {
     lower
 }
 
-/// The time of a query outside of a transaction, with its wait for fresh data.
+/// Latency of queries outside transactions, including the wait for the consistency level.
 pub(crate) static QUERIES: Histogram = Histogram::new();
-/// The time from the proposal of a write to its outcome.
+/// Latency from proposing a write to its outcome.
 pub(crate) static PROPOSALS: Histogram = Histogram::new();
-/// Writes that were proposed and got no outcome.
+/// Number of proposed writes that did not receive an outcome.
 pub(crate) static PROPOSALS_FAILED: AtomicU64 = AtomicU64::new(0);
-/// The time to write a batch to the log, with its fsync.
+/// Latency of writing a batch to the log, including fsync.
 pub(crate) static LOG_WRITES: Histogram = Histogram::new();
-/// The time to apply a batch of entries.
+/// Latency of applying a batch of entries.
 pub(crate) static APPLIES: Histogram = Histogram::new();
-/// Transactions whose commit was refused because something that they had read was changed.
+/// Number of commits rejected because a concurrent write changed data that the transaction had read.
 pub(crate) static CONFLICTS: AtomicU64 = AtomicU64::new(0);
-/// Databases that are open for writing.
+/// Number of databases open for writing.
 pub(crate) static DATABASES_OPEN: AtomicU64 = AtomicU64::new(0);
 
 #[cfg(test)]
@@ -130,19 +130,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_counts_in_its_bucket_and_in_all_longer_ones() {
+    fn buckets_are_cumulative() {
         let histogram = Histogram::new();
         for microseconds in [1, 100, 101, 20_000_000] {
             histogram.add(Duration::from_micros(microseconds));
         }
-        let counts: Vec<(f64, u64)> = histogram.cumulated().collect();
+        let counts: Vec<(f64, u64)> = histogram.cumulative_counts().collect();
         assert_eq!(counts[..2], [(0.0001, 2), (0.00025, 3)]);
         assert_eq!(counts[14..], [(10.0, 3), (f64::INFINITY, 4)]);
         assert!((histogram.seconds() - 20.000202).abs() < 1e-9);
     }
 
     #[test]
-    fn a_rate_tells_only_of_what_was_added_between_two_readings() {
+    fn rate_covers_only_the_interval_between_readings() {
         let histogram = Histogram::new();
         let rate_of = |durations: &[(u64, u64)]| {
             let before = histogram.read();

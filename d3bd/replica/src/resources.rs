@@ -1,33 +1,33 @@
-//! How many databases the engine may keep open, and how many clients may connect, with the memory and the files of this process.
+//! Derives limits on open databases and client connections from the available memory and file descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// About how much memory an open connection to a small database takes, in bytes.
+/// Approximate memory use of a connection to a small database, in bytes.
 const CONNECTION_BYTES: u64 = 100 << 10;
 
-/// The files of a connection: the database, its write-ahead log and, at most once per database, its checksums.
+/// File descriptors per connection: the database, its WAL, and its checksum file (shared per database).
 const CONNECTION_FILES: u64 = 3;
 
-/// How many files are left for peers, blobs and temporary data, unless the process may open only few.
+/// File descriptors reserved for peers, blobs and temporary files, unless the limit is very low.
 const OTHER_FILES: u64 = 4_096;
 
-/// As many connections are always possible.
+/// Lower bound on the connection limit.
 const CONNECTIONS_MIN: u64 = 64;
 
-/// How many databases may be open for writing, and as many for reads. Half of the process's files are left for clients,
-/// peers and blobs.
+/// Returns how many databases may be open for writing; the same number may be open for reading. Half of the file
+/// descriptors are left for clients, peers and blobs.
 pub(crate) fn connections_max(memory: u64, files: u64) -> usize {
     let possible = (memory / CONNECTION_BYTES).min(files / 2 / CONNECTION_FILES) / 2;
     usize::try_from(possible.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
 }
 
-/// How many connections of clients the files allow: a quarter of the files, or all that the rest of the replica leaves.
+/// Returns the client connection limit: all remaining file descriptors, but at least a quarter of the total.
 pub(crate) fn clients_max(memory: u64, files: u64) -> u64 {
     let of_databases = 2 * CONNECTION_FILES * connections_max(memory, files) as u64;
     files.saturating_sub(of_databases + OTHER_FILES).max(files / 4)
 }
 
-/// Raises the number of files that this process may have open as far as the system allows. Returns that number.
+/// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
 pub(crate) fn raise_file_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_and_files_bound_the_connections() {
+    fn limits_follow_memory_and_file_descriptors() {
         assert_eq!(connections_max(200 << 20, 65_536), 1_024);
         assert_eq!(connections_max(200 << 20, 6_000), 500);
         assert_eq!(connections_max(0, 1_024), 64);

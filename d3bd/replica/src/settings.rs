@@ -1,4 +1,4 @@
-//! The settings of a replica.
+//! Replica settings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,74 +17,73 @@ use crate::net::tls::Certificates;
 #[derive(Debug, Clone)]
 pub struct ReplicaSettings {
     pub id: ReplicaId,
-    /// Whether the operator has set the id. Otherwise it is the default, and a replica that joins a cluster may take
-    /// another one.
+    /// Whether the ID was set explicitly. If not, a joining replica may pick a different one.
     pub id_given: bool,
-    /// Whether an empty data directory is formatted for a reader. A directory keeps the role that it has.
+    /// Whether to format an empty data directory for a read replica. An existing directory keeps its role.
     pub is_reader: bool,
-    /// The URL of any replica of the cluster that this replica should join.
+    /// URL of any member of the cluster to join.
     pub join: Option<String>,
-    /// The token with which it asks to be added, for a cluster that has accounts.
+    /// Token that authorizes the join request, if the cluster has accounts.
     pub join_token: Option<String>,
     pub data_dir: PathBuf,
-    /// The address on which this replica listens for its peers.
+    /// Listen address for peer connections.
     pub peer_listen: SocketAddr,
     /// The peer addresses of all replicas of a new cluster.
     pub replicas: BTreeMap<ReplicaId, String>,
-    /// The peer addresses that the operator has given for this start. They count more than those that the cluster knows.
+    /// Peer addresses set by the operator. They override those in the cluster configuration.
     pub given_addresses: BTreeMap<ReplicaId, String>,
-    /// The secret that all replicas of the cluster share. Without it and without `peer_tls`, no peer can connect.
+    /// The cluster's shared secret. If neither this nor `peer_tls` is set, no peer can connect.
     pub cluster_key: Option<ClusterKey>,
-    /// The certificates for connections between replicas; `None` for plain TCP.
+    /// Certificates for peer connections, or `None` for plain TCP.
     pub peer_tls: Option<Arc<Certificates>>,
     /// How often the leader sends a heartbeat.
     pub heartbeat: Duration,
-    /// The shortest time without a leader after which a replica starts an election.
+    /// Minimum time without a leader before a replica starts an election.
     pub election_timeout: Duration,
-    /// How long the blob store keeps a file to which no row and no entry refers.
+    /// How long the blob store keeps an unreferenced file.
     pub blob_grace: Duration,
-    /// Whether a quarantined replica rebuilds itself without a request of the operator.
+    /// Whether a quarantined replica rebuilds itself automatically.
     pub repair_auto: bool,
-    /// How fast the scrubber reads; 0 switches it off.
+    /// The scrubber's read rate. 0 disables it.
     pub scrub_bytes_per_second: u64,
-    /// The size above which the log is cut, roughly.
+    /// Approximate log size that triggers compaction.
     pub log_retain_bytes: u64,
-    /// The age above which entries are cut from the log, roughly.
+    /// Approximate age after which entries are compacted.
     pub log_retain_age: Duration,
-    /// The limit for all reading and sending of snapshots; 0 for no limit.
+    /// Combined rate limit for reading and sending snapshots. 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
-    /// How much memory open databases may take together, roughly, in bytes.
+    /// Approximate memory budget for all open databases, in bytes.
     pub database_memory: u64,
-    /// Statements that take at least this long are logged; `None` for none.
+    /// Threshold for logging slow statements, or `None` to disable.
     pub slow: Option<Duration>,
     pub backup: Option<BackupSettings>,
     pub media: Option<MediaSettings>,
 }
 
-/// Where large media files go.
+/// Object storage settings for large media files.
 #[derive(Debug, Clone)]
 pub struct MediaSettings {
     pub store: Arc<dyn Bucket>,
     pub cipher: Option<Arc<Cipher>>,
-    /// Smaller files stay on the disks. At least 1.
+    /// Files smaller than this many bytes stay on local disks. At least 1.
     pub size_min: u64,
-    /// How many bytes of larger files this disk keeps once they are safe in the bucket.
+    /// Size of the local cache for files that are safely stored in the bucket.
     pub cache_bytes_max: u64,
-    /// How long the object of a deleted file stays at least.
+    /// Minimum time to keep the object of a deleted file.
     pub keep: Duration,
-    /// How long a signed URL is valid; `None` if clients get none.
+    /// Lifetime of presigned URLs, or `None` to disable them.
     pub signed_urls: Option<Duration>,
 }
 
-/// Where the continuous backup goes.
+/// Continuous backup settings.
 #[derive(Debug, Clone)]
 pub struct BackupSettings {
     pub url: String,
     pub store: Arc<dyn Bucket>,
     pub cipher: Option<Arc<Cipher>>,
-    /// How far back a restore must reach.
+    /// The point-in-time recovery window.
     pub keep: Duration,
-    /// How much of the log is kept at most while the store lacks it.
+    /// Maximum amount of log to retain for entries that have not been uploaded yet.
     pub log_bytes_max: u64,
 }
 
@@ -94,7 +93,7 @@ impl BackupSettings {
     }
 }
 
-/// Whether a text has the form HOST:PORT.
+/// Returns whether `text` has the form `HOST:PORT`.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty() && text.len() < 256);

@@ -1,7 +1,7 @@
-//! Starts and stops a replica: opens its files, and connects its threads and connections with the driver.
+//! Replica startup and shutdown: opens the files, and wires the threads and connections to the driver.
 //!
-//! One thread runs the driver's timers (`event_loop`), one writes the log (`log`), and one applies entries (`apply`).
-//! Tokio's threads exchange messages and files with the peers.
+//! One thread runs the driver's timers (`event_loop`), one writes the log (`log`), and a pool applies entries
+//! (`apply`). Tokio's threads exchange messages and files with peers.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
-use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, ReleaseMark, Repair, Stall, Start};
+use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start, UpgradeMarker};
 use d3b_engine::Engine;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
@@ -21,25 +21,25 @@ use tokio::sync::{mpsc, watch};
 
 use crate::api::open_transactions::{Remote, Transactions};
 use crate::api::{Handle, Parts};
-use crate::apply::crash_marker::{self, Marks};
+use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::BackupState;
 use crate::error::ReplicaError;
-use crate::net::peer::{self, Patience, PeerConfig, PeerEvent, PeerNetwork};
+use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
 use crate::net::service::PeerService;
 use crate::net::tls::Certificates;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
 use crate::settings::ReplicaSettings;
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
-use crate::storage::disk::{Room, is_full, sync_directory};
+use crate::storage::disk::{DiskSpace, is_full, sync_directory};
 use crate::storage::log::{self, LogError};
 use crate::storage::quarantine;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
-use crate::tasks::disk_monitor::{self, Fullness};
+use crate::tasks::disk_monitor::{self, DiskPressure};
 use crate::tasks::event_loop::effects::EffectRunner;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::event_loop::replies::Replies;
@@ -47,53 +47,52 @@ use crate::tasks::event_loop::{self, EventLoop};
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::repair::{Copier, Repairer};
 use crate::tasks::scrub::{self, Scrubber};
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 
-/// How many events may wait for the driver. When the queue is full, clients get `overloaded` and messages of peers are
-/// dropped.
+/// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
 const EVENTS_MAX: usize = 16_384;
-/// How many [`ApplierRequest`](crate::apply::ApplierRequest)s may wait.
+/// Capacity of the [`ApplierRequest`](crate::apply::ApplierRequest) queue.
 const APPLIER_REQUESTS_MAX: usize = 16;
-/// How many connections may wait to be served on which other replicas pass requests of their clients on.
+/// Maximum number of incoming relay connections waiting to be served.
 const RELAYS_MAX: usize = 64;
-/// How long a stopping leader waits for another replica to take over the leadership.
-const HAND_OVER_MAX: Duration = Duration::from_secs(2);
-/// How long a stopping leader waits before it repeats the hand-over.
-const HAND_OVER_AGAIN: Duration = Duration::from_millis(400);
-/// After this long, a stopping replica starts no more WAL checkpoints.
+/// How long a leader that is shutting down waits for another replica to take over.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before retrying the leadership transfer.
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(400);
+/// No further WAL checkpoints are started after this long during shutdown.
 const FINAL_CHECKPOINT_MAX: Duration = Duration::from_secs(1);
 /// How far log time may run ahead of the clocks of a majority, in milliseconds.
 const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
-/// How often a running process takes a new start id. The other replicas recognise a copy of this replica's disk if it
-/// is older than the newest start.
+/// How often a running process renews its start ID. Peers detect a stale copy of this replica's disk by its older start
+/// ID.
 const START_LIFETIME: Ticks = Ticks(600_000);
-/// The most writes in a transaction that stays open after their clients have got answers.
+/// Maximum number of acknowledged writes in a transaction that is kept open for batching.
 const OPEN_ENTRIES_MAX: usize = 256;
 
-/// What the process provides for its replica.
+/// What the hosting process provides to the replica.
 pub struct Host<'a> {
-    /// Runs the connections and file transfers of the replica.
+    /// Runs the replica's connections and file transfers.
     pub runtime: &'a tokio::runtime::Handle,
-    /// The address on which the process serves HTTP. The other replicas learn it and list it for clients.
+    /// The HTTP listen address. Peers learn it and advertise it to clients.
     pub http: SocketAddr,
-    /// The certificates with which it serves HTTPS; `None` for plain HTTP.
+    /// Certificates for HTTPS, or `None` for plain HTTP.
     pub tls: Option<Arc<Certificates>>,
-    /// Called about every second as long as the driver makes progress.
+    /// Called about once per second while the driver is making progress.
     pub alive: fn(),
 }
 
-/// A replica that has opened its files and has not started yet.
+/// A replica that has been opened but not started.
 pub struct OpenReplica {
     settings: ReplicaSettings,
     events: Events,
     stop: Arc<Stop>,
     log: log::OpenLog,
     engine: Engine,
-    /// Why the engine is only a placeholder, if it is.
+    /// The reason why the engine is only a placeholder, if it is one.
     lost_catalogue: Option<String>,
-    marks: Marks,
+    marks: CrashMarker,
     stall: Option<Stall>,
-    release_mark: ReleaseMark,
+    upgrade_marker: UpgradeMarker,
     blobs: BlobStore,
     published: PublishedSnapshot,
     peers: TcpListener,
@@ -111,24 +110,24 @@ pub struct RunningReplica {
     scrubber: Option<JoinHandle<()>>,
 }
 
-/// How a replica ended.
+/// Why a replica stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaEnd {
-    /// The process has stopped the replica.
+    /// The process stopped it.
     Stopped,
-    /// The process must open the replica again, because a snapshot waits for its installation or the replica needs
-    /// another id. Snapshots are only installed at a start, so that there is a single code path that replaces
-    /// databases.
+    /// The process must reopen the replica, to install a snapshot or to pick a new ID. Snapshots are installed only at
+    /// startup, so that a single code path replaces databases.
     Again,
 }
 
 impl OpenReplica {
-    /// Locks and opens the data directory, and listens for peers. If the system chose the port for peers, it is written
-    /// back to `given`, so that the replica gets the same port when it is opened again.
+    /// Locks and opens the data directory, and binds the peer listener. An OS-assigned port is written back to `given`,
+    /// so that reopening uses the same port.
     ///
     /// # Errors
-    /// The data directory is in use, belongs to another replica, or is damaged; the replica cannot listen on its
-    /// address; or the cluster that it should join does not answer.
+    ///
+    /// Fails if the data directory is in use, belongs to another replica or is corrupt, if the listen address cannot be
+    /// bound, or if the cluster to join does not respond.
     pub fn open(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
         log::corruption::check_marker(&given.data_dir)?;
         let opened = OpenReplica::open_files(given);
@@ -156,24 +155,24 @@ impl OpenReplica {
             execution: execution(),
             ..d3b_engine::Options::default()
         };
-        let release_mark = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
+        let upgrade_marker = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
         let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
         let (mut engine, lost_catalogue) =
-            crate::storage::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, release_mark)?;
+            crate::storage::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
         check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
-        let open_marks = || Marks::open(&settings.data_dir, engine.resume_after(), log.last);
-        // On a full disk this small file takes some of the room that was kept for the log.
+        let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
+        // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {
-            let has_room = is_full(&error) && log::Spare::of(&settings.data_dir).release();
-            if has_room { open_marks() } else { Err(error) }
+            let has_space = is_full(&error) && log::Reserve::of(&settings.data_dir).release();
+            if has_space { open_marks() } else { Err(error) }
         });
         let marks = marks.map_err(directory)?;
         engine.set_possibly_applied(marks.deaths().possibly_applied());
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
         let published =
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;
-        // The directories for databases and blobs may be new.
+        // The database and blob directories may have just been created.
         sync_directory(&settings.data_dir).map_err(directory)?;
         let peers = listen("peers", settings.peer_listen)?;
         settings.peer_listen = peers.local_addr().unwrap_or(settings.peer_listen);
@@ -187,17 +186,18 @@ impl OpenReplica {
             lost_catalogue,
             marks,
             stall,
-            release_mark,
+            upgrade_marker,
             blobs,
             published,
             peers,
         })
     }
 
-    /// Starts the threads and connections of the replica.
+    /// Starts the replica's threads and connections.
     ///
     /// # Errors
-    /// The log cannot be read, or the system refuses a thread.
+    ///
+    /// Fails if the log cannot be read or a thread cannot be spawned.
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
         let OpenReplica {
             settings,
@@ -208,7 +208,7 @@ impl OpenReplica {
             lost_catalogue,
             marks,
             stall,
-            release_mark,
+            upgrade_marker,
             blobs,
             published,
             peers,
@@ -229,7 +229,7 @@ impl OpenReplica {
         let is_new = configuration.is_none();
         let bound = peers.local_addr().unwrap_or(settings.peer_listen);
         let bound = crate::net::join::reachable(bound, settings.join.as_deref());
-        // The cluster may know an address of a replica that listens on all.
+        // For a wildcard listener, prefer the address in the cluster configuration.
         let known = configuration.as_ref().and_then(|formed| formed.members.get(&settings.id));
         let known = known.filter(|_| bound.ip().is_unspecified()).map(|member| member.peer.clone());
         let given = settings.given_addresses.get(&settings.id).cloned();
@@ -237,7 +237,7 @@ impl OpenReplica {
         if peer_address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
             tracing::warn!(
                 peers = peer_address,
-                "no other replica can connect to this address: name this replica in --replicas"
+                "other replicas cannot connect to a wildcard address; list this replica's address in --replicas"
             );
         }
         let (cluster, cluster_watch) = watch::channel(configuration.as_ref().map(|formed| formed.cluster));
@@ -245,8 +245,8 @@ impl OpenReplica {
             blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster_watch.clone()));
         }
         let http_address = http_url(host, &peer_address);
-        // All work for snapshots shares this limit.
-        let rate = Arc::new(Rate::new(settings.snapshot_bytes_per_second));
+        // All snapshot work shares this rate limit.
+        let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
         let transactions = Transactions::new(settings.id);
         let copier = Copier {
             data_dir: settings.data_dir.clone(),
@@ -256,7 +256,7 @@ impl OpenReplica {
             busy: OneAtATime::default(),
         };
         let backup = Arc::new(BackupState::new(settings.backup.clone(), reader.clone(), engine.readers()));
-        // Until the leader has told how far the backup is, the whole log stays.
+        // Retain the entire log until the leader has reported the backup's progress.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let history = Arc::default();
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
@@ -276,7 +276,7 @@ impl OpenReplica {
                 tls: settings.peer_tls.clone(),
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
-                patience: Patience::for_elections(settings.election_timeout),
+                timeouts: Timeouts::for_elections(settings.election_timeout),
                 on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup, &history),
                 relays,
             },
@@ -299,7 +299,7 @@ impl OpenReplica {
             settings: core_settings(&settings, disk)?,
             execution: execution(),
             sqlite: d3b_engine::release::own(),
-            release_mark,
+            upgrade_marker,
             joins: settings.join.is_some(),
             replicas: settings.replicas.clone(),
             configuration,
@@ -315,7 +315,7 @@ impl OpenReplica {
                     .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?
                     .or(lost_catalogue.clone())
                     .or_else(|| quarantine::catalogue_regression(engine.resume_after(), base)),
-                // A checksum mismatch proves that this replica is the one at fault.
+                // A checksum mismatch proves that the fault is local.
                 auto: settings.repair_auto || lost_catalogue.is_some(),
             },
             stall,
@@ -333,8 +333,8 @@ impl OpenReplica {
         let marks = Arc::new(marks);
         let watched = reader.clone();
         let retained = settings.log_retain_bytes;
-        let retained = Room::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
-        let fullness = Arc::new(Fullness::new(log.waits()));
+        let retained = DiskSpace::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
+        let disk_pressure = Arc::new(DiskPressure::new(log.waits()));
         let applier = ApplierParts {
             engine,
             has_catalogue: lost_catalogue.is_none(),
@@ -358,8 +358,8 @@ impl OpenReplica {
             events: events.clone(),
             status: status_watch.clone(),
             orders: engine_orders,
-            fullness: Arc::clone(&fullness),
-            spare: log::Spare::of(&settings.data_dir),
+            disk_pressure: Arc::clone(&disk_pressure),
+            spare: log::Reserve::of(&settings.data_dir),
             stop: Arc::clone(&stop),
         };
         let (applier, applier_thread) =
@@ -451,7 +451,7 @@ impl OpenReplica {
             stop: Arc::clone(&stop),
         };
         let watchdog = Watchdog::new(marks, watched);
-        disk_monitor::watch(&settings.data_dir, fullness, events.clone(), Arc::clone(&stop))
+        disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), Arc::clone(&stop))
             .map_err(|source| ReplicaError::System { what: "a thread", source })?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
         let ended = Arc::clone(&stop);
@@ -483,26 +483,25 @@ impl RunningReplica {
         &self.handle
     }
 
-    /// Whether the process should stop the replica, because of a fatal error or to open it again.
+    /// Returns whether the process should stop the replica, after a fatal error or in order to reopen it.
     #[must_use]
-    pub fn must_end(&self) -> bool {
+    pub fn should_stop(&self) -> bool {
         self.stop.asked()
     }
 
-    /// Whether it ends only to start again in the same process.
+    /// Returns whether the replica is stopping only to restart in the same process.
     #[must_use]
-    pub fn starts_again(&self) -> bool {
+    pub fn is_restarting(&self) -> bool {
         self.stop.restart_requested() && self.stop.cause().is_none()
     }
 
-    /// If this replica leads, hands the leadership over before it stops, so that the cluster is not without a leader
-    /// for long. If the other replicas are slow, this one may win the next election itself. Then it repeats the
-    /// hand-over.
+    /// Transfers leadership before shutdown, if this replica is the leader, to minimize the time without one. Retries
+    /// if this replica wins the next election itself because the others are slow.
     pub async fn hand_over(&self) {
-        tracing::info!("stopping: handing over, then draining");
+        tracing::info!("stopping: transferring leadership, then draining requests");
         let me = self.handle.replica();
         let mut status = self.status.clone();
-        let deadline = tokio::time::Instant::now() + HAND_OVER_MAX;
+        let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
         let mut asked = false;
         while tokio::time::Instant::now() < deadline {
             let (leads, others) = {
@@ -511,34 +510,34 @@ impl RunningReplica {
                 (status.phase == Phase::Leader, others)
             };
             if leads && others {
-                asked |= self.events.try_send(Event::HandOver).is_ok();
+                asked |= self.events.try_send(Event::TransferLeadership).is_ok();
             }
-            // If all replicas stop at the same time, no replica is left that could take over.
+            // If all replicas stop at once, none is left to take over.
             if !asked || !others {
                 return;
             }
             let handed_over = status.wait_for(|status| status.leader.is_some_and(|leader| leader != me));
-            if tokio::time::timeout(HAND_OVER_AGAIN, handed_over).await.is_ok() {
+            if tokio::time::timeout(TRANSFER_RETRY_DELAY, handed_over).await.is_ok() {
                 return;
             }
         }
-        tracing::warn!("no other replica took over in {HAND_OVER_MAX:?}");
+        tracing::warn!("leadership transfer timed out after {TRANSFER_TIMEOUT:?}");
     }
 
-    /// Stops the replica. The caller must not send requests any more.
+    /// Stops the replica. The caller must not send any further requests.
     ///
     /// # Errors
-    /// The replica had a fatal error.
+    ///
+    /// Fails if the replica had a fatal error.
     pub fn stop(self) -> Result<ReplicaEnd, ReplicaError> {
         let RunningReplica { data_dir, stop, status, driver, applier: applier_thread, scrubber, .. } = self;
-        // The driver ends first: dropping its effects ends the applier, which syncs the databases.
+        // Stop the driver first. Dropping its effects stops the applier, which syncs the databases.
         stop.ask();
         driver.thread().unpark();
         let event_loop = driver.join().ok().flatten();
         let event_loop = event_loop.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
         let EffectRunner { replies, log, applier, .. } = event_loop.into_effects();
-        // The driver answers no more requests. This wakes the clients that still wait, so that they need not wait for
-        // their deadlines.
+        // Wake the clients that are still waiting on the driver, so that they fail now instead of timing out.
         replies.close();
         if let Some(Err(_)) = scrubber.map(JoinHandle::join) {
             tracing::error!("the scrubber panicked");
@@ -552,14 +551,14 @@ impl RunningReplica {
         log::corruption::check_reports(&data_dir)?;
         match stop.cause() {
             Some(cause) => Err(ReplicaError::Poisoned(cause)),
-            // If it has a cluster now, the cluster has added it after all, and only the answer was lost.
+            // If the replica has a cluster by now, the join succeeded and only the response was lost.
             None if stop.is_id_taken() && status.borrow().cluster.is_none() => {
                 log::forget(&data_dir)?;
-                tracing::info!("restarts with another id");
+                tracing::info!("restarting with a new replica ID");
                 Ok(ReplicaEnd::Again)
             }
             None if stop.restart_requested() => {
-                tracing::info!("restarts");
+                tracing::info!("restarting the replica");
                 Ok(ReplicaEnd::Again)
             }
             None => Ok(ReplicaEnd::Stopped),
@@ -567,7 +566,7 @@ impl RunningReplica {
     }
 }
 
-/// Random bytes of the operating system.
+/// Returns random bytes from the operating system.
 fn random<const N: usize>() -> Result<[u8; N], ReplicaError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| ReplicaError::System {
@@ -581,15 +580,15 @@ fn random_u64() -> Result<u64, ReplicaError> {
     Ok(u64::from_le_bytes(random()?))
 }
 
-/// The newest execution version that this replica applies. In a build with debug assertions, an environment variable
-/// can set another one, because tests of upgrades have no newer build.
+/// Returns the highest execution version that this replica can apply. In builds with debug assertions, upgrade tests
+/// can override it with an environment variable.
 fn execution() -> u32 {
-    let told = if cfg!(debug_assertions) { std::env::var("D3B_TEST_EXECUTION").ok() } else { None };
-    told.and_then(|told| told.parse().ok()).unwrap_or(d3b_engine::EXECUTION)
+    let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_EXECUTION").ok() } else { None };
+    value.and_then(|value| value.parse().ok()).unwrap_or(d3b_engine::EXECUTION)
 }
 
-/// Creates a directory and its missing parents, durably. If a power cut removed the directory, the synced files in it
-/// would be lost too. Other users cannot read it: the data has the passwords' hashes.
+/// Creates a directory and its missing parents durably, since losing the directory in a power failure would lose the
+/// synced files in it. It is private to the user, because the data includes password hashes.
 fn make_directory(path: &Path) -> std::io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -602,42 +601,42 @@ fn make_directory(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Installs a snapshot if one is waiting for that, and opens the log.
+/// Installs a pending snapshot, if any, and opens the log.
 fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Result<log::OpenLog, ReplicaError> {
     let events = events.clone();
     let stop = Arc::clone(stop);
     let on_durable = Box::new(move |result: Result<log::Durable, LogError>| match result {
         Ok(proof) => events.send(Event::Durable(proof)),
-        Err(error) => stop.fatal(format!("the log cannot be written: {error}")),
+        Err(error) => stop.fatal(format!("cannot write the log: {error}")),
     });
     let disk = DiskId(random()?);
     let disk = if settings.is_reader { disk.for_reader() } else { disk };
     let mut locked = log::lock(&settings.data_dir, settings.id, disk)?;
-    // This process has locked the directory now, and has not opened the log or the databases yet.
+    // The directory is now locked, and neither the log nor the databases are in use yet.
     snapshot::install(&mut locked)?;
     Ok(locked.start(on_durable)?)
 }
 
-/// Checks that the log has not lost its end. Such a log looks like a shorter one, and a replica that voted with it
-/// would have forgotten entries that it accepted.
+/// Checks that the log has not been truncated. A replica that voted with a truncated log would have forgotten entries
+/// that it accepted.
 ///
-/// Invariant: only entries that are durable in the log are applied. So a log that ends before `newest`, the newest entry
-/// that this replica has applied, proves the loss. The exception are databases from a snapshot, which may be ahead up to
-/// the slot `opened.snapshot_applied_max`.
+/// Only entries that are durable in the log are applied, so a log that ends before `newest`, the last applied slot, has
+/// lost entries. The exception is databases installed from a snapshot, which may be ahead up to
+/// `opened.snapshot_applied_max`.
 fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
     if newest <= opened.last.max(opened.snapshot_applied_max) || newest.next() <= opened.base {
         return Ok(());
     }
-    let problem = format!(
+    let reason = format!(
         "it ends at slot {}, but this replica has applied slot {newest}, so acknowledged entries are lost",
         opened.last
     );
-    Err(log::corruption::record(data_dir, problem))
+    Err(log::corruption::record(data_dir, reason))
 }
 
-/// Finds the entry that ended earlier processes of this replica, if there is one. The last of them may have applied the
-/// entry just before it died. Then the entry is no obstacle.
-fn find_stall(marks: &Marks, log: &log::LogReader, engine: &mut Engine) -> Result<Option<Stall>, ReplicaError> {
+/// Returns the poison entry that crashed earlier processes, if any. It is ignored if the last of them managed to apply
+/// it before crashing.
+fn find_stall(marks: &CrashMarker, log: &log::LogReader, engine: &mut Engine) -> Result<Option<Stall>, ReplicaError> {
     let Some(stall) = marks.deaths().stall() else { return Ok(None) };
     let records = log.read(stall.slot, stall.slot, 0).map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
     let applied = records.first().map(|record| engine.has_applied(&chosen_entry(record, false))).transpose()?;
@@ -651,13 +650,14 @@ fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Replic
     Ok(listener)
 }
 
-/// Returns a function that gives the current other members.
+/// Returns a function that lists the other current members.
 fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
     let status = status.clone();
     Arc::new(move || status.borrow().others(me))
 }
 
-/// Readers fetch a file when its entry comes, so that an upload shares no bandwidth with them.
+/// Excludes read replicas. They fetch a file when its entry arrives, so that they do not compete with uploads for
+/// bandwidth.
 fn without_readers(all: blobs::Sources, status: watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
     Arc::new(move || all().into_iter().filter(|id| !status.borrow().is_reader(*id)).collect())
 }
@@ -677,8 +677,8 @@ fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::
     })
 }
 
-/// Returns a function that puts the messages of peers into the driver's queue. If the queue is full, it drops them. The
-/// protocol tolerates lost messages.
+/// Returns a callback that queues peer events for the driver. Events are dropped if the queue is full; the protocol
+/// tolerates message loss.
 fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
     let events = events.clone();
     Arc::new(move |event| {
@@ -689,7 +689,7 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
                 let removal = Arc::clone(&removal);
                 return drop(tokio::task::spawn_blocking(move || removal.record()));
             }
-            // Failures are repeated. A success is not, so it must not be dropped.
+            // Failures recur, but a success is reported only once and must not be dropped.
             PeerEvent::Dialed { peer, address, failure: None } => {
                 return events.send(Event::Dialed { peer, address, failure: None });
             }
@@ -709,13 +709,13 @@ fn cluster_key(settings: &ReplicaSettings) -> Result<peer::ClusterKey, ReplicaEr
     }
 }
 
-/// Returns a function that answers requests of peers. A fetch from the published snapshot keeps that longer, and is
-/// sent at the limited rate.
+/// Returns the handler for peers' HTTP streams. Fetches from the published snapshot extend its lifetime and are
+/// rate-limited.
 fn peer_service(
     blobs: &BlobStore,
     transactions: &Arc<Transactions>,
     published: &PublishedSnapshot,
-    rate: &Arc<Rate>,
+    rate: &Arc<RateLimiter>,
     copier: Copier,
     backup: &Arc<BackupState>,
     history: &Arc<crate::tasks::history::SampleRing>,
@@ -735,8 +735,7 @@ fn peer_service(
     Arc::new(move |stream| Box::pin(service.clone().serve(stream)))
 }
 
-/// The URL at which clients reach this replica. If it serves HTTP on all addresses, the host is that of its address for
-/// peers, which they reach too.
+/// Returns the URL to advertise to clients. For a wildcard HTTP listener, the host is taken from the peer address.
 fn http_url(host: &Host<'_>, peer_address: &str) -> String {
     let scheme = if host.tls.is_some() { "https" } else { "http" };
     match peer_address.rsplit_once(':') {
@@ -745,7 +744,7 @@ fn http_url(host: &Host<'_>, peer_address: &str) -> String {
     }
 }
 
-/// Returns a function that opens a stream to a peer, over which this replica fetches blobs.
+/// Returns a function that opens an HTTP stream to a peer.
 fn connect(peers: &PeerNetwork) -> blobs::Connect {
     let peers = peers.clone();
     Arc::new(move |replica| {
@@ -759,7 +758,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_are_created_with_their_parents() {
+    fn creates_missing_parent_directories() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a/b/c");
         make_directory(&path).unwrap();

@@ -1,4 +1,4 @@
-//! A backup contains everything that was acknowledged. A restore into an empty cluster is complete, or changes nothing.
+//! Backup archives contain all acknowledged writes, and restoring one into an empty cluster is atomic.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -18,23 +18,23 @@ fn run(cluster: &Cluster, words: &[&str]) -> Output {
 }
 
 fn run_at(cluster: &Cluster, ids: &[u32], words: &[&str]) -> Output {
-    cluster.d3bctl_at(ids).args(words).output().expect("d3bctl can be run")
+    cluster.d3bctl_at(ids).args(words).output().expect("failed to run d3bctl")
 }
 
 #[track_caller]
 fn check_exit(output: &Output, code: i32) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{said}{}", String::from_utf8_lossy(&output.stdout));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{stderr}{}", String::from_utf8_lossy(&output.stdout));
 }
 
-/// A directory for archives. A test drops its first cluster before it starts the next one: only a few clusters may run
-/// at once, and tests that wait for each other would never end.
-fn place() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary directory")
+/// A directory for archives that outlives the cluster. Tests must drop one cluster before starting the next: the number
+/// of concurrent clusters is limited, so holding two could deadlock.
+fn archive_directory() -> tempfile::TempDir {
+    tempfile::tempdir().expect("failed to create temp directory")
 }
 
-fn back_up(cluster: &Cluster, place: &tempfile::TempDir, name: &str) -> PathBuf {
-    let path = place.path().join(name);
+fn back_up(cluster: &Cluster, directory: &tempfile::TempDir, name: &str) -> PathBuf {
+    let path = directory.path().join(name);
     check_exit(&run(cluster, &["backup", &path.display().to_string()]), 0);
     path
 }
@@ -42,11 +42,11 @@ fn back_up(cluster: &Cluster, place: &tempfile::TempDir, name: &str) -> PathBuf 
 fn restore(cluster: &Cluster, words: &[&str]) -> Restore {
     let output = run(cluster, &[&["-o", "json", "restore"], words].concat());
     check_exit(&output, 0);
-    serde_json::from_slice(&output.stdout).expect("the answer is JSON")
+    serde_json::from_slice(&output.stdout).expect("invalid JSON output")
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a path that is text")
+    path.to_str().expect("path is not UTF-8")
 }
 
 fn insert(cluster: &Cluster, id: u32, db: &str, key: &str, value: i64) -> TestResponse {
@@ -59,10 +59,10 @@ fn count(cluster: &Cluster, db: &str) -> i64 {
 }
 
 fn count_at(cluster: &Cluster, id: u32, db: &str) -> i64 {
-    cluster.replica(id).value(db, "SELECT count(*) FROM t").as_i64().expect("a count")
+    cluster.replica(id).value(db, "SELECT count(*) FROM t").as_i64().expect("expected a count")
 }
 
-/// A cluster with the databases `shop` and `ledger`, and a media file. `ledger` has a table `t`.
+/// Starts a cluster with a media file and the databases `shop` and `ledger`, which has a table `t`.
 fn filled() -> (Cluster, Vec<u8>) {
     let cluster = Cluster::start();
     cluster.replica(1).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
@@ -73,8 +73,8 @@ fn filled() -> (Cluster, Vec<u8>) {
 }
 
 #[test]
-fn what_was_acknowledged_before_a_backup_began_is_in_it() {
-    let place = place();
+fn backup_contains_all_previously_acknowledged_writes() {
+    let directory = archive_directory();
     let (cluster, film) = filled();
     let stop = AtomicBool::new(false);
     let acknowledged: Mutex<Vec<i64>> = Mutex::default();
@@ -89,15 +89,15 @@ fn what_was_acknowledged_before_a_backup_began_is_in_it() {
                         break;
                     }
                     let value = writer * 1_000_000 + number;
-                    let id = u32::try_from(writer).expect("small") + 1;
+                    let id = u32::try_from(writer).expect("value out of range") + 1;
                     insert(cluster, id, "ledger", &format!("key-{value}"), value).expect(200);
-                    acknowledged.lock().expect("no panic").push(value);
+                    acknowledged.lock().expect("a thread panicked").push(value);
                 }
             });
         }
-        wait_until("the writers are at work", || acknowledged.lock().expect("no panic").len() > 50);
-        let before = acknowledged.lock().expect("no panic").clone();
-        let path = back_up(&cluster, &place, "all.d3b");
+        wait_until("the writers have made progress", || acknowledged.lock().expect("a thread panicked").len() > 50);
+        let before = acknowledged.lock().expect("a thread panicked").clone();
+        let path = back_up(&cluster, &directory, "all.d3b");
         stop.store(true, Ordering::Relaxed);
         (before, path)
     });
@@ -109,7 +109,7 @@ fn what_was_acknowledged_before_a_backup_began_is_in_it() {
     let restored = restore(&fresh, &[text(&path)]);
     assert_eq!((restored.databases, restored.media), (2, 1));
     let rows = fresh.replica(3).run("ledger", "SELECT x FROM t");
-    let rows: Vec<i64> = rows.as_array().expect("rows").iter().filter_map(|row| row[0].as_i64()).collect();
+    let rows: Vec<i64> = rows.as_array().expect("expected rows").iter().filter_map(|row| row[0].as_i64()).collect();
     let missing: Vec<_> = before.iter().filter(|value| !rows.contains(value)).collect();
     assert!(missing.is_empty(), "{missing:?} of {} are missing", before.len());
     for id in fresh.ids() {
@@ -117,27 +117,27 @@ fn what_was_acknowledged_before_a_backup_began_is_in_it() {
         assert!(fresh.replica(id).get("/v1/db/shop/media/film.mp4").expect(200).body == film);
         fresh.replica(id).wait_for_blob(&Digest::of(&film));
     }
-    // A repeated request gets its old answer, and changes nothing.
-    let there = fresh.replica(1).value("ledger", "SELECT count(*) FROM t");
+    // A retried request returns its stored result and changes nothing.
+    let found = fresh.replica(1).value("ledger", "SELECT count(*) FROM t");
     let again = insert(&fresh, 1, "ledger", &format!("key-{}", before[7]), before[7]).expect(200);
     assert_eq!(again.text(), known);
-    assert_eq!(fresh.replica(1).value("ledger", "SELECT count(*) FROM t"), there);
+    assert_eq!(fresh.replica(1).value("ledger", "SELECT count(*) FROM t"), found);
     insert(&fresh, 2, "ledger", "a new key", -1).expect(200);
     fresh.assert_same_everywhere();
 }
 
 #[test]
-fn a_restore_never_replaces_existing_data() {
-    let place = place();
+fn restore_never_overwrites_existing_data() {
+    let directory = archive_directory();
     let (cluster, _) = filled();
-    let path = back_up(&cluster, &place, "all.d3b");
+    let path = back_up(&cluster, &directory, "all.d3b");
     let output = run(&cluster, &["restore", text(&path)]);
     check_exit(&output, 6);
     assert!(String::from_utf8_lossy(&output.stderr).contains("not empty"));
     let url = cluster.replica(2).url("/v1/restore");
     cluster.http.send("POST", &url, &[], &b"never read"[..]).expect_error(Code::Exists);
     assert_eq!(cluster.replica(1).databases().len(), 2);
-    // Without databases the cluster accepts a restore. A repeated restore with the same key changes nothing.
+    // A cluster without databases accepts a restore. Retrying it with the same key changes nothing.
     for db in ["shop", "ledger"] {
         cluster.replica(1).delete(&format!("/v1/db/{db}")).expect(200);
     }
@@ -148,16 +148,16 @@ fn a_restore_never_replaces_existing_data() {
 }
 
 #[test]
-fn damaged_archives_are_refused_and_leave_no_files() {
-    let place = place();
+fn rejects_corrupt_archives_and_cleans_up() {
+    let directory = archive_directory();
     let (cluster, film) = filled();
-    let path = back_up(&cluster, &place, "all.d3b");
+    let path = back_up(&cluster, &directory, "all.d3b");
     drop(cluster);
-    let whole = std::fs::read(&path).expect("the archive");
+    let whole = std::fs::read(&path).expect("failed to read archive");
     let fresh = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let bad = fresh.directory().join("bad.d3b");
     let check = |bytes: &[u8], code: i32| {
-        std::fs::write(&bad, bytes).expect("a file can be written");
+        std::fs::write(&bad, bytes).expect("failed to write file");
         check_exit(&run(&fresh, &["backup", "--verify", text(&bad)]), code);
         check_exit(&run(&fresh, &["restore", text(&bad)]), code);
         assert!(fresh.replica(1).databases().is_empty());
@@ -176,7 +176,7 @@ fn damaged_archives_are_refused_and_leave_no_files() {
         assert!(left.is_empty(), "{left:?}");
         assert!(!fresh.replica(id).blob(&Digest::of(&film)).exists());
     }
-    std::fs::write(&bad, [whole.as_slice(), b"more"].concat()).expect("a file can be written");
+    std::fs::write(&bad, [whole.as_slice(), b"more"].concat()).expect("failed to write file");
     check_exit(&run(&fresh, &["backup", "--verify", text(&bad)]), 9);
     check_exit(&run(&fresh, &["restore", text(&bad)]), 1);
     check_exit(&run(&fresh, &["restore", text(&fresh.replica(1).data_dir.join("log.sqlite3"))]), 1);
@@ -185,14 +185,14 @@ fn damaged_archives_are_refused_and_leave_no_files() {
 }
 
 #[test]
-fn a_slot_between_two_backups_is_restored_with_the_log_of_the_second() {
-    let place = place();
+fn restores_slot_between_backups_from_later_log() {
+    let directory = archive_directory();
     let (cluster, film) = filled();
-    let first = back_up(&cluster, &place, "first.d3b");
+    let first = back_up(&cluster, &directory, "first.d3b");
     let mut slots = Vec::new();
     for value in 0..10_i64 {
-        let answer: Value = insert(&cluster, 1, "ledger", &format!("key-{value}"), value).expect(200).json();
-        slots.push(answer["slot"].as_u64().expect("a slot"));
+        let response: Value = insert(&cluster, 1, "ledger", &format!("key-{value}"), value).expect(200).json();
+        slots.push(response["slot"].as_u64().expect("expected a slot"));
     }
     cluster
         .replica(3)
@@ -200,8 +200,8 @@ fn a_slot_between_two_backups_is_restored_with_the_log_of_the_second() {
         .expect(201);
     let dropped = cluster.replica(2).delete("/v1/db/shop").expect(200).slot();
     let time = cluster.replica(1).get(&format!("/v1/log/{}", slots[4])).expect(200).json::<Value>();
-    let time = time["time"].as_str().expect("a time").to_owned();
-    let second = back_up(&cluster, &place, "second.d3b");
+    let time = time["time"].as_str().expect("expected a time").to_owned();
+    let second = back_up(&cluster, &directory, "second.d3b");
     drop(cluster);
 
     let slot = slots[6].to_string();
@@ -209,14 +209,14 @@ fn a_slot_between_two_backups_is_restored_with_the_log_of_the_second() {
     // The first backup alone does not reach that slot.
     let output = run(&fresh, &["restore", text(&first), "--to-slot", &slot]);
     check_exit(&output, 1);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("reaches from slot"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("covers slots"));
     let output = run(&fresh, &["restore", text(&first), "--to-time", &time]);
     check_exit(&output, 1);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("the archive reaches from"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the archive covers"));
     let restored = restore(&fresh, &[text(&first), "--to-slot", &slot, "--log", text(&second)]);
     assert_eq!(restored.restored_slot, slots[6]);
     assert_eq!(count(&fresh, "ledger"), 7);
-    // After a linearizable read the replica knows the file.
+    // The linearizable read catches the replica up, so that it finds the file.
     assert_eq!(fresh.replica(3).databases().len(), 2);
     assert!(fresh.replica(3).get("/v1/db/shop/media/film.mp4").expect(200).body == film);
     fresh.assert_same_everywhere();
@@ -228,7 +228,7 @@ fn a_slot_between_two_backups_is_restored_with_the_log_of_the_second() {
     assert_eq!(count(&fresh, "ledger"), 5);
     drop(fresh);
 
-    // The slot before `shop` was deleted. By then the database `late` existed.
+    // Restore to the slot before `shop` was deleted, when `late` already existed.
     let fresh = Cluster::start();
     restore(&fresh, &[text(&first), "--to-slot", &(dropped - 1).to_string(), "--log", text(&second)]);
     let mut names: Vec<String> = fresh.replica(2).databases().into_iter().map(|info| info.name).collect();
@@ -240,32 +240,32 @@ fn a_slot_between_two_backups_is_restored_with_the_log_of_the_second() {
 /// The log time of a slot.
 fn time_of(cluster: &Cluster, slot: u64) -> String {
     let entry = cluster.replica(1).get(&format!("/v1/log/{slot}")).expect(200).json::<Value>();
-    entry["time"].as_str().expect("a time").to_owned()
+    entry["time"].as_str().expect("expected a time").to_owned()
 }
 
-/// Waits until the clock says a later time, and returns that.
+/// Waits until the wall clock is past `time` and returns the current time.
 fn later_than(time: &str) -> String {
-    let clock = rusqlite::Connection::open_in_memory().expect("a connection");
+    let clock = rusqlite::Connection::open_in_memory().expect("connection failed");
     let now = || clock.query_row("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', 'now')", [], |row| row.get::<_, String>(0));
-    wait_until("the clock goes on", || now().expect("a time").as_str() > time);
-    now().expect("a time")
+    wait_until("the clock advances", || now().expect("expected a time").as_str() > time);
+    now().expect("expected a time")
 }
 
-/// What was deleted by mistake as the first write after a backup comes back. No entry of the log is near the wanted moment.
+/// Undoes an accidental delete that was the first write after a backup, when no log entry is near the target time.
 #[test]
-fn a_moment_between_two_writes_can_be_restored() {
-    let place = place();
+fn restores_point_in_time_between_writes() {
+    let directory = archive_directory();
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
     let written = insert(&cluster, 1, "ledger", "one", 1).expect(200).slot();
-    let first = back_up(&cluster, &place, "first.d3b");
+    let first = back_up(&cluster, &directory, "first.d3b");
     let oldest = time_of(&cluster, written);
     let between = later_than(&oldest);
     later_than(&between);
     let mistake = cluster.replica(1).try_sql("ledger", "DELETE FROM t", json!([])).expect(200).slot();
-    let second = back_up(&cluster, &place, "second.d3b");
+    let second = back_up(&cluster, &directory, "second.d3b");
     let rest = later_than(&time_of(&cluster, mistake));
-    let third = back_up(&cluster, &place, "third.d3b");
+    let third = back_up(&cluster, &directory, "third.d3b");
     drop(cluster);
 
     let fresh = Cluster::with(ClusterOptions::replicas(1));
@@ -286,32 +286,36 @@ fn a_moment_between_two_writes_can_be_restored() {
     {
         let output = run(&fresh, &[&["restore"], &archives[..], &point].concat());
         check_exit(&output, 1);
-        assert!(String::from_utf8_lossy(&output.stderr).contains("the archive reaches from"), "{point:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("the archive covers"), "{point:?}");
     }
 }
 
-/// A full-text index may lag behind its table, says the manual of SQLite, whose own check calls that malformed.
+/// SQLite's documentation allows a full-text index to lag behind its table, but its integrity check reports that as
+/// malformed.
 #[test]
-fn a_database_that_sqlite_complains_about_is_served_backed_up_restored_and_rebuilt() {
-    let place = place();
+fn database_failing_integrity_check_stays_usable() {
+    let directory = archive_directory();
     let mut cluster = Cluster::with(with_fast_scrubber());
     cluster.create_with("wiki", "t(id INTEGER PRIMARY KEY, x)");
     cluster.replica(1).run("wiki", "CREATE VIRTUAL TABLE f USING fts4(content='t', x)");
     cluster.replica(1).run("wiki", "INSERT INTO t VALUES(1, 'one')");
     cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
-    let complains = |cluster: &Cluster, id| cluster.replica(id).cluster_info().complaints.contains_key("wiki");
+    let has_integrity_error =
+        |cluster: &Cluster, id| cluster.replica(id).cluster_info().complaints.contains_key("wiki");
     for id in cluster.ids() {
-        wait_until("the scrubber finds it", || complains(&cluster, id));
+        wait_until("the scrubber reports the database", || has_integrity_error(&cluster, id));
     }
     let shown = run(&cluster, &["-o", "table", "info", "wiki"]);
     assert!(String::from_utf8_lossy(&shown.stdout).contains("VALUES('rebuild')"), "{shown:?}");
     let shown = run(&cluster, &["cluster", "status"]);
-    assert!(String::from_utf8_lossy(&shown.stderr).contains("SQLite complains about database wiki"), "{shown:?}");
-    let path = back_up(&cluster, &place, "all.d3b");
+    assert!(String::from_utf8_lossy(&shown.stderr).contains("integrity check failed for database wiki"), "{shown:?}");
+    let path = back_up(&cluster, &directory, "all.d3b");
     // A replica can be rebuilt from the others.
     let rebuilt = cluster.follower();
     cluster.replica(rebuilt).post("/v1/admin/rebuild?force=true", &json!({})).expect(202);
-    wait_until("it has a snapshot", || cluster.replica(rebuilt).said().contains("installed a snapshot"));
+    wait_until("the replica has installed a snapshot", || {
+        cluster.replica(rebuilt).output().contains("installed a snapshot")
+    });
     cluster.replica_mut(rebuilt).wait_ready();
     for id in cluster.ids() {
         assert_eq!(count_at(&cluster, id, "wiki"), 1);
@@ -320,7 +324,7 @@ fn a_database_that_sqlite_complains_about_is_served_backed_up_restored_and_rebui
     cluster.assert_same_everywhere();
     cluster.replica(2).run("wiki", "INSERT INTO f(f) VALUES('rebuild')");
     for id in cluster.ids() {
-        wait_until("SQLite is content", || !complains(&cluster, id));
+        wait_until("the integrity check passes", || !has_integrity_error(&cluster, id));
     }
     drop(cluster);
 
@@ -330,10 +334,10 @@ fn a_database_that_sqlite_complains_about_is_served_backed_up_restored_and_rebui
     assert_eq!(count(&fresh, "wiki"), 1);
 }
 
-/// The pages of two databases are lost on all replicas: of `odd` those of a table, of `gone` all.
+/// Corrupts two databases on all replicas: one table's page in `odd`, and every page in `gone`.
 #[test]
-fn what_is_damaged_everywhere_keeps_no_other_database_out() {
-    let place = place();
+fn corrupt_database_does_not_block_backup_of_others() {
+    let directory = archive_directory();
     let mut cluster = Cluster::with(with_fast_scrubber());
     for db in ["odd", "gone", "ledger"] {
         cluster.create_with(db, "t(x)");
@@ -341,38 +345,43 @@ fn what_is_damaged_everywhere_keeps_no_other_database_out() {
     }
     cluster.assert_same_everywhere();
     let file_id = |db: &str| cluster.replica(1).get(&format!("/v1/db/{db}")).expect(200).json::<Value>()["id"].clone();
-    let ids = ["odd", "gone"].map(|db| file_id(db).as_str().expect("an id").to_owned());
+    let ids = ["odd", "gone"].map(|db| file_id(db).as_str().expect("expected an ID").to_owned());
     for id in cluster.ids() {
         cluster.replica_mut(id).stop();
         for (number, database) in ids.iter().enumerate() {
             let file = cluster.replica(id).database_file(database);
-            let connection = rusqlite::Connection::open(&file).expect("a database");
+            let connection = rusqlite::Connection::open(&file).expect("database operation failed");
             let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'big'";
-            let root: usize = connection.query_row(root, [], |row| row.get(0)).expect("the table");
-            connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).expect("it is not in use");
+            let root: usize = connection.query_row(root, [], |row| row.get(0)).expect("table not found");
+            connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).expect("checkpoint failed");
             drop(connection);
-            let mut bytes = std::fs::read(&file).expect("the file");
+            let mut bytes = std::fs::read(&file).expect("failed to read file");
             let lost = if number == 0 { (root - 1) * 4096..root * 4096 } else { 0..bytes.len() };
             bytes[lost].fill(0xa5);
-            std::fs::write(&file, bytes).expect("the file can be written");
+            std::fs::write(&file, bytes).expect("failed to write file");
             d3b_tests::replica::reseal(&file);
         }
     }
     cluster.start_all();
     for id in cluster.ids() {
-        wait_until("the scrubber finds the damage", || cluster.replica(id).cluster_info().complaints.len() == 2);
-        assert_eq!(count_at(&cluster, id, "odd"), 0, "what is left of it is served");
+        wait_until("the scrubber detects the corruption", || cluster.replica(id).cluster_info().complaints.len() == 2);
+        assert_eq!(count_at(&cluster, id, "odd"), 0, "the intact part should still be served");
         assert_eq!(count_at(&cluster, id, "ledger"), 0);
     }
-    let path = place.path().join("most.d3b");
+    let path = directory.path().join("most.d3b");
     let output = run(&cluster, &["backup", text(&path)]);
     check_exit(&output, 9);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("database odd is damaged, and was copied") && said.contains("gone is left out"), "{said}");
-    // A replica can be rebuilt all the same.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.contains("database odd is corrupt and was copied") && stderr.contains("gone was omitted"),
+        "{stderr}"
+    );
+    // A replica can still be rebuilt.
     let rebuilt = cluster.follower();
     cluster.replica(rebuilt).post("/v1/admin/rebuild?force=true", &json!({})).expect(202);
-    wait_until("it has a snapshot", || cluster.replica(rebuilt).said().contains("installed a snapshot"));
+    wait_until("the replica has installed a snapshot", || {
+        cluster.replica(rebuilt).output().contains("installed a snapshot")
+    });
     cluster.replica_mut(rebuilt).wait_ready();
     assert_eq!(count_at(&cluster, rebuilt, "ledger"), 0);
     cluster.replica(rebuilt).try_sql("gone", "SELECT 1 FROM t", json!([])).expect_error(Code::DatabaseFenced);
@@ -381,20 +390,20 @@ fn what_is_damaged_everywhere_keeps_no_other_database_out() {
     let fresh = Cluster::start();
     let output = run(&fresh, &["-o", "json", "restore", text(&path)]);
     check_exit(&output, 9);
-    let restored: Restore = serde_json::from_slice(&output.stdout).expect("the answer is JSON");
+    let restored: Restore = serde_json::from_slice(&output.stdout).expect("invalid JSON output");
     assert_eq!((restored.databases, restored.left_out.len(), &*restored.left_out[0].name), (2, 1, "gone"));
     assert_eq!((count(&fresh, "odd"), count(&fresh, "ledger")), (0, 0));
 }
 
-/// The leader receives the archive and is killed. Then the restore is complete, or has changed nothing and can be
-/// repeated.
+/// Kills the leader while it receives the archive. The restore must either complete, or change nothing and be
+/// retryable.
 #[test]
-fn a_restore_whose_leader_is_killed_is_complete_or_changes_nothing() {
-    let place = place();
+fn restore_is_atomic_across_leader_failure() {
+    let directory = archive_directory();
     let (cluster, film) = filled();
     let large = Noise::new(12, 40_000_000).bytes();
     cluster.replica(1).put("/v1/db/shop/media/large", &large).expect(201);
-    let path = back_up(&cluster, &place, "all.d3b");
+    let path = back_up(&cluster, &directory, "all.d3b");
     drop(cluster);
 
     let mut fresh = Cluster::start();
@@ -406,21 +415,21 @@ fn a_restore_whose_leader_is_killed_is_complete_or_changes_nothing() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("d3bctl can be run");
+        .expect("failed to run d3bctl");
     wait_until("the leader unpacks the archive", || {
         let files = fresh.replica(leader).files();
         let unpacked = files.iter().any(|path| path.to_string_lossy().contains("restore-"));
-        unpacked || child.try_wait().expect("a child of ours").is_some()
+        unpacked || child.try_wait().expect("failed to wait for child process").is_some()
     });
     fresh.replica_mut(leader).kill();
-    let first = child.wait_with_output().expect("d3bctl ends");
+    let first = child.wait_with_output().expect("failed to wait for d3bctl");
     let live = fresh.live();
     fresh.leader_among(&live);
-    let there = fresh.replica(live[0]).databases().len();
-    assert!(there == 0 || there == 2, "a part was restored: {there} databases");
-    assert!(!first.status.success() || there == 2, "d3bctl reported success, but the data is missing");
+    let found = fresh.replica(live[0]).databases().len();
+    assert!(found == 0 || found == 2, "partial restore: {found} databases");
+    assert!(!first.status.success() || found == 2, "d3bctl reported success, but the data is missing");
     let again = run_at(&fresh, &live, &["restore", text(&path)]);
-    check_exit(&again, if there == 0 { 0 } else { 6 });
+    check_exit(&again, if found == 0 { 0 } else { 6 });
     fresh.replica_mut(leader).start_ready();
     for id in fresh.ids() {
         assert_eq!(fresh.replica(id).databases().len(), 2);
@@ -432,11 +441,11 @@ fn a_restore_whose_leader_is_killed_is_complete_or_changes_nothing() {
 }
 
 #[test]
-fn a_replica_that_was_down_during_a_restore_catches_up() {
-    let place = place();
+fn replica_down_during_restore_catches_up() {
+    let directory = archive_directory();
     let (cluster, film) = filled();
     insert(&cluster, 1, "ledger", "before it", 1).expect(200);
-    let path = back_up(&cluster, &place, "all.d3b");
+    let path = back_up(&cluster, &directory, "all.d3b");
     drop(cluster);
     let mut fresh = Cluster::start();
     let away = fresh.follower();

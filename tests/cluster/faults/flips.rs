@@ -1,4 +1,4 @@
-//! Flipped bits in the files of one replica: no client sees a wrong value, no backup contains one, and the replica heals or stops.
+//! Bit flips in one replica's files must never reach a client or a backup, and the replica must repair itself or stop.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -25,7 +25,7 @@ fn rows(count: u64) -> String {
     (0..count).map(row).collect()
 }
 
-/// The results that clients received.
+/// The data that clients have had acknowledged.
 #[derive(Clone)]
 struct Acknowledged {
     busy_rows: u64,
@@ -33,7 +33,7 @@ struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Creates the database `idle`, whose rows are all in its main file, with a media file; and the empty database `busy`.
+    /// Creates the database `idle`, with all rows in its main file and one media file, and the empty database `busy`.
     fn create(cluster: &Cluster) -> Acknowledged {
         let inserts: String = (0..IDLE_ROWS).map(|n| format!("INSERT INTO t VALUES('{}');", row(n))).collect();
         let file = database_bytes(&format!("BEGIN; CREATE TABLE t(x); {inserts} COMMIT"));
@@ -56,7 +56,7 @@ impl Acknowledged {
         }
     }
 
-    /// Reads everything. Panics on a wrong value. Returns whether all reads succeeded.
+    /// Reads everything and panics on a wrong value. Returns whether all reads succeeded.
     #[track_caller]
     fn check(&self, cluster: &Cluster, id: u32) -> bool {
         let replica = cluster.replica(id);
@@ -89,11 +89,11 @@ fn flip(path: &Path, at: usize, bit: u64) {
     let Ok(file) = File::options().read(true).write(true).open(path) else { return };
     let mut byte = [0];
     if file.read_exact_at(&mut byte, at as u64).is_ok() {
-        file.write_all_at(&[byte[0] ^ 1 << bit], at as u64).expect("a writable file");
+        file.write_all_at(&[byte[0] ^ 1 << bit], at as u64).expect("failed to write file");
     }
 }
 
-/// Flips a random bit in a random one of the files. Zeros at the end of a file are only preallocated.
+/// Flips a random bit in a random file, excluding preallocated trailing zeros.
 fn flip_any(random: &mut Random, files: impl Iterator<Item = PathBuf>) {
     let used = |path: PathBuf| Some((fs::read(&path).ok()?.iter().rposition(|byte| *byte != 0)? + 1, path));
     let files: Vec<_> = files.filter_map(used).collect();
@@ -101,10 +101,14 @@ fn flip_any(random: &mut Random, files: impl Iterator<Item = PathBuf>) {
     flip(path, random.below(*length as u64) as usize, random.below(8));
 }
 
-/// Flips a bit in the last occurrence of a text.
+/// Flips a bit in the last occurrence of `text`.
 fn flip_text(path: &Path, text: &str) {
-    let bytes = fs::read(path).expect("a file of the replica");
-    flip(path, bytes.windows(text.len()).rposition(|window| window == text.as_bytes()).expect("the text") + 1, 0);
+    let bytes = fs::read(path).expect("failed to read file");
+    flip(
+        path,
+        bytes.windows(text.len()).rposition(|window| window == text.as_bytes()).expect("string not found") + 1,
+        0,
+    );
 }
 
 fn is_log(path: &Path) -> bool {
@@ -123,31 +127,31 @@ fn with_scrubber() -> ClusterOptions {
 #[track_caller]
 fn wait_for_corrupt_log(cluster: &mut Cluster, id: u32) {
     let replica = cluster.replica_mut(id);
-    assert!(replica.wait_for_end().code().is_some_and(|code| code != 0), "{}", replica.said());
-    let said = replica.said();
-    assert!(said.contains("the log is corrupt") && !said.contains("panicked"), "{said}");
+    assert!(replica.wait_for_exit().code().is_some_and(|code| code != 0), "{}", replica.output());
+    let printed = replica.output();
+    assert!(printed.contains("the log is corrupt:") && !printed.contains("panicked"), "{printed}");
 }
 
-/// `D3B_FAULTS_MINUTES` repeats it with fresh seeds.
+/// Set `D3B_FAULTS_MINUTES` to repeat this test with new seeds.
 #[test]
-fn random_flips_under_load_reach_no_client_and_no_backup() {
+fn random_flips_never_reach_clients_or_backups() {
     with_seeds(|random| {
-        let archives = tempfile::tempdir().expect("a temporary directory");
+        let archives = tempfile::tempdir().expect("failed to create temp directory");
         let mut cluster = Cluster::with(with_scrubber());
-        let mut told = Acknowledged::create(&cluster);
+        let mut acknowledged = Acknowledged::create(&cluster);
         let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         let victim = *random.pick(&cluster.ids());
         let healthy = cluster.ids_except(victim)[0];
         let idle = file_of(&cluster, victim, "idle");
-        let film = cluster.replica(victim).blob(&Digest::of(&told.film));
+        let film = cluster.replica(victim).blob(&Digest::of(&acknowledged.film));
         let mut backups = Vec::new();
         for round in 0..4 {
-            told.write(&cluster, healthy);
+            acknowledged.write(&cluster, healthy);
             let is_running = round % 2 == 0;
             if !is_running {
                 cluster.replica_mut(victim).kill();
             }
-            // Many random flips hit unused bytes, so each round also hits a file that is in use from end to end.
+            // Many random flips hit unused bytes, so each round also targets a file with no unused space.
             flip_any(random, [idle.clone(), film.clone()].into_iter());
             for _ in 0..2 {
                 flip_any(random, cluster.replica(victim).files().into_iter().filter(|path| !is_log(path)));
@@ -155,20 +159,22 @@ fn random_flips_under_load_reach_no_client_and_no_backup() {
             if !is_running {
                 cluster.replica_mut(victim).start();
             }
-            told.check(&cluster, victim);
+            acknowledged.check(&cluster, victim);
             let archive = archives.path().join(round.to_string());
-            let back_up = || cluster.d3bctl_at(&[victim]).arg("backup").arg(&archive).output().expect("d3bctl");
+            let back_up =
+                || cluster.d3bctl_at(&[victim]).arg("backup").arg(&archive).output().expect("failed to run d3bctl");
             if back_up().status.success() {
-                backups.push((archive, told.clone()));
+                backups.push((archive, acknowledged.clone()));
             }
-            told.write(&cluster, healthy);
+            acknowledged.write(&cluster, healthy);
             wait_until("the replica serves everything again", || {
-                told.check(&cluster, victim)
+                acknowledged.check(&cluster, victim)
                     && cluster.replica(victim).try_cluster_info().is_some_and(|info| info.corrupt.is_empty())
-                    && fs::read(&film).is_ok_and(|bytes| bytes == told.film)
+                    && fs::read(&film).is_ok_and(|bytes| bytes == acknowledged.film)
             });
         }
-        // Other replicas may have answered for it, so look at its own files. Some flips are only found when a file is reopened.
+        // Other replicas may have served its reads, so check its own files. Some flips are only detected when a file is
+        // reopened.
         wait_until("all its databases are intact", || {
             cluster.replica_mut(victim).stop();
             let mut files = cluster.replica(victim).files();
@@ -180,68 +186,78 @@ fn random_flips_under_load_reach_no_client_and_no_backup() {
         });
         let archive = archives.path().join("healed");
         wait_until("a backup succeeds", || {
-            cluster.d3bctl_at(&[victim]).arg("backup").arg(&archive).output().expect("d3bctl").status.success()
+            cluster
+                .d3bctl_at(&[victim])
+                .arg("backup")
+                .arg(&archive)
+                .output()
+                .expect("failed to run d3bctl")
+                .status
+                .success()
         });
-        backups.push((archive, told.clone()));
+        backups.push((archive, acknowledged.clone()));
         recorder.finish().verify(&cluster);
 
-        // The log cannot heal. Either the flip is in an unused byte, or the replica stops.
+        // The log cannot be repaired: either the flip hits an unused byte or the replica stops.
         cluster.replica_mut(victim).kill();
         flip_any(random, cluster.replica(victim).files().into_iter().filter(|path| is_log(path)));
         cluster.replica_mut(victim).start();
-        told.write(&cluster, healthy);
-        wait_until("it serves or stops", || {
+        acknowledged.write(&cluster, healthy);
+        wait_until("the replica serves reads or exits", || {
             let replica = cluster.replica_mut(victim);
-            match replica.has_ended() {
-                Some(_) => replica.said().contains("the log is corrupt"),
-                None => told.check(&cluster, victim),
+            match replica.exit_status() {
+                Some(_) => replica.output().contains("the log is corrupt:"),
+                None => acknowledged.check(&cluster, victim),
             }
         });
         drop(cluster);
 
-        for (archive, told) in [&backups[0], random.pick(&backups)] {
+        for (archive, acknowledged) in [&backups[0], random.pick(&backups)] {
             let restored = Cluster::with(ClusterOptions::replicas(1));
-            let output = restored.d3bctl().arg("restore").arg(archive).output().expect("d3bctl");
+            let output = restored.d3bctl().arg("restore").arg(archive).output().expect("failed to run d3bctl");
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            assert!(told.check(&restored, 1));
+            assert!(acknowledged.check(&restored, 1));
         }
     });
 }
 
-/// Without the scrubber, and without a comparison of contents, which needs it.
+/// Runs with the scrubber disabled, which also disables content comparison.
 #[test]
-fn a_flip_in_a_busy_database_is_not_served_and_does_not_spread() {
+fn flip_in_busy_database_is_not_served_or_propagated() {
     let cluster = Cluster::with(ClusterOptions::default().flag("--scrub-bytes-per-second", "0"));
-    let told = Acknowledged::create(&cluster);
+    let acknowledged = Acknowledged::create(&cluster);
     let victim = cluster.follower();
     cluster.replica(victim).run("idle", "CREATE TABLE hits(n)");
     flip_text(&file_of(&cluster, victim, "idle"), &row(7));
-    flip(&cluster.replica(victim).blob(&Digest::of(&told.film)), 400_000, 0);
+    flip(&cluster.replica(victim).blob(&Digest::of(&acknowledged.film)), 400_000, 0);
     cluster.replica(victim).run("idle", "INSERT INTO hits VALUES(1)");
-    wait_until("it serves the right values", || told.check(&cluster, victim));
-    wait_until("it is repaired", || cluster.replica(victim).said().contains("was repaired with the copy"));
-    cluster.replica(victim).wait_for_blob(&Digest::of(&told.film));
-    cluster.ids().into_iter().for_each(|id| wait_until("all agree", || told.check(&cluster, id)));
+    wait_until("the replica serves correct values", || acknowledged.check(&cluster, victim));
+    wait_until("the database is repaired", || cluster.replica(victim).output().contains("repaired a database from"));
+    cluster.replica(victim).wait_for_blob(&Digest::of(&acknowledged.film));
+    cluster
+        .ids()
+        .into_iter()
+        .for_each(|id| wait_until("the replica serves correct values", || acknowledged.check(&cluster, id)));
 }
 
 #[test]
-fn another_program_may_read_the_files_after_a_clean_shutdown() {
+fn files_are_readable_by_sqlite_after_clean_shutdown() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
-    let mut told = Acknowledged::create(&cluster);
-    told.write(&cluster, 1);
-    assert!(told.check(&cluster, 1));
+    let mut acknowledged = Acknowledged::create(&cluster);
+    acknowledged.write(&cluster, 1);
+    assert!(acknowledged.check(&cluster, 1));
     cluster.replica_mut(1).stop();
     for path in cluster.replica(1).files().iter().filter(|path| path.extension().is_some_and(|it| it == "sqlite3")) {
-        let connection = rusqlite::Connection::open(path).expect("a database");
-        connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).expect("its schema");
+        let connection = rusqlite::Connection::open(path).expect("database operation failed");
+        connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).expect("failed to read schema");
     }
     cluster.replica_mut(1).start_ready();
-    assert!(told.check(&cluster, 1));
-    assert!(!cluster.replica(1).said().contains("checksum"));
+    assert!(acknowledged.check(&cluster, 1));
+    assert!(!cluster.replica(1).output().contains("checksum"));
 }
 
 #[test]
-fn a_single_replica_returns_an_error_or_the_right_value() {
+fn single_replica_returns_error_or_correct_value() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     Acknowledged::create(&cluster);
     cluster.replica(1).run("idle", "CREATE TABLE other AS SELECT 'intact' AS x");
@@ -256,13 +272,13 @@ fn a_single_replica_returns_an_error_or_the_right_value() {
         assert!(response.status >= 500 || response.rows()[0][0] == rows(IDLE_ROWS));
     };
     check();
-    wait_until("it is reported", || cluster.replica(1).said().contains("checksum mismatch in page"));
+    wait_until("the corruption is reported", || cluster.replica(1).output().contains("checksum mismatch in page"));
     wait_until("the other table can be read", || stale("SELECT x FROM other").status == 200);
     check();
 }
 
 #[test]
-fn a_corrupt_catalogue_is_rebuilt_from_a_peer_or_from_the_log() {
+fn corrupt_catalogue_is_rebuilt_from_peer_or_log() {
     for replicas in [3, 1] {
         let mut cluster = Cluster::with(ClusterOptions { replicas, ..with_scrubber() });
         cluster.create_with("busy", "t(x)");
@@ -272,13 +288,13 @@ fn a_corrupt_catalogue_is_rebuilt_from_a_peer_or_from_the_log() {
             if !is_running {
                 cluster.replica_mut(1).stop();
             }
-            // The schema of a table is on a page that is never written again, so the WAL does not hide it.
+            // This table's schema is on a page that is never rewritten, so the WAL cannot hide the flip.
             flip_text(&catalogue, "CREATE TABLE sqlite_d3b_changes");
             if !is_running {
                 cluster.replica_mut(1).start();
             }
             let recovery = if replicas == 1 { "replaying the log" } else { "installed a snapshot" };
-            wait_until(recovery, || cluster.replica(1).said().matches(recovery).count() > round);
+            wait_until(recovery, || cluster.replica(1).output().matches(recovery).count() > round);
             cluster.replica_mut(1).wait_ready();
             assert_eq!(cluster.replica(1).value("busy", SELECT), "precious");
         }
@@ -286,7 +302,7 @@ fn a_corrupt_catalogue_is_rebuilt_from_a_peer_or_from_the_log() {
 }
 
 #[test]
-fn a_replica_whose_log_is_corrupt_stops_and_never_starts_again() {
+fn replica_with_corrupt_log_stops_permanently() {
     let mut cluster = Cluster::with(with_scrubber());
     cluster.create_with("busy", "t(x)");
     cluster.replica(1).run("busy", &format!("INSERT INTO t VALUES('{}')", rows(100)));
@@ -295,8 +311,8 @@ fn a_replica_whose_log_is_corrupt_stops_and_never_starts_again() {
     cluster.replica_mut(victim).stop();
     cluster.replica_mut(victim).start_ready();
     let log = cluster.replica(victim).data_dir.join("log.sqlite3");
-    let intact = fs::read(&log).expect("the log");
-    let at = intact.windows(12).position(|window| window == b"<row 000050 ").expect("the entry");
+    let intact = fs::read(&log).expect("failed to read log");
+    let at = intact.windows(12).position(|window| window == b"<row 000050 ").expect("entry not found");
     // The WAL may still have a copy of the page.
     let wal = cluster.replica(victim).data_dir.join("log.sqlite3-wal");
     flip(&log, at, 0);

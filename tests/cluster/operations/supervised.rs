@@ -1,4 +1,4 @@
-//! Replicas and the programs that run them: systemd, a terminal, a pager.
+//! Running under a supervisor: systemd notifications, signals and blocked log output.
 
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use d3b_tests::cluster::d3bd;
 use d3b_tests::process::ChildProcess;
-use d3b_tests::wait::PATIENCE;
+use d3b_tests::wait::WAIT_TIMEOUT;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
-/// Three replicas with equal data, and one that does not lead.
+/// Starts three in-sync replicas. Also returns a follower's ID.
 fn three() -> (Cluster, u32) {
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(n)");
@@ -21,54 +21,53 @@ fn three() -> (Cluster, u32) {
     (cluster, id)
 }
 
-/// Stops a replica, and gives it a socket for its notifications to systemd.
+/// Stops a replica and configures a systemd notification socket for it.
 fn supervise(cluster: &mut Cluster, id: u32) -> UnixDatagram {
     let socket = cluster.directory().join("notify");
-    let systemd = UnixDatagram::bind(&socket).expect("a socket");
-    systemd.set_read_timeout(Some(PATIENCE)).expect("a time limit");
+    let systemd = UnixDatagram::bind(&socket).expect("socket operation failed");
+    systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("failed to set timeout");
     cluster.replica_mut(id).stop();
     cluster.replica_mut(id).set_environment("NOTIFY_SOCKET", &socket);
     systemd
 }
 
-/// Reads notifications until one of these states comes.
+/// Reads notifications until one of `states` arrives.
 #[track_caller]
 fn next<'a>(systemd: &UnixDatagram, states: &[&'a str]) -> &'a str {
-    let mut told = [0; 4_096];
+    let mut message = [0; 4_096];
     loop {
-        let length = systemd.recv(&mut told).expect("a notification");
-        let told = String::from_utf8_lossy(&told[..length]);
-        if let Some(state) = states.iter().find(|state| told.lines().any(|line| line == **state)) {
+        let length = systemd.recv(&mut message).expect("expected a notification");
+        let message = String::from_utf8_lossy(&message[..length]);
+        if let Some(state) = states.iter().find(|state| message.lines().any(|line| line == **state)) {
             return state;
         }
     }
 }
 
-/// While systemd is busy, notifications wait for it, and nothing else does.
+/// A full notification socket delays only the notifications.
 #[test]
-fn a_replica_goes_on_while_systemd_reads_nothing() {
+fn keeps_serving_while_notification_socket_is_full() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     let systemd = supervise(&mut cluster, 1);
-    let other = UnixDatagram::unbound().expect("a socket");
-    other.connect(cluster.directory().join("notify")).expect("the socket of systemd");
-    other.set_nonblocking(true).expect("a socket that does not wait");
+    let other = UnixDatagram::unbound().expect("socket operation failed");
+    other.connect(cluster.directory().join("notify")).expect("failed to connect to notification socket");
+    other.set_nonblocking(true).expect("failed to set non-blocking mode");
     let full = (0..100_000).find(|_| other.send(b"STATUS=another program").is_err());
-    assert!(full.is_some(), "the system limits how much may wait in a socket");
+    assert!(full.is_some(), "the socket buffer should fill up");
     cluster.replica_mut(1).start_ready();
     cluster.create_with("shop", "t(n)");
-    let began = Instant::now();
-    wait_until("the driver has notified systemd, which it does every second", || {
+    let started = Instant::now();
+    wait_until("the once-per-second notification is due", || {
         cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
-        began.elapsed() > Duration::from_secs(2)
+        started.elapsed() > Duration::from_secs(2)
     });
     next(&systemd, &["READY=1"]);
     next(&systemd, &["WATCHDOG=1"]);
 }
 
-/// A replica that installs a snapshot starts again in the same process. If it said that it stops, systemd would soon kill
-/// it.
+/// A replica restarts in-process to install a snapshot. If it sent STOPPING=1 then, systemd would kill it.
 #[test]
-fn systemd_hears_of_a_stop_only_if_the_process_ends() {
+fn reports_stopping_only_on_process_exit() {
     let (mut cluster, id) = three();
     let systemd = supervise(&mut cluster, id);
     cluster.replica_mut(id).start_ready();
@@ -76,21 +75,21 @@ fn systemd_hears_of_a_stop_only_if_the_process_ends() {
     assert_eq!(next(&systemd, &states), "READY=1");
     cluster.replica(id).post("/v1/admin/rebuild?force=true", &json!({})).expect(202);
     assert_eq!(next(&systemd, &states), "READY=1");
-    cluster.replica(id).ask_to_stop();
+    cluster.replica(id).request_stop();
     assert_eq!(next(&systemd, &states), "STOPPING=1");
-    assert!(cluster.replica_mut(id).wait_for_end().success());
+    assert!(cluster.replica_mut(id).wait_for_exit().success());
 }
 
-/// Also while it starts again in the same process.
+/// Including during an in-process restart.
 #[test]
-fn a_signal_always_ends_the_process() {
+fn sigterm_always_stops_process() {
     let (mut cluster, id) = three();
     for pause in [0, 5, 20, 60] {
-        let restarts = cluster.replica(id).said().matches("restarts").count();
+        let restarts = cluster.replica(id).output().matches("restarting").count();
         cluster.replica(id).post("/v1/admin/rebuild?force=true", &json!({})).expect(202);
-        wait_until("it restarts", || cluster.replica(id).said().matches("restarts").count() > restarts);
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_millis(pause) {
+        wait_until("the replica restarts", || cluster.replica(id).output().matches("restarting").count() > restarts);
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_millis(pause) {
             std::thread::yield_now();
         }
         cluster.replica_mut(id).stop();
@@ -100,14 +99,14 @@ fn a_signal_always_ends_the_process() {
 }
 
 #[test]
-fn a_replica_that_must_stop_ends_although_nobody_reads_its_log() {
+fn exits_even_if_stderr_is_blocked() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
-    let (_reader, mut log) = UnixStream::pair().expect("sockets");
-    log.set_nonblocking(true).expect("a socket that does not wait");
+    let (_reader, mut log) = UnixStream::pair().expect("failed to create socket pair");
+    log.set_nonblocking(true).expect("failed to set non-blocking mode");
     while log.write(&[b'x'; 1_000]).is_ok() {}
-    log.set_nonblocking(false).expect("a socket that waits");
+    log.set_nonblocking(false).expect("failed to set blocking mode");
     let mut command = d3bd(cluster.directory());
     command.arg("--data-dir").arg(&cluster.replica(1).data_dir).args(["--listen", "127.0.0.1:0"]);
     let mut process = ChildProcess::spawn(command.stderr(Stdio::from(OwnedFd::from(log))));
-    assert_eq!(process.wait_for_end().code(), Some(1), "another process uses the directory");
+    assert_eq!(process.wait_for_exit().code(), Some(1), "the data directory is locked by another process");
 }

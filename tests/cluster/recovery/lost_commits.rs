@@ -1,4 +1,4 @@
-//! Database files that have lost committed entries while their replica was down.
+//! Database files that lost committed entries while their replica was down.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,8 @@ use serde_json::json;
 
 const ROWS: u64 = 20;
 
-/// A cluster whose database `shop` has [`ROWS`] rows, each in its own commit on replica 1. Returns the file on that replica.
+/// Starts a cluster whose `shop` database has [`ROWS`] rows, each in its own commit on replica 1. Also returns that
+/// replica's database file.
 fn filled(options: ClusterOptions) -> (Cluster, PathBuf) {
     let cluster = Cluster::with(options.flag("--scrub-bytes-per-second", "0"));
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
@@ -32,7 +33,7 @@ fn checkpoint(cluster: &Cluster) {
     cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
 }
 
-/// Drops the log of replica 1 up to an entry that is appended now.
+/// Appends an entry and compacts replica 1's log past it.
 fn compact_log(cluster: &Cluster) {
     cluster.create_with("other", "t(x)");
     let replica = cluster.replica(1);
@@ -55,27 +56,27 @@ fn short_log(replicas: u32) -> ClusterOptions {
 fn crash_and_truncate_wal(cluster: &mut Cluster, file: &Path) {
     checkpoint(cluster);
     cluster.replica_mut(1).kill();
-    let mut bytes = fs::read(wal(file)).expect("the WAL exists");
+    let mut bytes = fs::read(wal(file)).expect("missing WAL file");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    fs::write(wal(file), bytes).expect("the WAL is writable");
+    fs::write(wal(file), bytes).expect("failed to write WAL");
     cluster.replica_mut(1).start_ready();
 }
 
-/// Waits until replica 1 logs `message` and serves `shop` again. No read in between may see too few rows.
+/// Waits until replica 1 logs `message` and serves `shop` again. No read may see missing rows in the meantime.
 fn wait_healed(cluster: &Cluster, message: &str) {
     let replica = cluster.replica(1);
-    wait_until("the database is healed", || {
+    wait_until("the database is repaired", || {
         let read = replica.get("/v1/db/shop/query?level=stale&sql=SELECT%20count(*)%20FROM%20t");
         assert!(read.status != 200 || read.rows() == json!([[ROWS]]), "{}", read.text());
-        read.status == 200 && replica.said().contains(message) && replica.cluster_info().corrupt.is_empty()
+        read.status == 200 && replica.output().contains(message) && replica.cluster_info().corrupt.is_empty()
     });
     assert_eq!(replica.value("shop", "INSERT INTO t DEFAULT VALUES RETURNING id"), ROWS + 1);
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn a_truncated_wal_is_replayed_from_the_log() {
+fn truncated_wal_is_replayed_from_log() {
     for replicas in [1, 3] {
         let (mut cluster, file) = filled(ClusterOptions::replicas(replicas));
         crash_and_truncate_wal(&mut cluster, &file);
@@ -84,20 +85,20 @@ fn a_truncated_wal_is_replayed_from_the_log() {
 }
 
 #[test]
-fn a_truncated_wal_is_repaired_from_a_peer_if_the_log_is_compacted() {
+fn truncated_wal_is_repaired_from_peer_if_log_is_compacted() {
     let (mut cluster, file) = filled(short_log(3));
     compact_log(&cluster);
     crash_and_truncate_wal(&mut cluster, &file);
-    wait_healed(&cluster, "repaired with the copy");
+    wait_healed(&cluster, "repaired a database from");
 }
 
 #[test]
-fn a_single_replica_that_cannot_replay_returns_errors() {
+fn single_replica_returns_errors_if_replay_is_impossible() {
     let (mut cluster, file) = filled(short_log(1));
     compact_log(&cluster);
     crash_and_truncate_wal(&mut cluster, &file);
     let replica = cluster.replica(1);
-    wait_until("the replay fails", || replica.said().contains("cannot be replayed"));
+    wait_until("the replay fails", || replica.output().contains("cannot be replayed"));
     assert_eq!(replica.cluster_info().corrupt.len(), 1);
     for path in ["/v1/db/shop/query?level=stale&sql=SELECT%20*%20FROM%20t", "/v1/db/shop/file"] {
         replica.get(path).expect_error(Code::DatabaseFenced);
@@ -107,16 +108,16 @@ fn a_single_replica_that_cannot_replay_returns_errors() {
 }
 
 #[test]
-fn an_old_catalogue_that_the_log_does_not_reach_is_rebuilt() {
+fn catalogue_older_than_log_is_rebuilt() {
     let (mut cluster, _) = filled(short_log(3).flag("--repair-auto", "true"));
     let catalogue = cluster.replica(1).database_file(&DatabaseId::catalogue().to_string());
     cluster.replica_mut(1).stop();
-    let old = fs::read(&catalogue).expect("the catalogue exists");
+    let old = fs::read(&catalogue).expect("failed to read catalogue");
     cluster.replica_mut(1).start_ready();
     compact_log(&cluster);
     cluster.replica_mut(1).kill();
-    fs::write(&catalogue, old).expect("the catalogue is writable");
-    fs::remove_file(wal(&catalogue)).expect("the WAL exists");
+    fs::write(&catalogue, old).expect("failed to write catalogue");
+    fs::remove_file(wal(&catalogue)).expect("missing WAL file");
     d3b_tests::replica::reseal(&catalogue);
     cluster.replica_mut(1).start_ready();
     wait_healed(&cluster, "its catalogue has lost committed entries");

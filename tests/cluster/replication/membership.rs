@@ -1,4 +1,4 @@
-//! Replicas that join, leave, lose their disks or fall behind the log, while the cluster goes on.
+//! Online membership changes and snapshot transfer: replicas that join, leave, lose their disks or fall behind.
 
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
@@ -9,29 +9,29 @@ use d3b_tests::cluster::{d3bd, free_port};
 use d3b_tests::load::WriteLoad;
 use d3b_tests::process::ChildProcess;
 use d3b_tests::sample::{SHOP, database_bytes};
-use d3b_tests::wait::PATIENCE;
+use d3b_tests::wait::WAIT_TIMEOUT;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
-fn remove(cluster: &Cluster, asked: u32, id: u32) {
-    cluster.replica(asked).delete(&format!("/v1/cluster/replicas/{id}?timeout=30s")).expect(200);
+fn remove(cluster: &Cluster, via: u32, id: u32) {
+    cluster.replica(via).delete(&format!("/v1/cluster/replicas/{id}?timeout=30s")).expect(200);
 }
 
-/// The command line of an operator, which sends its requests to one replica.
-fn operator(cluster: &Cluster, asked: u32) -> Command {
-    let mut command = cluster.d3bctl_at(&[asked]);
+/// Returns a non-interactive `d3bctl` command that targets one replica.
+fn operator(cluster: &Cluster, via: u32) -> Command {
+    let mut command = cluster.d3bctl_at(&[via]);
     command.args(["--timeout", "60s", "--yes"]);
     command
 }
 
 #[track_caller]
 fn run(command: &mut Command) {
-    let output = command.output().expect("d3bctl can be run");
+    let output = command.output().expect("failed to run d3bctl");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
-fn replicas_that_join_at_the_same_time_all_become_members() {
+fn concurrent_joins_all_succeed() {
     let cluster = Cluster::start();
     let _joining: Vec<ChildProcess> = (0..2)
         .map(|number| {
@@ -43,20 +43,20 @@ fn replicas_that_join_at_the_same_time_all_become_members() {
             ChildProcess::spawn(&mut command)
         })
         .collect();
-    wait_until("five replicas vote", || {
+    wait_until("there are five voters", || {
         let replicas = cluster.replica(2).cluster_info().replicas;
         replicas.iter().filter(|replica| replica.role == "voter").count() == 5
     });
 }
 
-/// The log names the file of an uploaded database for longer than the members keep it.
+/// The log still refers to an uploaded database image after the members have collected it.
 #[test]
-fn a_replica_joins_after_the_file_of_an_upload_is_gone() {
+fn joins_after_upload_image_was_collected() {
     let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let bytes = database_bytes(SHOP);
     cluster.replica(1).put("/v1/db/shop/file", &bytes).expect(201);
     let file = Digest::of(&bytes);
-    wait_until("the members drop the file", || {
+    wait_until("the members collect the image", || {
         cluster.ids().into_iter().all(|id| !cluster.replica(id).blob(&file).exists())
     });
     let id = cluster.join();
@@ -64,9 +64,9 @@ fn a_replica_joins_after_the_file_of_an_upload_is_gone() {
     cluster.assert_same_everywhere();
 }
 
-/// Otherwise a cluster of one would wait for the second replica until that has the data.
+/// Otherwise a single-replica cluster would stall until the second replica has caught up.
 #[test]
-fn a_replica_votes_only_when_it_has_the_data() {
+fn new_replica_votes_only_after_catching_up() {
     let options =
         ClusterOptions::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut cluster = Cluster::with(options);
@@ -75,23 +75,23 @@ fn a_replica_votes_only_when_it_has_the_data() {
     for _ in 0..60 {
         cluster.replica(1).sql("shop", "INSERT INTO t VALUES(?)", json!([text]));
     }
-    wait_until("the log is cut", || cluster.replica(1).get("/v1/log/2").status == 410);
+    wait_until("the log is compacted", || cluster.replica(1).get("/v1/log/2").status == 410);
     let before = cluster.replica(1).cluster_info().applied;
     let id = cluster.join();
-    wait_until("it votes", || {
+    wait_until("the new replica is a voter", || {
         cluster.replica(1).run("shop", "INSERT INTO t VALUES('more')");
         let replicas = cluster.replica(1).cluster_info().replicas;
         let Some(joined) = replicas.into_iter().find(|replica| replica.id == id) else { return false };
         let votes = joined.role == "voter";
-        assert!(!votes || joined.applied >= Some(before), "it votes, and has applied {:?}", joined.applied);
+        assert!(!votes || joined.applied >= Some(before), "promoted to voter with applied slot {:?}", joined.applied);
         votes
     });
     cluster.assert_same_everywhere();
 }
 
-/// From 1 replica to 5 and back to 1. The leader is among those that leave.
+/// The removed replicas include the leader.
 #[test]
-fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
+fn grows_to_five_and_shrinks_to_one_under_load() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     let load = WriteLoad::start(&cluster, 4);
     for _ in 0..4 {
@@ -101,109 +101,109 @@ fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
     }
     cluster.wait_ready();
     for _ in 0..4 {
-        // Twice the leader leaves, and twice another replica.
+        // Remove the leader twice and a follower twice.
         let leader = cluster.leader();
         let leaving = if cluster.live().len() % 2 == 1 { leader } else { cluster.others(leader)[0] };
-        let asked = cluster.others(leaving)[0];
-        remove(&cluster, asked, leaving);
-        wait_until("the removed replica knows it", || cluster.replica(leaving).get("/readyz").status == 503);
+        let via = cluster.others(leaving)[0];
+        remove(&cluster, via, leaving);
+        wait_until("the removed replica stops serving", || cluster.replica(leaving).get("/readyz").status == 503);
         cluster.forget(leaving);
-        // The writers know only the first replica.
+        // The writers only have the first replica's address.
         if cluster.live().contains(&1) {
             load.wait_for_more(50);
         }
     }
     assert_eq!(cluster.live().len(), 1);
     let alone = cluster.replica(cluster.leader());
-    let answer = alone.post("/v1/cluster/transfer?timeout=1m", &json!({})).expect_error(Code::Precondition);
-    assert_eq!(answer.detail, "no other replica votes");
+    let response = alone.post("/v1/cluster/transfer?timeout=1m", &json!({})).expect_error(Code::Precondition);
+    assert_eq!(response.detail, "there is no other voter");
     let record = load.finish();
     record.verify_everywhere(&cluster);
 }
 
 #[test]
-fn a_replica_behind_a_cut_log_gets_a_snapshot() {
+fn replica_behind_compacted_log_installs_snapshot() {
     let mut cluster = Cluster::with(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
     cluster.create("shop");
     let leader = cluster.leader();
-    let away = cluster.follower();
+    let offline = cluster.follower();
     let first = cluster.replica(leader);
     first.run("shop", "CREATE TABLE t(id INTEGER PRIMARY KEY, x TEXT)");
     first.run("shop", "INSERT INTO t(x) VALUES('before')");
-    cluster.replica_mut(away).kill();
+    cluster.replica_mut(offline).kill();
     let first = cluster.replica(leader);
     first.put("/v1/db/shop/media/cat", b"meow").expect(201);
     let text = "x".repeat(100_000);
     for _ in 0..60 {
         first.sql("shop", "INSERT OR REPLACE INTO t(id, x) VALUES(7, ?)", json!([text]));
     }
-    wait_until("the log is cut", || first.get("/v1/log/2").status == 410);
+    wait_until("the log is compacted", || first.get("/v1/log/2").status == 410);
     first.get("/v1/log/2").expect_error(Code::SlotCompacted);
-    cluster.replica_mut(away).start_ready();
-    assert_eq!(cluster.replica(away).value("shop", "SELECT count(*) FROM t"), json!(2));
-    assert_eq!(cluster.replica(away).get("/v1/db/shop/media/cat").expect(200).body, b"meow");
-    assert!(cluster.replica(away).said().contains("installed a snapshot"));
+    cluster.replica_mut(offline).start_ready();
+    assert_eq!(cluster.replica(offline).value("shop", "SELECT count(*) FROM t"), json!(2));
+    assert_eq!(cluster.replica(offline).get("/v1/db/shop/media/cat").expect(200).body, b"meow");
+    assert!(cluster.replica(offline).output().contains("installed a snapshot"));
     cluster.assert_same_everywhere();
-    // It votes: without one of the others it is needed for a quorum.
-    let other = cluster.others(away).into_iter().find(|id| *id != leader).expect("a third one");
+    // The replica votes again: with another one down, it is needed for a quorum.
+    let other = cluster.others(offline).into_iter().find(|id| *id != leader).expect("expected a third replica");
     cluster.replica_mut(other).kill();
     cluster.replica(leader).run("shop", "INSERT INTO t(x) VALUES('after')");
 }
 
-/// `d3bctl` and systemd show the progress of a snapshot, and it is not faster than the limit.
+/// Snapshot progress is reported through `d3bctl` and systemd, and the transfer respects the rate limit.
 #[test]
-fn a_snapshot_shows_its_progress_and_keeps_its_rate() {
+fn snapshot_reports_progress_and_respects_rate_limit() {
     const RATE: u64 = 1 << 20;
     let options =
         ClusterOptions::default().flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut cluster = Cluster::with(options);
     cluster.create("shop");
     let leader = cluster.leader();
-    let away = cluster.follower();
+    let offline = cluster.follower();
     cluster.replica(leader).run("shop", "CREATE TABLE t(x)");
-    cluster.replica_mut(away).kill();
+    cluster.replica_mut(offline).kill();
     let first = cluster.replica(leader);
     let text = "x".repeat(100_000);
     for _ in 0..36 {
         first.sql("shop", "INSERT INTO t VALUES(?)", json!([text]));
     }
-    wait_until("the log is cut", || first.get("/v1/log/2").status == 410);
+    wait_until("the log is compacted", || first.get("/v1/log/2").status == 410);
     let socket = cluster.directory().join("notify");
-    let supervisor = UnixDatagram::bind(&socket).expect("a socket");
-    supervisor.set_read_timeout(Some(PATIENCE)).expect("a time limit");
+    let supervisor = UnixDatagram::bind(&socket).expect("socket operation failed");
+    supervisor.set_read_timeout(Some(WAIT_TIMEOUT)).expect("failed to set timeout");
     let systemd = std::thread::spawn(move || {
-        let mut told = [0; 4_096];
+        let mut message = [0; 4_096];
         loop {
-            let length = supervisor.recv(&mut told).expect("a message to systemd");
-            if String::from_utf8_lossy(&told[..length]).contains("; fetches a snapshot: ") {
+            let length = supervisor.recv(&mut message).expect("no notification received");
+            if String::from_utf8_lossy(&message[..length]).contains("; is fetching a snapshot: ") {
                 break;
             }
         }
     });
-    let began = Instant::now();
-    cluster.replica_mut(away).set_environment("NOTIFY_SOCKET", &socket);
-    cluster.replica_mut(away).start();
+    let started = Instant::now();
+    cluster.replica_mut(offline).set_environment("NOTIFY_SOCKET", &socket);
+    cluster.replica_mut(offline).start();
 
-    let expected = format!("replica {away} fetches a snapshot: ");
+    let expected = format!("replica {offline} is fetching a snapshot: ");
     let mut seen = String::new();
     wait_until("d3bctl shows the progress", || {
         let output = operator(&cluster, leader).args(["-o", "table", "cluster", "status"]).output();
-        seen = String::from_utf8_lossy(&output.expect("d3bctl can be run").stdout).into_owned();
+        seen = String::from_utf8_lossy(&output.expect("failed to run d3bctl").stdout).into_owned();
         seen.lines().any(|line| line.starts_with(&expected) && line.ends_with(&format!(" MiB from replica {leader}")))
     });
-    systemd.join().expect("systemd gets the progress");
-    cluster.replica_mut(away).wait_ready();
-    // The snapshot is copied, checked and sent, each at this rate. On a slow machine it only takes longer.
+    systemd.join().expect("no progress was reported to systemd");
+    cluster.replica_mut(offline).wait_ready();
+    // The snapshot is copied, verified and sent, each at this rate. A slow machine only takes longer.
     let least = Duration::from_secs(3 * 36 * 100_000 / RATE) - Duration::from_secs(1);
-    assert!(began.elapsed() > least, "{:?} of {least:?}", began.elapsed());
-    assert_eq!(cluster.replica(away).value("shop", "SELECT count(*) FROM t"), json!(36));
+    assert!(started.elapsed() > least, "took {:?}, expected at least {least:?}", started.elapsed());
+    assert_eq!(cluster.replica(offline).value("shop", "SELECT count(*) FROM t"), json!(36));
     let output = operator(&cluster, leader).args(["-o", "table", "cluster", "status"]).output();
-    assert!(!String::from_utf8_lossy(&output.expect("d3bctl can be run").stdout).contains("snapshot"));
+    assert!(!String::from_utf8_lossy(&output.expect("failed to run d3bctl").stdout).contains("snapshot"));
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn overwriting_the_same_rows_takes_limited_disk_space() {
+fn disk_usage_is_bounded_when_overwriting_rows() {
     let cluster = Cluster::with(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
     cluster.create("shop");
     let leader = cluster.replica(cluster.leader());
@@ -216,29 +216,29 @@ fn overwriting_the_same_rows_takes_limited_disk_space() {
         for _ in 0..40 {
             leader.sql("shop", "INSERT OR REPLACE INTO t(id, x) VALUES(7, ?)", json!([text]));
         }
-        // The log is cut in the background, perhaps before the last write ends.
-        wait_until("the log is cut", || log().base > before);
+        // Compaction runs in the background and may finish before the last write does.
+        wait_until("the log is compacted", || log().base > before);
         sizes.push(leader.files().iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum::<u64>());
     }
-    // 48 MB were written. An uncut log would contain all of it.
-    let largest = sizes.iter().max().expect("sizes");
+    // An uncompacted log would hold all 48 MB that were written.
+    let largest = sizes.iter().max().expect("no samples");
     assert!(*largest < 40 << 20, "{sizes:?}");
 }
 
 #[test]
-fn a_replica_that_lost_its_disk_comes_back_under_a_new_id() {
+fn replaces_replica_that_lost_its_disk() {
     let mut cluster = Cluster::start();
     let load = WriteLoad::start(&cluster, 2);
     load.wait_for_more(50);
     let lost = cluster.follower();
     cluster.replica_mut(lost).kill();
-    std::fs::remove_dir_all(&cluster.replica(lost).data_dir).expect("its data directory");
-    let asked = cluster.others(lost)[0];
-    // The new replica waits until the operator adds it.
+    std::fs::remove_dir_all(&cluster.replica(lost).data_dir).expect("failed to delete data directory");
+    let via = cluster.others(lost)[0];
+    // The new replica waits for the operator to add it.
     let new = cluster.prepare_spare();
     let url = cluster.replica(new).url("");
-    run(operator(&cluster, asked).args(["cluster", "replace", &lost.to_string(), &new.to_string(), &url]));
-    let seen = cluster.replica(asked).cluster_info();
+    run(operator(&cluster, via).args(["cluster", "replace", &lost.to_string(), &new.to_string(), &url]));
+    let seen = cluster.replica(via).cluster_info();
     assert_eq!(seen.replicas.iter().map(|replica| replica.id).filter(|id| *id == lost).count(), 0);
     cluster.forget(lost);
     cluster.wait_ready();
@@ -248,48 +248,48 @@ fn a_replica_that_lost_its_disk_comes_back_under_a_new_id() {
 }
 
 #[test]
-fn a_removal_that_would_lose_the_quorum_is_refused() {
+fn rejects_removal_that_would_lose_quorum() {
     let mut cluster = Cluster::start();
     let dead = cluster.follower();
     cluster.replica_mut(dead).kill();
     let leader = cluster.leader_among(&cluster.live());
     let other = cluster.others(leader)[0];
-    wait_until("the leader notices that it is down", || {
+    wait_until("the leader reports the replica as unreachable", || {
         let seen = cluster.replica(leader).cluster_info();
         seen.replicas.iter().any(|replica| replica.id == dead && !replica.reachable)
     });
-    let problem =
+    let error =
         cluster.replica(leader).delete(&format!("/v1/cluster/replicas/{other}")).expect_error(Code::Precondition);
-    assert!(problem.detail.contains("would lose its quorum"), "{problem:?}");
+    assert!(error.detail.contains("would lose its quorum"), "{error:?}");
     cluster.replica(leader).delete("/v1/cluster/replicas/77").expect(200);
-    // The replica that is down may be removed, also through a follower.
+    // Removing the dead replica is allowed, even through a follower.
     remove(&cluster, other, dead);
     assert_eq!(cluster.replica(other).cluster_info().replicas.len(), 2);
     cluster.create("shop");
 }
 
-/// Its messages reach the others, and theirs go to its old address.
+/// The moved replica can reach its peers, but they still use its old address.
 #[test]
-fn a_replica_that_has_moved_says_what_is_wrong_until_the_others_know_its_address() {
+fn moved_replica_is_diagnosed_until_address_is_updated() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(n)");
     let new = format!("127.0.0.1:{}", free_port());
     cluster.replica_mut(3).stop();
     let old = cluster.replica_mut(3).change_flag("--peer-listen", &new);
     cluster.replica_mut(3).start();
-    let unanswered = "replica 3 connects to replica 1, but gets no message from it".to_owned();
-    let one_way = format!("replica 1 hears replica 3, but cannot connect to it at {old}");
-    let hint = "if replica 3 has moved, put its address into peer.replicas on replica 1";
-    for (id, problem) in [(3, unanswered), (1, one_way)] {
-        wait_until("the log says what is wrong", || cluster.replica(id).said().contains(&problem));
-        assert!(cluster.replica(id).said().contains(hint));
-        let said = |words: &[&str]| operator(&cluster, id).args(words).output().expect("d3bctl can be run");
-        assert!(String::from_utf8_lossy(&said(&["status"]).stdout).contains(&problem));
-        let status = String::from_utf8(said(&["cluster", "status"]).stderr).expect("text");
-        assert!(status.contains(&problem) && status.contains(hint), "{status}");
+    let no_reply = "replica 3 can connect to replica 1, but receives no messages from it".to_owned();
+    let one_way = format!("replica 1 receives messages from replica 3, but cannot connect to it at {old}");
+    let hint = "if replica 3 has moved, update its address in peer.replicas on replica 1";
+    for (id, error) in [(3, no_reply), (1, one_way)] {
+        wait_until("the connectivity problem is logged", || cluster.replica(id).output().contains(&error));
+        assert!(cluster.replica(id).output().contains(hint));
+        let printed = |words: &[&str]| operator(&cluster, id).args(words).output().expect("failed to run d3bctl");
+        assert!(String::from_utf8_lossy(&printed(&["status"]).stdout).contains(&error));
+        let status = String::from_utf8(printed(&["cluster", "status"]).stderr).expect("expected UTF-8 text");
+        assert!(status.contains(&error) && status.contains(hint), "{status}");
     }
     assert!(!cluster.replica(1).cluster_info().replicas[2].reachable);
-    // Replicas 1 and 3 would be no quorum.
+    // Replicas 1 and 3 alone could not form a quorum.
     cluster.replica(1).delete("/v1/cluster/replicas/2?timeout=30s").expect_error(Code::Precondition);
 
     let members = cluster.replica(1).cluster_info().replicas;
@@ -299,8 +299,8 @@ fn a_replica_that_has_moved_says_what_is_wrong_until_the_others_know_its_address
         cluster.replica_mut(id).change_flag("--replicas", &all);
         cluster.replica_mut(id).start_ready();
     }
-    wait_until("the replica is back", || {
-        cluster.replica(3).said().contains("replica 3 and replica 1 reach each other")
+    wait_until("the replica has reconnected", || {
+        cluster.replica(3).output().contains("connectivity between replica 3 and replica 1 is restored")
     });
     cluster.wait_ready();
     cluster.replica(3).run("shop", "INSERT INTO t VALUES(1)");
@@ -309,15 +309,15 @@ fn a_replica_that_has_moved_says_what_is_wrong_until_the_others_know_its_address
 }
 
 #[test]
-fn a_planned_transfer_moves_the_leadership() {
+fn transfers_leadership_on_request() {
     let cluster = Cluster::start();
     let load = WriteLoad::start(&cluster, 2);
     load.wait_for_more(20);
     let target = cluster.follower();
-    let asked = cluster.others(target)[0];
-    run(operator(&cluster, asked).args(["cluster", "transfer", &target.to_string()]));
+    let via = cluster.others(target)[0];
+    run(operator(&cluster, via).args(["cluster", "transfer", &target.to_string()]));
     assert_eq!(cluster.leader(), target);
-    run(operator(&cluster, asked).args(["cluster", "verify"]));
+    run(operator(&cluster, via).args(["cluster", "verify"]));
     load.wait_for_more(20);
     load.finish().verify_everywhere(&cluster);
 }

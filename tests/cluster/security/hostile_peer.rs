@@ -1,7 +1,7 @@
-//! Connections to the port for peers that send what no replica would send, with the cluster's key or without it.
+//! Malicious connections to the peer port, with and without the cluster key.
 //!
-//! This file has its own copy of the handshake and the frames, so it also fails when their encoding changes.
-//! `D3B_HOSTILE_ROUNDS` sets the number of connections, and `D3B_HOSTILE_SEED` the seed.
+//! This file reimplements the handshake and framing, so it also fails if their encoding changes. `D3B_HOSTILE_ROUNDS`
+//! sets the number of connections and `D3B_HOSTILE_SEED` the seed.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +14,7 @@ use d3b_driver::PeerMessage;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Epoch, LogTime};
 use d3b_tests::load::WriteLoad;
-use d3b_tests::process::{forget_peak, is_alive, peak_memory};
+use d3b_tests::process::{is_alive, peak_memory, reset_peak_memory};
 use d3b_tests::rng::Random;
 use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
@@ -23,13 +23,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::Sha256;
 
-/// The key of the cluster.
+/// The cluster key.
 const KEY: &[u8] = b"0123456789abcdef0123456789abcdef";
-/// How much more memory a replica may use, in bytes: two of the largest frames and some more.
+/// Maximum memory growth per replica, in bytes: two maximum-size frames plus slack.
 const GROWTH_MAX: u64 = 192 << 20;
 
-/// How many idle connections two replicas get. It is more than they accept.
-const CROWD: usize = 700;
+/// Total idle connections opened to two replicas, which exceeds their limit.
+const IDLE_CONNECTIONS: usize = 700;
 
 #[derive(Debug, Clone, Serialize)]
 enum ForgedPurpose {
@@ -49,28 +49,28 @@ struct ForgedHello {
 }
 
 #[derive(Debug, Deserialize)]
-enum HelloAnswer {
+enum HelloResponse {
     Hello { replica: ReplicaId, cluster: Option<ClusterId>, http: String, nonce: [u8; 32], proof: [u8; 32] },
-    Refused { reason: String },
+    Rejected { reason: String },
 }
 
 #[derive(Debug, Deserialize)]
 enum ProofVerdict {
     Welcome,
-    Refused { reason: String },
+    Rejected { reason: String },
 }
 
-/// A frame around a body: length, version, body.
+/// Encodes a frame: length, version, body.
 fn frame(version: u8, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(body.len() + 1).expect("a small body");
+    let length = u32::try_from(body.len() + 1).expect("body too large");
     [&length.to_le_bytes()[..], &[version], body].concat()
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    frame(1, &postcard::to_allocvec(value).expect("plain data can be written"))
+    frame(1, &postcard::to_allocvec(value).expect("failed to serialize"))
 }
 
-/// Reads one frame. `None` if the replica has closed the connection.
+/// Reads one frame, or returns `None` if the replica has closed the connection.
 fn receive<T: for<'de> Deserialize<'de>>(stream: &mut TcpStream) -> Option<T> {
     let mut length = [0; 4];
     stream.read_exact(&mut length).ok()?;
@@ -79,8 +79,8 @@ fn receive<T: for<'de> Deserialize<'de>>(stream: &mut TcpStream) -> Option<T> {
     postcard::from_bytes(body.get(1..)?).ok()
 }
 
-/// Sends bytes. The replica may have closed the connection already.
-fn say(stream: &mut TcpStream, bytes: &[u8]) {
+/// Sends bytes, ignoring errors because the replica may have closed the connection.
+fn send(stream: &mut TcpStream, bytes: &[u8]) {
     let _ = stream.write_all(bytes);
 }
 
@@ -99,113 +99,115 @@ fn hello(replica: u32, cluster: Option<ClusterId>, random: &mut Random) -> Forge
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect(address).expect("the port between replicas takes connections");
-    stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket option");
+    let stream = TcpStream::connect(address).expect("failed to connect to peer port");
+    stream.set_read_timeout(Some(Duration::from_secs(10))).expect("failed to set socket option");
     stream
 }
 
-/// The result of a handshake, and the bytes that were sent.
+/// A handshake's result and the bytes it sent.
 struct Handshake {
     stream: TcpStream,
     cluster: Option<ClusterId>,
-    refused: Option<String>,
-    said: Vec<u8>,
+    rejected: Option<String>,
+    sent: Vec<u8>,
 }
 
-/// Does the handshake as the replica in `hello`, with a key.
-fn shake_hands(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Handshake {
+/// Performs the handshake as the replica named in `hello`, using `key`.
+fn perform_handshake(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Handshake {
     let mut stream = connect(address);
-    let mut said = encode(hello);
-    say(&mut stream, &said);
+    let mut sent = encode(hello);
+    send(&mut stream, &sent);
     let (replica, cluster, nonce) = match receive(&mut stream) {
-        Some(HelloAnswer::Hello { replica, cluster, nonce, http, proof }) => {
+        Some(HelloResponse::Hello { replica, cluster, nonce, http, proof }) => {
             assert!(http.starts_with("http://"), "{http}");
-            assert_ne!(proof, [0; 32], "it proves that it knows the key");
+            assert_ne!(proof, [0; 32], "the server must prove that it has the key");
             (replica, cluster, nonce)
         }
-        Some(HelloAnswer::Refused { reason }) => {
-            return Handshake { stream, cluster: None, refused: Some(reason), said };
+        Some(HelloResponse::Rejected { reason }) => {
+            return Handshake { stream, cluster: None, rejected: Some(reason), sent };
         }
-        None => return Handshake { stream, cluster: None, refused: Some("no answer".to_owned()), said },
+        None => return Handshake { stream, cluster: None, rejected: Some("no response".to_owned()), sent },
     };
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length");
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts any key length");
     mac.update(b"d3b peer handshake v1\0connects");
-    mac.update(&postcard::to_allocvec(&(hello, replica, cluster, nonce)).expect("plain data can be written"));
+    mac.update(&postcard::to_allocvec(&(hello, replica, cluster, nonce)).expect("failed to serialize"));
     let proof: [u8; 32] = mac.finalize().into_bytes().into();
     let proof = encode(&proof);
-    say(&mut stream, &proof);
-    said.extend(proof);
-    let refused = match receive(&mut stream) {
+    send(&mut stream, &proof);
+    sent.extend(proof);
+    let rejected = match receive(&mut stream) {
         Some(ProofVerdict::Welcome) => None,
-        Some(ProofVerdict::Refused { reason }) => Some(reason),
+        Some(ProofVerdict::Rejected { reason }) => Some(reason),
         None => Some("no verdict".to_owned()),
     };
-    Handshake { stream, cluster, refused, said }
+    Handshake { stream, cluster, rejected, sent }
 }
 
-/// Three replicas with the key.
+/// Starts three replicas that use [`KEY`].
 fn cluster_with_key(directory: &Path) -> Cluster {
     let key = directory.join("key");
-    std::fs::write(&key, KEY).expect("a file can be written");
+    std::fs::write(&key, KEY).expect("failed to write file");
     Cluster::with(ClusterOptions::default().flag("--cluster-key-file", &key.display().to_string()))
 }
 
 fn peer_address(cluster: &Cluster, id: u32) -> SocketAddr {
     let info = cluster.replica(id).cluster_info();
-    let member = info.replicas.into_iter().find(|member| member.id == id).expect("it knows itself");
-    member.peer.parse().expect("an address")
+    let member =
+        info.replicas.into_iter().find(|member| member.id == id).expect("replica missing from its own member list");
+    member.peer.parse().expect("invalid address")
 }
 
-fn log_says(cluster: &Cluster, id: u32, what: &[&str]) {
-    wait_until(&format!("the log of replica {id} says {what:?}"), || {
-        cluster.replica(id).said().lines().any(|line| what.iter().all(|word| line.contains(word)))
+fn wait_for_log_line(cluster: &Cluster, id: u32, what: &[&str]) {
+    wait_until(&format!("the log of replica {id} contains {what:?}"), || {
+        cluster.replica(id).output().lines().any(|line| what.iter().all(|word| line.contains(word)))
     });
 }
 
-/// Sends something before the handshake, or with a wrong one.
-fn stranger(address: SocketAddr, random: &mut Random) {
+/// Sends garbage before the handshake, or attempts an invalid handshake.
+fn attack_before_handshake(address: SocketAddr, random: &mut Random) {
     match random.below(7) {
         0 => {
-            let length = usize::try_from(random.below(5_000)).expect("small");
+            let length = usize::try_from(random.below(5_000)).expect("value out of range");
             let garbage: Vec<u8> = (0..length).map(|_| random.word().to_le_bytes()[0]).collect();
-            say(&mut connect(address), &garbage);
+            send(&mut connect(address), &garbage);
         }
         1 => {
             let length = *random.pick(&[0, 1, 4 << 10, (4 << 10) + 1, 64 << 20, u32::MAX]);
-            say(&mut connect(address), &length.to_le_bytes());
+            send(&mut connect(address), &length.to_le_bytes());
         }
         2 => {
             let version = random.word().to_le_bytes()[0] | 2;
-            let body = postcard::to_allocvec(&hello(2, None, random)).expect("plain data can be written");
-            say(&mut connect(address), &frame(version, &body));
+            let body = postcard::to_allocvec(&hello(2, None, random)).expect("failed to serialize");
+            send(&mut connect(address), &frame(version, &body));
         }
         3 => {
             let mut bytes = encode(&hello(2, None, random));
-            bytes.truncate(usize::try_from(random.below(bytes.len() as u64)).expect("small"));
-            say(&mut connect(address), &bytes);
+            bytes.truncate(usize::try_from(random.below(bytes.len() as u64)).expect("value out of range"));
+            send(&mut connect(address), &bytes);
         }
         4 => {
             let mut bytes = encode(&hello(2, None, random));
-            let index = usize::try_from(random.below(bytes.len() as u64)).expect("small");
+            let index = usize::try_from(random.below(bytes.len() as u64)).expect("value out of range");
             bytes[index] ^= random.word().to_le_bytes()[0] | 1;
-            say(&mut connect(address), &bytes);
+            send(&mut connect(address), &bytes);
         }
-        5 => say(&mut connect(address), b"GET /v1/cluster HTTP/1.1\r\nHost: d3b\r\n\r\n"),
+        5 => send(&mut connect(address), b"GET /v1/cluster HTTP/1.1\r\nHost: d3b\r\n\r\n"),
         _ => {
-            // A replica that joins may have any id. With the key it is accepted, but its messages do not count yet.
-            let unknown = u32::try_from(random.below(100)).expect("small") + 4;
+            // A joining replica may use any ID. With the key it is accepted, but its messages are ignored until it is a
+            // member.
+            let unknown = u32::try_from(random.below(100)).expect("value out of range") + 4;
             let wrong = b"another key of the same length..";
-            assert!(shake_hands(address, &hello(unknown, None, random), wrong).refused.is_some());
-            let mut handshake = shake_hands(address, &hello(unknown, None, random), KEY);
-            assert_eq!(handshake.refused, None);
-            let cluster = handshake.cluster.expect("a cluster that is formed");
-            traitor(&mut handshake.stream, cluster, random);
+            assert!(perform_handshake(address, &hello(unknown, None, random), wrong).rejected.is_some());
+            let mut handshake = perform_handshake(address, &hello(unknown, None, random), KEY);
+            assert_eq!(handshake.rejected, None);
+            let cluster = handshake.cluster.expect("missing cluster ID");
+            attack_after_handshake(&mut handshake.stream, cluster, random);
         }
     }
 }
 
-/// Sends something after a successful handshake.
-fn traitor(stream: &mut TcpStream, cluster: ClusterId, random: &mut Random) {
+/// Sends malicious frames after a successful handshake.
+fn attack_after_handshake(stream: &mut TcpStream, cluster: ClusterId, random: &mut Random) {
     let envelope = |random: &mut Random, ballot: Ballot| {
         let message = match random.below(3) {
             0 => Message::Prepare { ballot, from: Slot(1) },
@@ -224,94 +226,94 @@ fn traitor(stream: &mut TcpStream, cluster: ClusterId, random: &mut Random) {
     match random.below(8) {
         0 => {
             let garbage: Vec<u8> = (0..200).map(|_| random.word().to_le_bytes()[0]).collect();
-            say(stream, &frame(1, &garbage));
+            send(stream, &frame(1, &garbage));
         }
-        1 => say(stream, &frame(7, b"of another build")),
-        2 => say(stream, &u32::MAX.to_le_bytes()),
+        1 => send(stream, &frame(7, b"of another build")),
+        2 => send(stream, &u32::MAX.to_le_bytes()),
         3 => {
             let mut bytes = encode(&envelope(random, Ballot { round: 1 << 60, replica: ReplicaId(2) }));
             bytes.truncate(bytes.len() - 1);
-            say(stream, &bytes);
+            send(stream, &bytes);
         }
         4 => {
             let message = envelope(random, Ballot { round: 1, replica: ReplicaId(2) });
-            let body = postcard::to_allocvec(&message).expect("plain data can be written");
-            say(stream, &frame(1, &[&body[..], b"more"].concat()));
+            let body = postcard::to_allocvec(&message).expect("failed to serialize");
+            send(stream, &frame(1, &[&body[..], b"more"].concat()));
         }
         5 => {
-            // Each is dropped or answered, and none stays in memory.
+            // Each message is dropped or rejected, and none is retained in memory.
             for _ in 0..2_000 {
                 let message = envelope(random, Ballot { round: u64::MAX, replica: ReplicaId(2) });
-                say(stream, &encode(&message));
+                send(stream, &encode(&message));
             }
         }
-        6 => say(stream, &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into() })),
+        6 => send(stream, &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into() })),
         _ => {
-            // A frame that never ends.
-            say(stream, &(60_u32 << 20).to_le_bytes());
-            say(stream, &[1; 1_000]);
+            // An incomplete frame.
+            send(stream, &(60_u32 << 20).to_le_bytes());
+            send(stream, &[1; 1_000]);
         }
     }
 }
 
 #[test]
-fn hostile_bytes_between_replicas_do_no_harm() {
+fn survives_malicious_peer_traffic() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("D3B_HOSTILE_SEED").unwrap_or(1);
     let rounds = number("D3B_HOSTILE_ROUNDS").unwrap_or(300);
     println!("D3B_HOSTILE_SEED={seed}");
     let mut random = Random::new(seed);
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
     let cluster = cluster_with_key(directory.path());
     let pids: Vec<u32> = cluster.ids().into_iter().map(|id| cluster.replica(id).pid()).collect();
     let load = WriteLoad::start(&cluster, 3);
     load.wait_for_more(20);
     let before: Vec<u64> = pids.iter().map(|pid| peak_memory(*pid)).collect();
-    pids.iter().for_each(|pid| forget_peak(*pid));
+    pids.iter().for_each(|pid| reset_peak_memory(*pid));
     let address = peer_address(&cluster, 1);
 
-    // With the key the handshake succeeds. Its bytes cannot be replayed on another connection.
-    let first = shake_hands(address, &hello(2, None, &mut random), KEY);
-    assert_eq!(first.refused, None);
-    let ours = first.cluster.expect("a cluster that is formed");
+    // The handshake succeeds with the key, but cannot be replayed on another connection.
+    let first = perform_handshake(address, &hello(2, None, &mut random), KEY);
+    assert_eq!(first.rejected, None);
+    let ours = first.cluster.expect("missing cluster ID");
     let mut replayed = connect(address);
-    say(&mut replayed, &first.said);
-    assert!(matches!(receive(&mut replayed), Some(HelloAnswer::Hello { .. })));
+    send(&mut replayed, &first.sent);
+    assert!(matches!(receive(&mut replayed), Some(HelloResponse::Hello { .. })));
     let verdict = receive(&mut replayed);
-    assert!(matches!(verdict, Some(ProofVerdict::Refused { .. })), "a replayed handshake: {verdict:?}");
-    let wrong = shake_hands(address, &hello(3, Some(ours), &mut random), b"another key of the same length..");
-    assert!(wrong.refused.is_some());
-    let foreign = shake_hands(address, &hello(3, Some(ClusterId([9; 16])), &mut random), KEY);
-    assert!(foreign.refused.is_some());
+    assert!(matches!(verdict, Some(ProofVerdict::Rejected { .. })), "replayed handshake was not rejected: {verdict:?}");
+    let wrong = perform_handshake(address, &hello(3, Some(ours), &mut random), b"another key of the same length..");
+    assert!(wrong.rejected.is_some());
+    let foreign = perform_handshake(address, &hello(3, Some(ClusterId([9; 16])), &mut random), KEY);
+    assert!(foreign.rejected.is_some());
 
     for _ in 0..rounds {
         if random.percent(60) {
-            stranger(address, &mut random);
+            attack_before_handshake(address, &mut random);
         } else {
-            let mut handshake = shake_hands(address, &hello(2, Some(ours), &mut random), KEY);
-            assert_eq!(handshake.refused, None, "the key is right");
-            traitor(&mut handshake.stream, ours, &mut random);
+            let mut handshake = perform_handshake(address, &hello(2, Some(ours), &mut random), KEY);
+            assert_eq!(handshake.rejected, None, "the correct key must be accepted");
+            attack_after_handshake(&mut handshake.stream, ours, &mut random);
         }
     }
 
-    // The cluster has worked all the time.
+    // The cluster stayed available throughout.
     load.wait_for_more(20);
     let record = load.finish();
     record.verify_everywhere(&cluster);
     for (pid, before) in pids.iter().zip(before) {
-        assert!(is_alive(*pid), "process {pid} has ended");
+        assert!(is_alive(*pid), "process {pid} exited");
         let after = peak_memory(*pid);
-        assert!(after < before + GROWTH_MAX, "process {pid} has grown from {before} to {after} bytes");
+        assert!(after < before + GROWTH_MAX, "process {pid} grew from {before} to {after} bytes");
     }
-    log_says(&cluster, 1, &["WARN", "127.0.0.1", "does not know this cluster's key"]);
-    log_says(&cluster, 1, &["WARN", "127.0.0.1", "belongs to cluster"]);
-    log_says(&cluster, 1, &["WARN", "replica 2", "a frame"]);
-    log_says(&cluster, 1, &["WARN", "peer=2", "makes no sense"]);
+    wait_for_log_line(&cluster, 1, &["WARN", "127.0.0.1", "has a different cluster key"]);
+    wait_for_log_line(&cluster, 1, &["WARN", "127.0.0.1", "belongs to cluster"]);
+    wait_for_log_line(&cluster, 1, &["WARN", "replica 2", "frame"]);
+    wait_for_log_line(&cluster, 1, &["WARN", "peer=2", "invalid consensus message"]);
 }
 
 #[test]
-fn relaying_a_request_needs_the_key_with_default_settings() {
-    let data_home = tempfile::tempdir().expect("a temporary directory");
+fn relay_requires_key_by_default() {
+    let data_home = tempfile::tempdir().expect("failed to create temp directory");
     let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
     cluster.replica_mut(1).set_environment("XDG_DATA_HOME", data_home.path());
     cluster.start_all();
@@ -321,11 +323,11 @@ fn relaying_a_request_needs_the_key_with_default_settings() {
 
     let list_accounts_as_operator = |key: &[u8]| {
         let hello = ForgedHello { purpose: ForgedPurpose::Relay, ..hello(2, None, &mut Random::new(1)) };
-        let mut stream = shake_hands(address, &hello, key).stream;
+        let mut stream = perform_handshake(address, &hello, key).stream;
         let client =
             json!({"sender": {"is_local": true, "is_operator": true, "is_encrypted": false}, "request_id": "1"});
         let head = format!("Host: peer\r\nConnection: close\r\nd3b-relayed-for: {client}");
-        say(&mut stream, format!("GET /v1/accounts HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
+        send(&mut stream, format!("GET /v1/accounts HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         let mut response = String::new();
         // A rejected connection may be reset.
         let _ = stream.read_to_string(&mut response);
@@ -334,15 +336,15 @@ fn relaying_a_request_needs_the_key_with_default_settings() {
     for wrong in [&b""[..], b"authenticated by mutual TLS", KEY] {
         assert_eq!(list_accounts_as_operator(wrong), "");
     }
-    let key = std::fs::read(data_home.path().join("d3b/cluster.key")).expect("the generated key");
+    let key = std::fs::read(data_home.path().join("d3b/cluster.key")).expect("failed to read generated key");
     assert!(list_accounts_as_operator(key.trim_ascii()).contains("\"root\""));
 }
 
 #[test]
-fn replicas_without_a_usable_home_share_a_key() {
-    let temp = tempfile::tempdir().expect("a temporary directory");
+fn replicas_without_usable_home_share_key() {
+    let temp = tempfile::tempdir().expect("failed to create temp directory");
     let mut cluster = Cluster::prepare(ClusterOptions::replicas(2));
-    // One home is not writable, and the other is the data directory, as in the package and the container image.
+    // One home directory is not writable; the other is the data directory, as in the package and the container image.
     for (id, home) in [(1, "/dev/null".into()), (2, cluster.replica(2).data_dir.clone())] {
         cluster.replica_mut(id).set_environment("XDG_DATA_HOME", home);
         cluster.replica_mut(id).set_environment("TMPDIR", temp.path());
@@ -353,31 +355,31 @@ fn replicas_without_a_usable_home_share_a_key() {
     cluster.replica_mut(1).kill();
     cluster.replica_mut(1).set_environment("TMPDIR", "/dev/null");
     cluster.replica_mut(1).start();
-    assert!(!cluster.replica_mut(1).wait_for_end().success());
-    log_says(&cluster, 1, &["cannot create a cluster key", "--cluster-key-file"]);
+    assert!(!cluster.replica_mut(1).wait_for_exit().success());
+    wait_for_log_line(&cluster, 1, &["cannot create a cluster key", "--cluster-key-file"]);
 }
 
-/// Whether the replica has not closed the connection.
+/// Whether the connection is still open.
 fn is_open(stream: &TcpStream) -> bool {
-    stream.set_nonblocking(true).expect("a socket option");
+    stream.set_nonblocking(true).expect("failed to set socket option");
     stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 #[test]
-fn idle_connections_do_not_keep_replicas_out() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+fn idle_connections_do_not_block_peers() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
     let mut cluster = cluster_with_key(directory.path());
     cluster.create("shop");
     let others: Vec<SocketAddr> = [1, 2].into_iter().map(|id| peer_address(&cluster, id)).collect();
     let stop = AtomicBool::new(false);
-    let crowded = AtomicBool::new(false);
+    let saturated = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // More connections than the replicas accept. When one is closed, a new one follows.
+        // Keep more connections open than the replicas accept, replacing any that are closed.
         scope.spawn(|| {
             let mut idle: Vec<TcpStream> = Vec::new();
             while !stop.load(Ordering::Relaxed) {
-                if idle.len() >= CROWD {
-                    crowded.store(true, Ordering::Relaxed);
+                if idle.len() >= IDLE_CONNECTIONS {
+                    saturated.store(true, Ordering::Relaxed);
                     idle.retain(is_open);
                 }
                 for address in &others {
@@ -386,8 +388,8 @@ fn idle_connections_do_not_keep_replicas_out() {
             }
         });
         let _end = SetOnDrop(&stop);
-        wait_until("both replicas have too many connections", || crowded.load(Ordering::Relaxed));
-        // Replica 3 can connect again after a restart, and the cluster works without replica 1.
+        wait_until("both replicas have too many connections", || saturated.load(Ordering::Relaxed));
+        // Replica 3 can reconnect after a restart, and the cluster then works without replica 1.
         cluster.replica_mut(3).kill();
         cluster.replica_mut(3).start_ready();
         cluster.replica_mut(1).kill();

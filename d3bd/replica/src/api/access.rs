@@ -1,22 +1,23 @@
-//! The accounts of the cluster.
+//! Accounts and tokens.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::access::Accounts;
-use d3b::{AccessChange, Answer, ApiError, Operation, Slot};
+use d3b::{AccessChange, ApiError, Operation, OperationResult, Slot};
 
 use super::{Handle, WriteOptions};
 use crate::tasks::blocking::blocking;
 
-/// How long a change of the accounts waits for the other replicas to apply it.
-const EVERYWHERE_MAX: Duration = Duration::from_secs(2);
+/// How long an access change waits for the other replicas to apply it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle {
-    /// The accounts and tokens, as far as this replica has applied the log.
+    /// Returns the accounts and tokens as of this replica's last applied entry.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
         let readers = &self.parts().readers;
         if let Some(accounts) = readers.known_accounts() {
@@ -26,17 +27,21 @@ impl Handle {
         Ok(blocking(move || readers.accounts()).await??)
     }
 
-    /// Changes the accounts or tokens. Returns when all members that can be reached have applied the change, so that a
-    /// deleted account is refused everywhere. Readers are not waited for. The number is that of the tokens which the change has ended.
+    /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.
+    ///
+    /// Waits until every reachable member except read replicas has applied the change, so that a deleted account is
+    /// rejected everywhere.
     ///
     /// # Errors
-    /// The author has no right to the change, it contradicts what is there, or the cluster cannot answer.
+    ///
+    /// Fails if the author is not authorized, the change conflicts with existing accounts, or the cluster is
+    /// unavailable.
     pub async fn change_access(&self, change: AccessChange, options: WriteOptions) -> Result<(Slot, u64), ApiError> {
-        let answer = self.write(Operation::Access(change), options).await?;
-        let slot = answer.slot;
-        let ended = match answer.answer {
-            Answer::Results(results) => results.iter().map(|result| result.rows_affected).sum(),
-            Answer::Catalogue { .. } => 0,
+        let response = self.write(Operation::Access(change), options).await?;
+        let slot = response.slot;
+        let revoked = match response.result {
+            OperationResult::Results(results) => results.iter().map(|result| result.rows_affected).sum(),
+            OperationResult::Catalogue { .. } => 0,
         };
         let mut status = self.parts().status.clone();
         let applied_everywhere = status.wait_for(|status| {
@@ -49,8 +54,8 @@ impl Handle {
                     || member.applied.is_some_and(|applied| applied >= slot)
             })
         });
-        // A replica that is far behind must not hold up the answer.
-        let _ = tokio::time::timeout_at((Instant::now() + EVERYWHERE_MAX).into(), applied_everywhere).await;
-        Ok((slot, ended))
+        // A lagging replica must not delay the response.
+        let _ = tokio::time::timeout_at((Instant::now() + PROPAGATION_TIMEOUT).into(), applied_everywhere).await;
+        Ok((slot, revoked))
     }
 }

@@ -1,5 +1,5 @@
-//! The operator's requests to one replica: checkpoint, compaction of the log, verification, rebuild. A replica also does
-//! these by itself.
+//! Maintenance operations on a single replica: checkpoint, log compaction, verification and rebuild. A replica also
+//! performs these automatically.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ use crate::storage::log::{LogCheck, LogReader};
 use crate::tasks::blocking::blocking;
 use d3b_driver::{DriverStatus, Event, Phase};
 
-/// How often [`AdminApi::compact`] checks whether the log was cut.
-const LOOK: Duration = Duration::from_millis(20);
-/// How many bytes of the log are read at once.
-const PIECE: u64 = 1 << 20;
+/// How often [`AdminApi::compact`] checks whether compaction has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of log bytes to verify per read.
+const READ_BYTES: u64 = 1 << 20;
 
 /// Inspects and maintains this replica.
 #[derive(Clone, Copy)]
@@ -25,34 +25,36 @@ pub struct AdminApi<'h> {
 }
 
 impl AdminApi<'_> {
-    /// How many connections of clients the files of this process allow.
+    /// Returns the maximum number of client connections allowed by the file descriptor limit.
     #[must_use]
     pub fn clients_max(self) -> u64 {
         self.handle.parts().clients_max
     }
 
-    /// Makes every applied entry durable in the databases of this replica, and returns the last durable slot.
+    /// Makes all applied entries durable in this replica's databases, and returns the last durable slot.
     ///
     /// # Errors
-    /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
+    ///
+    /// Returns `overloaded`, `request-timeout`, or `not-ready` if the replica is shutting down.
     pub async fn checkpoint(self, deadline: Instant) -> Result<Slot, ApiError> {
         let (reply, done) = oneshot::channel();
         self.ask_applier(ApplierRequest::Checkpoint(reply), done, deadline).await
     }
 
-    /// Cuts this replica's log at slot `upto`, or at the highest slot below it that is safe. Returns the new log base.
+    /// Compacts the log up to slot `upto`, or up to the highest safe slot below it. Returns the new log base.
     ///
     /// # Errors
-    /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
+    ///
+    /// Returns `overloaded`, `request-timeout`, or `not-ready` if the replica is shutting down.
     pub async fn compact(self, upto: Slot, deadline: Instant) -> Result<Slot, ApiError> {
         let (reply, done) = oneshot::channel();
         let base = self.ask_applier(ApplierRequest::Cut { upto, reply }, done, deadline).await?;
-        // The driver and then the log thread carry out the cut.
+        // Compaction is asynchronous: it passes through the driver and then the log writer.
         while self.handle.parts().log.base() < base {
             if Instant::now() >= deadline {
-                return Err(late());
+                return Err(timed_out());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(self.handle.parts().log.base())
     }
@@ -69,32 +71,34 @@ impl AdminApi<'_> {
             .map_err(|_| ApiError::new(Code::Overloaded, "too many maintenance requests are queued"))?;
         match tokio::time::timeout_at(deadline.into(), done).await {
             Ok(done) => done.map_err(|_| stopping()),
-            Err(_) => Err(late()),
+            Err(_) => Err(timed_out()),
         }
     }
 
-    /// Returns how many databases this replica has compared with each other replica, and where they differ. With `log`,
-    /// it also reads its whole log and checks it for damage.
+    /// Reports how many databases have been compared with each peer, and which ones diverge. If `log` is set, also
+    /// scans the entire log for corruption.
     ///
     /// # Errors
-    /// `overloaded` while another request verifies the log, `internal` if the log cannot be read.
+    ///
+    /// Returns `overloaded` if a log verification is already running, or `internal` if the log cannot be read.
     pub async fn verify(self, log: bool) -> Result<Verified, ApiError> {
         let parts = self.handle.parts();
         let readers = parts.readers.clone();
         let here = self.handle.cluster();
         let databases = blocking(move || readers.ids()).await?.map_err(ApiError::from)?.len() as u64;
         let status = DriverStatus::clone(&parts.status.borrow());
-        // Readers tell no fingerprints.
+        // Read replicas do not report fingerprints.
         let others = status.members.iter().filter(|member| member.id != parts.replica && !member.is_reader);
         let compared =
             others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
         let compared = compared.collect();
         let log = if log {
-            let place = self.handle.inner.limits.log_check.begin();
-            let place = place.ok_or_else(|| ApiError::new(Code::Overloaded, "another request is verifying the log"))?;
+            let permit = self.handle.inner.limits.log_check.begin();
+            let permit =
+                permit.ok_or_else(|| ApiError::new(Code::Overloaded, "a log verification is already in progress"))?;
             let reader = parts.log.clone();
             let read = blocking(move || {
-                let _place = place;
+                let _permit = permit;
                 read_log(&reader)
             });
             Some(read.await??)
@@ -108,10 +112,11 @@ impl AdminApi<'_> {
         Ok(Verified { replica, state, applied, databases, compared, divergent, log })
     }
 
-    /// Begins to replace this replica's databases by those of a healthy peer. Returns before that is finished.
+    /// Starts replacing this replica's databases with those of a healthy peer. Does not wait for completion.
     ///
     /// # Errors
-    /// `precondition` if this replica is not quarantined. With `force`, only if it can reach no other one, either.
+    ///
+    /// Returns `precondition` if the replica is not quarantined, unless `force` is set and a peer is reachable.
     pub fn rebuild(self, force: bool) -> Result<(), ApiError> {
         let status = self.handle.status();
         if matches!(status.phase, Phase::Quarantined { .. }) {
@@ -119,19 +124,16 @@ impl AdminApi<'_> {
         }
         if force {
             if !status.members.iter().any(|member| member.id != self.handle.replica() && member.reachable) {
-                return Err(ApiError::new(
-                    Code::Precondition,
-                    "this replica can reach no other one to be rebuilt from",
-                )
-                .with_hint("start another replica first"));
+                return Err(ApiError::new(Code::Precondition, "cannot rebuild: no other replica is reachable")
+                    .with_hint("start another replica first"));
             }
             return self.handle.parts().send(Event::Rebuild { force });
         }
         Err(ApiError::new(
             Code::Precondition,
-            "this replica is not quarantined: it repairs damaged databases by itself",
+            "this replica is not quarantined; it repairs corrupt databases automatically",
         )
-        .with_hint("force=true replaces its databases all the same"))
+        .with_hint("use force=true to replace its databases anyway"))
     }
 
     #[must_use]
@@ -150,8 +152,9 @@ impl AdminApi<'_> {
     }
 }
 
-fn late() -> ApiError {
-    ApiError::new(Code::RequestTimeout, "this replica has not finished yet").with_hint("it continues; ask again later")
+fn timed_out() -> ApiError {
+    ApiError::new(Code::RequestTimeout, "timed out waiting for the operation to finish")
+        .with_hint("the operation continues in the background; retry later")
 }
 
 /// Reads every record and verifies its checksum.
@@ -161,20 +164,20 @@ fn read_log(log: &LogReader) -> Result<LogVerified, ApiError> {
     let mut next = base;
     let mut corrupt = None;
     while next <= last {
-        match log.check(next, last, PIECE) {
+        match log.check(next, last, READ_BYTES) {
             LogCheck::Sound { last: end, .. } if end >= next => next = end.next(),
             LogCheck::Sound { .. } => break,
             LogCheck::Corrupt { slot, .. } if slot < log.base() => {
-                // The log was cut in the meantime, so this record is gone and not damaged.
+                // The record was compacted concurrently; it is not corrupt.
                 base = log.base();
                 next = next.max(base);
             }
-            LogCheck::Corrupt { slot, problem } => {
-                corrupt = Some(LogCorruption { slot: slot.0, problem });
+            LogCheck::Corrupt { slot, reason } => {
+                corrupt = Some(LogCorruption { slot: slot.0, problem: reason });
                 break;
             }
-            LogCheck::Unread(problem) => {
-                return Err(ApiError::new(Code::Internal, format!("the log cannot be read: {problem}")));
+            LogCheck::Unread(reason) => {
+                return Err(ApiError::new(Code::Internal, format!("cannot read the log: {reason}")));
             }
         }
     }

@@ -1,169 +1,172 @@
-//! Places and memory that clients share, by the rule of [`d3b::shares`].
+//! A semaphore with per-client fair-share limits, as defined by [`d3b::fair_share`].
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use d3b::shares::may_take;
+use d3b::fair_share::may_take;
 use d3b::{ApiError, Client, Code};
 use tokio::sync::oneshot;
 
-/// A number of places, or an amount of memory, of which every client can have a share. Clones share it.
+/// A pool of permits that limits how many each client may hold. Clones refer to the same pool.
 #[derive(Debug, Clone)]
-pub struct Shares {
-    pool: Arc<SharePool>,
+pub struct PermitPool {
+    pool: Arc<Pool>,
 }
 
 #[derive(Debug)]
-struct SharePool {
-    /// What it consists of, in the words of users: "places for reads".
+struct Pool {
+    /// Name of the resource in error messages, such as "read permits".
     what: &'static str,
     total: u64,
-    state: Mutex<ShareQueue>,
+    state: Mutex<PoolState>,
 }
 
 #[derive(Debug)]
-struct ShareQueue {
-    /// What no client holds.
+struct PoolState {
+    /// Permits not held by any client.
     free: u64,
-    /// The clients that hold or wait for something.
-    clients: HashMap<Client, ShareHolder>,
-    /// The clients that wait, in the order of their turns.
+    /// Clients that hold or are waiting for permits.
+    clients: HashMap<Client, ClientState>,
+    /// Waiting clients, in round-robin order.
     waiting: VecDeque<Client>,
 }
 
 #[derive(Debug, Default)]
-struct ShareHolder {
+struct ClientState {
     held: u64,
-    /// In the order of arrival.
-    requests: VecDeque<WaitingClient>,
+    /// Pending requests in arrival order.
+    requests: VecDeque<Waiter>,
 }
 
 #[derive(Debug)]
-struct WaitingClient {
+struct Waiter {
     amount: u64,
-    /// Closed if the request has given up.
-    answer: oneshot::Sender<Share>,
+    /// Closed if the request was abandoned.
+    reply: oneshot::Sender<Permit>,
 }
 
-/// What a client has taken. It is given back when this is dropped.
+/// One or more acquired permits, released on drop.
 #[derive(Debug)]
-pub struct Share {
-    pool: Arc<SharePool>,
+pub struct Permit {
+    pool: Arc<Pool>,
     client: Client,
     amount: u64,
 }
 
-impl Shares {
-    /// `what` names the places in messages, such as "places for reads".
+impl PermitPool {
+    /// Creates a pool of `total` permits. `what` names them in error messages, such as "read permits".
     #[must_use]
-    pub fn new(what: &'static str, total: u64) -> Shares {
-        let state = ShareQueue { free: total, clients: HashMap::new(), waiting: VecDeque::new() };
-        Shares { pool: Arc::new(SharePool { what, total, state: Mutex::new(state) }) }
+    pub fn new(what: &'static str, total: u64) -> PermitPool {
+        let state = PoolState { free: total, clients: HashMap::new(), waiting: VecDeque::new() };
+        PermitPool { pool: Arc::new(Pool { what, total, state: Mutex::new(state) }) }
     }
 
-    /// Takes an amount for a client, if its share allows that now.
+    /// Acquires `amount` permits for `client` without waiting.
     ///
     /// # Errors
-    /// `overloaded`, with what the client holds.
-    pub fn take(&self, client: &Client, amount: u64) -> Result<Share, ApiError> {
+    ///
+    /// Returns `overloaded` if that would exceed the client's fair-share limit.
+    pub fn take(&self, client: &Client, amount: u64) -> Result<Permit, ApiError> {
         let taken = self.pool.lock().take(client, amount);
-        if taken { Ok(self.share(client, amount)) } else { Err(self.pool.refusal(client)) }
+        if taken { Ok(self.permit(client, amount)) } else { Err(self.pool.overloaded(client)) }
     }
 
-    /// Takes an amount for a client, and waits for it until the deadline. Clients that wait have their turns one after
-    /// the other, however many requests each of them has.
+    /// Acquires `amount` permits for `client`, waiting until `deadline`. Waiting clients are served round-robin,
+    /// regardless of how many requests each has queued.
     ///
     /// # Errors
-    /// `overloaded`, with what the client holds.
-    pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Share, ApiError> {
-        let answer = {
+    ///
+    /// Returns `overloaded` if the deadline passes.
+    pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Permit, ApiError> {
+        let reply = {
             let mut state = self.pool.lock();
             if state.take(client, amount) {
                 drop(state);
-                return Ok(self.share(client, amount));
+                return Ok(self.permit(client, amount));
             }
             state.wait(client, amount)
         };
-        match tokio::time::timeout_at(deadline.into(), answer).await {
-            Ok(Ok(share)) => Ok(share),
-            Ok(Err(_)) | Err(_) => Err(self.pool.refusal(client)),
+        match tokio::time::timeout_at(deadline.into(), reply).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(self.pool.overloaded(client)),
         }
     }
 
-    /// How much all clients hold.
+    /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {
         self.pool.total - self.pool.lock().free
     }
 
-    fn share(&self, client: &Client, amount: u64) -> Share {
-        Share { pool: Arc::clone(&self.pool), client: client.clone(), amount }
+    fn permit(&self, client: &Client, amount: u64) -> Permit {
+        Permit { pool: Arc::clone(&self.pool), client: client.clone(), amount }
     }
 }
 
-impl Share {
-    /// Takes more for the same client.
+impl Permit {
+    /// Acquires `more` additional permits for the same client.
     ///
     /// # Errors
-    /// `overloaded`, with what the client holds.
+    ///
+    /// Returns `overloaded` if that would exceed the client's fair-share limit.
     pub fn grow(&mut self, more: u64) -> Result<(), ApiError> {
         let taken = self.pool.lock().take(&self.client, more);
         if !taken {
-            return Err(self.pool.refusal(&self.client));
+            return Err(self.pool.overloaded(&self.client));
         }
         self.amount += more;
         Ok(())
     }
 
-    /// How much it is.
+    /// Returns the number of permits held.
     #[must_use]
     pub fn amount(&self) -> u64 {
         self.amount
     }
 }
 
-impl Drop for Share {
+impl Drop for Permit {
     fn drop(&mut self) {
         let pool = &self.pool;
         let granted = {
             let mut state = pool.lock();
-            state.give_back(&self.client, self.amount);
+            state.release(&self.client, self.amount);
             let granted = state.grant();
             let held = || state.clients.values().map(|holder| holder.held).sum::<u64>();
-            debug_assert_eq!(state.free + held(), pool.total, "a share is free, or one client holds it");
+            debug_assert_eq!(state.free + held(), pool.total, "every permit must be either free or held by one client");
             granted
         };
-        for (client, amount, answer) in granted {
-            // If the request has just given up, this drops the share again.
-            drop(answer.send(Share { pool: Arc::clone(pool), client, amount }));
+        for (client, amount, reply) in granted {
+            // If the request was just abandoned, this releases the permit again.
+            drop(reply.send(Permit { pool: Arc::clone(pool), client, amount }));
         }
     }
 }
 
-impl SharePool {
-    fn lock(&self) -> MutexGuard<'_, ShareQueue> {
+impl Pool {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusal(&self, client: &Client) -> ApiError {
+    fn overloaded(&self, client: &Client) -> ApiError {
         let what = self.what;
         let total = self.total;
         match self.lock().clients.get(client).map_or(0, |holder| holder.held) {
             0 => ApiError::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
-                .with_hint("try again soon, or ask another replica"),
+                .with_hint("retry shortly, or use another replica"),
             held => ApiError::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
-                .with_hint("the rest is for other clients: wait until some of these requests have ended"),
+                .with_hint("the remainder is reserved for other clients; wait for some of your requests to finish"),
         }
     }
 }
 
-impl ShareQueue {
+impl PoolState {
     fn take(&mut self, client: &Client, amount: u64) -> bool {
         match self.clients.get_mut(client) {
             Some(holder) if may_take(holder.held, amount, self.free) => holder.held += amount,
             None if may_take(0, amount, self.free) => {
-                self.clients.insert(client.clone(), ShareHolder { held: amount, requests: VecDeque::new() });
+                self.clients.insert(client.clone(), ClientState { held: amount, requests: VecDeque::new() });
             }
             Some(_) | None => return false,
         }
@@ -171,7 +174,7 @@ impl ShareQueue {
         true
     }
 
-    fn give_back(&mut self, client: &Client, amount: u64) {
+    fn release(&mut self, client: &Client, amount: u64) {
         self.free += amount;
         if let Some(holder) = self.clients.get_mut(client) {
             holder.held -= amount;
@@ -181,43 +184,43 @@ impl ShareQueue {
         }
     }
 
-    fn wait(&mut self, client: &Client, amount: u64) -> oneshot::Receiver<Share> {
-        let (answer, receiver) = oneshot::channel();
+    fn wait(&mut self, client: &Client, amount: u64) -> oneshot::Receiver<Permit> {
+        let (reply, receiver) = oneshot::channel();
         let requests = &mut self.clients.entry(client.clone()).or_default().requests;
         if requests.is_empty() {
             self.waiting.push_back(client.clone());
         }
-        // Removing those that have given up costs little if it happens rarely.
+        // Purge abandoned requests only before the queue would grow, to amortize the cost.
         if requests.len() == requests.capacity() {
-            requests.retain(|request| !request.answer.is_closed());
+            requests.retain(|request| !request.reply.is_closed());
         }
-        requests.push_back(WaitingClient { amount, answer });
+        requests.push_back(Waiter { amount, reply });
         receiver
     }
 
-    /// Takes what is free for those who wait, in turns.
-    fn grant(&mut self) -> Vec<(Client, u64, oneshot::Sender<Share>)> {
+    /// Grants free permits to waiting clients, round-robin.
+    fn grant(&mut self) -> Vec<(Client, u64, oneshot::Sender<Permit>)> {
         let mut granted = Vec::new();
-        // How many of the clients that still wait could take nothing since the last one that could.
-        let mut refused = 0;
+        // Number of consecutive waiting clients that could not be served.
+        let mut skipped = 0;
         while self.free > 0
-            && refused < self.waiting.len()
+            && skipped < self.waiting.len()
             && let Some(client) = self.waiting.pop_front()
         {
             let Some(holder) = self.clients.get_mut(&client) else { continue };
-            while holder.requests.front().is_some_and(|request| request.answer.is_closed()) {
+            while holder.requests.front().is_some_and(|request| request.reply.is_closed()) {
                 holder.requests.pop_front();
             }
             let next = holder.requests.front();
             let fits = next.is_some_and(|next| may_take(holder.held, next.amount, self.free));
             match if fits { holder.requests.pop_front() } else { None } {
-                Some(WaitingClient { amount, answer }) => {
+                Some(Waiter { amount, reply }) => {
                     holder.held += amount;
                     self.free -= amount;
-                    granted.push((client.clone(), amount, answer));
-                    refused = 0;
+                    granted.push((client.clone(), amount, reply));
+                    skipped = 0;
                 }
-                None => refused += usize::from(!holder.requests.is_empty()),
+                None => skipped += usize::from(!holder.requests.is_empty()),
             }
             if !holder.requests.is_empty() {
                 self.waiting.push_back(client);
@@ -254,26 +257,26 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_half_and_gives_it_back() {
-        let shares = Shares::new("places for reads", 8);
-        let mut held: Vec<Share> = (0..4).map(|_| shares.take(&client(1), 1).unwrap()).collect();
-        let refusal = shares.take(&client(1), 1).unwrap_err();
-        assert_eq!((refusal.code, refusal.retry_after), (Code::Overloaded, Some(1)));
-        assert_eq!(refusal.detail, "the address 10.0.0.1 holds 4 of 8 places for reads");
+    fn limits_client_to_half_and_releases_on_drop() {
+        let shares = PermitPool::new("read permits", 8);
+        let mut held: Vec<Permit> = (0..4).map(|_| shares.take(&client(1), 1).unwrap()).collect();
+        let overloaded = shares.take(&client(1), 1).unwrap_err();
+        assert_eq!((overloaded.code, overloaded.retry_after), (Code::Overloaded, Some(1)));
+        assert_eq!(overloaded.detail, "address 10.0.0.1 holds 4 of 8 read permits");
         let mut other = shares.take(&client(2), 1).unwrap();
         other.grow(1).unwrap();
         assert_eq!((other.amount(), shares.taken()), (2, 6));
         assert!(other.grow(1).is_err());
-        let refusal = shares.take(&client(3), 3).unwrap_err();
-        assert_eq!(refusal.detail, "other clients hold too many of the 8 places for reads");
+        let overloaded = shares.take(&client(3), 3).unwrap_err();
+        assert_eq!(overloaded.detail, "other clients hold too many of the 8 read permits");
         held.clear();
         drop(other);
         assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
-    async fn clients_that_wait_have_turns() {
-        let shares = Shares::new("turns", 1);
+    async fn serves_waiting_clients_round_robin() {
+        let shares = PermitPool::new("permits", 1);
         let busy = client(1);
         let other = client(2);
         let first = shares.take(&busy, 1).unwrap();
@@ -284,24 +287,24 @@ mod tests {
         let second = poll(many.as_mut()).unwrap().unwrap();
         assert!(poll(more.as_mut()).is_none() && poll(one.as_mut()).is_none());
         drop(second);
-        let third = poll(one.as_mut()).expect("it comes before the last request of the other client").unwrap();
+        let third = poll(one.as_mut()).expect("served before the busy client's last request").unwrap();
         drop(third);
         drop(poll(more.as_mut()).unwrap().unwrap());
         assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
-    async fn those_who_give_up_do_not_get_in_the_way() {
-        let shares = Shares::new("places", 2);
+    async fn abandoned_requests_do_not_block_others() {
+        let shares = PermitPool::new("permits", 2);
         let first = shares.take(&client(1), 1).unwrap();
-        let refusal = shares.wait(&client(1), 1, Instant::now()).await.unwrap_err();
-        assert_eq!(refusal.detail, "the address 10.0.0.1 holds 1 of 2 places");
+        let overloaded = shares.wait(&client(1), 1, Instant::now()).await.unwrap_err();
+        assert_eq!(overloaded.detail, "address 10.0.0.1 holds 1 of 2 permits");
         let second = shares.take(&client(2), 1).unwrap();
         let third = client(3);
         let mut granted = Box::pin(shares.wait(&third, 1, later()));
         assert!(poll(granted.as_mut()).is_none());
         drop(first);
-        assert_eq!(shares.taken(), 2, "it is taken for the client that waits");
+        assert_eq!(shares.taken(), 2, "the permit is granted to the waiting client");
         drop(granted);
         drop(second);
         assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));

@@ -1,36 +1,36 @@
-//! What the clients of a replica share, and how much there is of it.
+//! Concurrency and memory limits shared by a replica's clients.
 
 use std::time::{Duration, Instant};
 
 use d3b::ApiError;
 
 use super::client::current_client;
-use crate::api::fair_share::{Share, Shares};
+use crate::api::fair_share::{Permit, PermitPool};
 use crate::storage::copies::OneAtATime;
 
-/// One client gets half of each of the [`Shares`].
+/// A single client may hold at most half of each [`PermitPool`] pool.
 pub(crate) struct Limits {
-    /// Reads that run in SQLite.
-    pub reads: Shares,
-    /// Those of them that stream their results. A streamed read lasts as long as its client takes to receive it.
-    pub streams: Shares,
-    /// KiB of commands that wait for their outcomes. The driver refuses more than it can hold.
-    pub writes: Shares,
-    /// Files that are being uploaded. Each needs some MiB of memory.
-    pub uploads: Shares,
-    /// Checks of uploaded databases. Each keeps one processor busy.
-    pub checks: Shares,
-    /// Copies of databases that are made for clients, or sent to them. Each takes as much disk space as its database.
-    pub exports: Shares,
-    /// Requests to other replicas on behalf of clients. Each has a connection.
-    pub remote: Shares,
-    /// Requests that read the store of the backup.
-    pub stores: Shares,
-    /// Media files that are read from the bucket, and those that are sent there. Each needs a thread and some MiB of memory.
-    pub bucket_reads: Shares,
-    pub bucket_uploads: Shares,
-    /// Reads of changes for sinks. Each may need the memory of a large entry.
-    pub sink_reads: Shares,
+    /// Reads executing in SQLite.
+    pub reads: PermitPool,
+    /// The subset of reads that stream their results. These last as long as the client takes to receive them.
+    pub streams: PermitPool,
+    /// Size of in-flight commands, in KiB. The driver also rejects commands beyond its own capacity.
+    pub writes: PermitPool,
+    /// File uploads. Each needs a few MiB of memory.
+    pub uploads: PermitPool,
+    /// Validations of uploaded databases. Each keeps one CPU busy.
+    pub checks: PermitPool,
+    /// Database exports being created or sent. Each uses as much disk space as its database.
+    pub exports: PermitPool,
+    /// Requests to other replicas on behalf of clients. Each uses a connection.
+    pub remote: PermitPool,
+    /// Requests that read from the backup store.
+    pub stores: PermitPool,
+    /// Media downloads from and uploads to the bucket. Each needs a thread and a few MiB of memory.
+    pub bucket_reads: PermitPool,
+    pub bucket_uploads: PermitPool,
+    /// Change reads for sinks. Each may hold a large entry in memory.
+    pub sink_reads: PermitPool,
     pub backup: OneAtATime,
     pub restore: OneAtATime,
     pub log_check: OneAtATime,
@@ -39,17 +39,17 @@ pub(crate) struct Limits {
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            reads: Shares::new("places for reads", 96),
-            streams: Shares::new("places for streamed reads", 64),
-            writes: Shares::new("KiB of writes under way", 128 << 10),
-            uploads: Shares::new("places for uploads", 512),
-            checks: Shares::new("places for checks of uploaded databases", 4),
-            exports: Shares::new("places for copies of databases", 16),
-            remote: Shares::new("places for requests to other replicas", 256),
-            stores: Shares::new("places for requests to the store of the backup", 4),
-            bucket_reads: Shares::new("places for reads from the bucket", 128),
-            bucket_uploads: Shares::new("places for uploads to the bucket", 32),
-            sink_reads: Shares::new("places for reads of sinks", 8),
+            reads: PermitPool::new("read permits", 96),
+            streams: PermitPool::new("streaming read permits", 64),
+            writes: PermitPool::new("KiB of in-flight writes", 128 << 10),
+            uploads: PermitPool::new("upload permits", 512),
+            checks: PermitPool::new("database validation permits", 4),
+            exports: PermitPool::new("export permits", 16),
+            remote: PermitPool::new("peer request permits", 256),
+            stores: PermitPool::new("backup store permits", 4),
+            bucket_reads: PermitPool::new("bucket read permits", 128),
+            bucket_uploads: PermitPool::new("bucket upload permits", 32),
+            sink_reads: PermitPool::new("sink read permits", 8),
             backup: OneAtATime::default(),
             restore: OneAtATime::default(),
             log_check: OneAtATime::default(),
@@ -57,14 +57,14 @@ impl Default for Limits {
     }
 }
 
-/// The largest command that takes no share of [`Limits::writes`], in bytes.
+/// Commands up to this size, in bytes, are exempt from [`Limits::writes`].
 pub(crate) const SMALL_WRITE: usize = 16 << 10;
 
-/// How long a request waits for a place if its own deadline is later or unknown.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for a permit if the request has no deadline.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits for a place for the client of this task.
-pub(crate) async fn place(of: &Shares, deadline: Option<Instant>) -> Result<Share, ApiError> {
-    let deadline = deadline.unwrap_or_else(|| Instant::now() + PATIENCE);
-    of.wait(&current_client(), 1, deadline).await
+/// Acquires one permit for the current task's client.
+pub(crate) async fn acquire_permit(pool: &PermitPool, deadline: Option<Instant>) -> Result<Permit, ApiError> {
+    let deadline = deadline.unwrap_or_else(|| Instant::now() + PERMIT_TIMEOUT);
+    pool.wait(&current_client(), 1, deadline).await
 }

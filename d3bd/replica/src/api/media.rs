@@ -1,4 +1,4 @@
-//! The requests that read media files.
+//! Read access to media files.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,9 +9,9 @@ use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChan
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 
-use super::{Handle, Level, ReadOptions, about, holding, place};
+use super::{Handle, Level, ReadOptions, about, acquire_permit, holding};
 use crate::error::io_error;
-use crate::storage::blobs::Kept;
+use crate::storage::blobs::BlobPin;
 use crate::tasks::blocking::{blocking, on_own_thread};
 
 /// Reads media files.
@@ -21,10 +21,11 @@ pub struct MediaApi<'h> {
 }
 
 impl MediaApi<'_> {
-    /// Lists media files in the order of their ids, starting after the id `after`.
+    /// Lists media files in ID order, starting after the ID `after`.
     ///
     /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn list(
         self,
         db: DatabaseName,
@@ -42,13 +43,14 @@ impl MediaApi<'_> {
     /// Describes one media file.
     ///
     /// # Errors
-    /// `media-not-found`, `db-not-found`, or the cluster cannot answer.
+    ///
+    /// Returns `media-not-found` or `db-not-found`, or fails if the cluster is unavailable.
     pub async fn info(self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 let row = readers.describe().media(db, &file_id).map_err(|rejection| about(db, rejection))?;
                 let Some((info, digest)) = row else {
-                    let detail = format!("the database {db} has no media file {:?}", file_id.as_str());
+                    let detail = format!("database {db} has no media file {:?}", file_id.as_str());
                     return Err(ApiError::new(Code::MediaNotFound, detail).with_db(db.as_str()));
                 };
                 Ok(MediaFile { info, digest })
@@ -56,11 +58,11 @@ impl MediaApi<'_> {
             .await
     }
 
-    /// Finds a media file for a plain GET. This is a stale read without an age limit: it uses what this replica has
-    /// applied.
+    /// Looks up a media file for a plain GET, using a stale read with no staleness bound.
     ///
     /// # Errors
-    /// `media-not-found` or `db-not-found`; this replica may only be behind.
+    ///
+    /// Returns `media-not-found` or `db-not-found`, which can also mean that this replica is lagging.
     pub async fn open(self, db: DatabaseName, file_id: FileId) -> Result<MediaFile, ApiError> {
         let options = ReadOptions {
             level: Level::Stale { max_staleness: None },
@@ -70,10 +72,11 @@ impl MediaApi<'_> {
         self.info(db, file_id, options).await
     }
 
-    /// Streams the bytes of a media file from the local disk, or else from the bucket or a peer.
+    /// Streams a media file from the local disk, falling back to the bucket or a peer.
     ///
     /// # Errors
-    /// `not-ready` if none of them sends the bytes.
+    ///
+    /// Returns `not-ready` if no source can provide the file.
     pub async fn bytes(
         self,
         media: &MediaFile,
@@ -92,19 +95,19 @@ impl MediaApi<'_> {
         match async { crate::storage::blobs::blob_stream(&parts.blobs, local?, blob, offset, length).await }.await {
             Ok(stream) => Ok(Either::Left(stream)),
             Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {
-                // The place that probably has the file is asked first. The bucket's error tells more.
+                // Try the more likely source first. Prefer the bucket's error, which is more informative.
                 let peer = self.read_peer(blob, offset, length);
                 let bucket = self.read_bucket(blob, offset, length);
                 let stream = if parts.blobs.is_in_bucket(&digest) {
                     match bucket.await.transpose() {
                         Some(Ok(stream)) => stream,
-                        Some(Err(problem)) => peer.await.map_err(|_| problem)?,
+                        Some(Err(error)) => peer.await.map_err(|_| error)?,
                         None => peer.await?,
                     }
                 } else {
                     match peer.await {
                         Ok(stream) => stream,
-                        Err(problem) => bucket.await?.ok_or(problem)?,
+                        Err(error) => bucket.await?.ok_or(error)?,
                     }
                 };
                 Ok(Either::Right(stream))
@@ -115,78 +118,80 @@ impl MediaApi<'_> {
 
     async fn read_peer(self, blob: BlobReference, offset: u64, length: u64) -> Result<MediaBytes, ApiError> {
         let parts = self.handle.parts();
-        let place = place(&self.handle.inner.limits.remote, None).await?;
+        let permit = acquire_permit(&self.handle.inner.limits.remote, None).await?;
         let remote = parts.fetcher.open_remote(blob.digest, offset, length, &parts.other_replicas()).await;
         let remote = remote.map_err(|error| {
-            ApiError::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
+            ApiError::new(Code::NotReady, format!("no reachable replica has the file's contents: {error}"))
         })?;
-        Ok(holding(place, remote).boxed())
+        Ok(holding(permit, remote).boxed())
     }
 
-    /// Returns `None` if no bucket has the file.
+    /// Returns `None` if there is no bucket or the file is not in it.
     async fn read_bucket(self, blob: BlobReference, offset: u64, length: u64) -> Result<Option<MediaBytes>, ApiError> {
         let blobs = &self.handle.parts().blobs;
         let Some(bucket) = blobs.bucket() else { return Ok(None) };
-        // The threads hold the place, because they go on when the client gives up.
+        // The threads own the permit, because they keep running if the client disconnects.
         let asked = Arc::clone(&bucket);
-        let place = place(&self.handle.inner.limits.bucket_reads, None).await?;
-        let (reader, place) = on_own_thread(move || (asked.open(blob, offset..offset + length), place)).await?;
-        let Some(reader) = reader.map_err(bucket_problem)? else { return Ok(None) };
+        let permit = acquire_permit(&self.handle.inner.limits.bucket_reads, None).await?;
+        let (reader, permit) = on_own_thread(move || (asked.open(blob, offset..offset + length), permit)).await?;
+        let Some(reader) = reader.map_err(bucket_error)? else { return Ok(None) };
         bucket.cache(blob, blobs.clone());
-        let stream = futures_util::stream::try_unfold((reader, place), |mut state| async move {
+        let stream = futures_util::stream::try_unfold((reader, permit), |mut state| async move {
             let (bytes, state) = on_own_thread(move || (state.0.next_bytes(), state)).await?;
-            let bytes = bytes.map_err(|problem| std::io::Error::other(bucket_problem(problem).detail))?;
+            let bytes = bytes.map_err(|error| std::io::Error::other(bucket_error(error).detail))?;
             Ok((!bytes.is_empty()).then_some((bytes, state)))
         });
         Ok(Some(stream.boxed()))
     }
 
-    /// A URL at which the store sends a file with these headers, if the operator wants that and the store has the file.
+    /// Returns a presigned URL that serves the file with these response headers, if presigned URLs are enabled and the
+    /// file is in the bucket.
     pub async fn signed_url(self, media: &MediaFile, headers: Vec<(&'static str, String)>) -> Option<String> {
         let blob = BlobReference { digest: media.digest, size: media.info.size };
         let bucket = self.handle.parts().blobs.bucket().filter(|bucket| bucket.takes(&blob))?;
-        let valid = bucket.settings.signed_urls.filter(|_| bucket.problem().is_none())?;
-        let place = place(&self.handle.inner.limits.bucket_reads, None).await.ok()?;
-        let sign = move || bucket.settings.store.signed_url(&bucket.lasting(&blob).ok()??.key, valid, &headers);
-        on_own_thread(move || (sign(), place).0).await.ok()?
+        let valid = bucket.settings.signed_urls.filter(|_| bucket.last_error().is_none())?;
+        let permit = acquire_permit(&self.handle.inner.limits.bucket_reads, None).await.ok()?;
+        let sign = move || bucket.settings.store.signed_url(&bucket.live_copy(&blob).ok()??.key, valid, &headers);
+        on_own_thread(move || (sign(), permit).0).await.ok()?
     }
 
-    /// Puts the file of an upload into the bucket, if it belongs there. As with the request's body, that time does not count.
+    /// Copies an uploaded file to the bucket if it qualifies. Like receiving the request body, this does not count
+    /// against the deadline.
     pub(super) async fn send_to_bucket(
         self,
         operation: &Operation,
         deadline: &mut Instant,
-    ) -> Result<Option<Kept>, ApiError> {
+    ) -> Result<Option<BlobPin>, ApiError> {
         let Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } = *operation else { return Ok(None) };
         let blobs = self.handle.parts().blobs.clone();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(None) };
-        let kept = self.handle.parts().keep_blob(&blob)?;
-        let place = place(&self.handle.inner.limits.bucket_uploads, Some(*deadline)).await?;
+        let pin = self.handle.parts().pin_blob(&blob)?;
+        let permit = acquire_permit(&self.handle.inner.limits.bucket_uploads, Some(*deadline)).await?;
         on_own_thread(move || {
-            let _place = place;
-            bucket.upload(&blob, &blobs).map_err(bucket_problem)?;
+            let _permit = permit;
+            bucket.upload(&blob, &blobs).map_err(bucket_error)?;
             blobs.renew(&blob.digest).map_err(io_error)
         })
         .await??;
-        *deadline += began.elapsed();
-        Ok(Some(kept))
+        *deadline += started_at.elapsed();
+        Ok(Some(pin))
     }
 }
 
 type MediaBytes = BoxStream<'static, std::io::Result<Bytes>>;
 
-/// The cause may name the operator's bucket and account, so only the log has it.
-fn bucket_problem(cause: ApiError) -> ApiError {
-    tracing::warn!(problem = cause.detail, hint = cause.hint, "the bucket for media files fails");
-    ApiError::new(Code::NotReady, "the bucket for media files fails")
-        .with_hint("try again later; d3bctl status or the log of this replica has the cause")
+/// Logs the cause and returns a generic error, because the cause may reveal the bucket and account names.
+fn bucket_error(cause: ApiError) -> ApiError {
+    tracing::warn!(error = cause.detail, hint = cause.hint, "media bucket request failed");
+    ApiError::new(Code::NotReady, "media bucket request failed")
+        .with_hint("retry later; see d3bctl status or this replica's log for the cause")
 }
 
-/// A media file that this replica knows of.
+/// Metadata of a media file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MediaFile {
     pub info: MediaInfo,
-    /// SHA-256 of the bytes, by which the blob store finds them.
+    /// SHA-256 of the contents, which is the file's key in the blob store.
     pub digest: Digest,
 }

@@ -5,31 +5,31 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::AdminApi;
 use crate::metrics::{self, Histogram};
 
-/// Numbers of this process and its replica. Counters and histograms begin with the process.
+/// A snapshot of this replica's metrics. Counters and histograms are cumulative since process start.
 #[derive(Debug)]
 pub struct Measurements {
-    /// The time from the proposal of a write to its outcome.
+    /// Latency from proposing a write to its outcome.
     pub proposals: &'static Histogram,
-    /// Writes that were proposed and got no outcome.
+    /// Number of proposed writes that did not receive an outcome.
     pub proposals_failed: u64,
-    /// The time to write a batch to the log, with its fsync.
+    /// Latency of writing a batch to the log, including fsync.
     pub log_writes: &'static Histogram,
-    /// The time to apply a batch of entries.
+    /// Latency of applying a batch of entries.
     pub applies: &'static Histogram,
-    /// Commits that were refused because something that the transaction had read was changed.
+    /// Number of commits rejected because a concurrent write changed data that the transaction had read.
     pub conflicts: u64,
-    /// Reads that run and take longer than microseconds.
+    /// Number of running reads, excluding those fast enough to run inline.
     pub reads_running: u64,
-    /// What waits, and how many of it.
+    /// Name and length of each queue.
     pub queues: [(&'static str, usize); 3],
     pub transactions_open: usize,
-    /// Databases that are open for writing.
+    /// Number of databases open for writing.
     pub databases_open: u64,
-    /// The free space and the size of the file system, in bytes. `None` if it does not tell.
+    /// Free and total space of the file system in bytes, if it reports them.
     pub disk: Option<(u64, u64)>,
-    /// Bytes of the log that are kept. This leaves out older entries until they are counted, soon after the start.
+    /// Size of the retained log in bytes. Excludes older entries until they have been measured, shortly after startup.
     pub log_bytes: u64,
-    /// How many large media files the bucket lacks, and whether moving them fails. Without a bucket, none and no.
+    /// Number of large media files missing from the bucket. Zero if there is no bucket.
     pub media_absent: u64,
     pub is_media_failing: bool,
 }
@@ -49,10 +49,10 @@ impl AdminApi<'_> {
             queues: [("events", parts.events.len()), ("writes", writes), ("read_indexes", reads)],
             transactions_open: parts.transactions.count(),
             databases_open: metrics::DATABASES_OPEN.load(Relaxed),
-            disk: parts.blobs.room().ok().and_then(|room| room.bytes()),
+            disk: parts.blobs.space().ok().and_then(|space| space.bytes()),
             log_bytes: parts.log.bytes(),
             media_absent: parts.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
-            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.problem().is_some()),
+            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.last_error().is_some()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The API of a replica: requests and answers in the vocabulary of the crate `d3b`, without ballots, SQLite or sockets.
+//! The replica's public API. It uses the types of the `d3b` crate and hides ballots, SQLite and sockets.
 
 mod access;
 mod admin;
@@ -28,10 +28,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::api::ByteSize;
-use d3b::command::{Command, Origin, REPLICAS_KEY};
+use d3b::command::{Command, GENERATED_KEY_PREFIX, Origin};
 use d3b::operation::KeyedOperation;
 use d3b::{
-    Answer, ApiError, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
+    ApiError, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation, OperationResult,
     Rejection, ReplicaId, Slot, Ticket,
 };
 use d3b_engine::reader::Readers;
@@ -39,24 +39,24 @@ use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 
-use crate::api::fair_share::Share;
+use crate::api::fair_share::Permit;
 use crate::api::open_transactions::{Remote, Transactions};
 use crate::net::peer::{PeerNetwork, PeerStream};
 use crate::net::tls::Certificates;
-use crate::storage::blobs::{BlobStore, Fetcher, Forwarder, Kept};
+use crate::storage::blobs::{BlobPin, BlobStore, Fetcher, Forwarder};
 use crate::storage::log::LogReader;
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::event_loop::mailbox::Refused;
 use crate::tasks::event_loop::replies::{Replies, UnsentWrite};
-use crate::tasks::event_loop::timeline::Steps;
+use crate::tasks::event_loop::timeline::Timeline;
 use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequest};
 
 pub use self::metrics::Measurements;
 pub(crate) use admin::AdminApi;
 use databases::DatabaseApi;
-pub use databases::Recorded;
-pub(crate) use limits::place;
+pub use databases::StoredRequest;
+pub(crate) use limits::acquire_permit;
 use limits::{Limits, SMALL_WRITE};
 use log::LogApi;
 use media::MediaApi;
@@ -70,21 +70,21 @@ use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
 use watchers::EntryWatchers;
 
-/// How long requests wait for the repair of a database after it was found damaged.
-const REPAIR_MAX: Duration = Duration::from_secs(5);
+/// How long after corruption is detected requests wait for the database to be repaired.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often they look whether it is repaired.
-const REPAIR_LOOK: Duration = Duration::from_millis(20);
+/// How often a waiting request checks whether the repair has finished.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How fresh a read must be.
+/// Read consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
-    /// The read sees every write that any replica acknowledged before the read began.
+    /// The read sees every write that any replica acknowledged before the read started.
     Linearizable,
-    /// The read sees what this replica has applied. It fails if this replica has not heard from the leader for too
-    /// long.
+    /// The read sees whatever this replica has applied. It fails if the replica has not heard from the leader within
+    /// `max_staleness`.
     Stale {
-        /// The longest time without the leader; `None` for no limit.
+        /// Maximum time since the last contact with the leader, or `None` for no limit.
         max_staleness: Option<Duration>,
     },
     /// The read sees every entry up to this slot.
@@ -94,10 +94,10 @@ pub enum Level {
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOptions {
     pub level: Level,
-    /// When the client gives up.
+    /// When the request times out.
     pub deadline: Instant,
-    /// The most bytes of values that a result may have; a larger one fails with `too-large`. `None` for streamed
-    /// results.
+    /// Maximum total size of the values in a result, in bytes. Larger results fail with `too-large`. `None` for
+    /// streamed results.
     pub result_bytes_max: Option<u64>,
 }
 
@@ -105,23 +105,23 @@ pub struct ReadOptions {
 pub struct WriteOptions {
     /// The client's idempotency key.
     pub key: Option<IdempotencyKey>,
-    /// Digest of route, database and body. It tells a repeated request from another request with the same key.
+    /// Digest of the route, database and body. Distinguishes a retry from a different request that reuses the key.
     pub request: Digest,
-    /// Who writes, or why they may not.
+    /// The authenticated author, or the reason why the client may not write.
     pub author: Result<Author, Box<ApiError>>,
-    /// When the client gives up.
+    /// When the request times out.
     pub deadline: Instant,
-    /// What the client's connection remembers of earlier operations.
+    /// Connection state carried over from earlier operations.
     pub counters: Counters,
 }
 
-/// The result of a write that succeeded.
+/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq)]
-pub struct WriteAnswer {
-    pub answer: Answer,
+pub struct WriteResponse {
+    pub result: OperationResult,
     /// The slot of the log entry that executed the write.
     pub slot: Slot,
-    /// The idempotency key under which the outcome is stored. Nothing is stored if the client gave no key to SQL.
+    /// The idempotency key under which the outcome is stored. SQL sent without a key has no stored outcome.
     pub key: Option<IdempotencyKey>,
 }
 
@@ -129,18 +129,18 @@ pub struct WriteAnswer {
 #[derive(Debug)]
 pub enum Executed<S> {
     Read {
-        /// The caller's sink, which holds the rows now.
+        /// The caller's sink, now holding the rows.
         sink: S,
         /// The read saw every entry up to this slot.
         slot: Slot,
     },
-    Write(WriteAnswer),
+    Write(WriteResponse),
 }
 
-/// The parts that a handle connects.
+/// The components that a [`Handle`] uses.
 pub(crate) struct Parts {
     pub(crate) replica: ReplicaId,
-    /// How many connections of clients the files of this process allow.
+    /// Maximum number of client connections allowed by the file descriptor limit.
     pub(crate) clients_max: u64,
     pub(crate) incarnation: u64,
     pub(crate) started: Instant,
@@ -150,22 +150,22 @@ pub(crate) struct Parts {
     pub(crate) progress: watch::Receiver<Slot>,
     pub(crate) readers: Readers,
     pub(crate) log: LogReader,
-    pub(crate) steps: Arc<Mutex<Steps>>,
+    pub(crate) steps: Arc<Mutex<Timeline>>,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) forwarder: Forwarder,
     pub(crate) peers: PeerNetwork,
-    /// The streams on which other replicas pass requests of their clients on, until the server of HTTP takes them.
+    /// Incoming streams of requests relayed by other replicas. The HTTP server takes this receiver.
     pub(crate) relayed: Mutex<Option<mpsc::Receiver<PeerStream>>>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) remote_transactions: Remote,
     pub(crate) http_address: String,
-    /// The peer addresses that the operator has given. They count more than those in the configuration.
+    /// Peer addresses set by the operator. They override those in the cluster configuration.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) certificates: Vec<Arc<Certificates>>,
     pub(crate) execution: u32,
     pub(crate) applier_requests: crate::apply::ApplierRequests,
-    /// Statements that take at least this long are logged; `None` for none.
+    /// Threshold for logging slow statements, or `None` to disable.
     pub(crate) slow: Option<Duration>,
     pub(crate) removal: Arc<crate::storage::removal::Removal>,
     pub(crate) backup: Arc<crate::backup::BackupState>,
@@ -173,7 +173,7 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    /// Converts a moment to the driver's ticks, which count milliseconds since the start of this process.
+    /// Converts an instant to driver ticks (milliseconds since process start).
     pub(crate) fn ticks(&self, moment: Instant) -> Ticks {
         let since = moment.saturating_duration_since(self.started);
         Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -181,45 +181,46 @@ impl Parts {
 
     pub(crate) fn send(&self, event: crate::tasks::event_loop::events::DriverEvent) -> Result<(), ApiError> {
         self.events.try_send(event).map_err(|refused| match refused {
-            Refused::Full => ApiError::new(Code::Overloaded, "the queue of requests is full"),
+            Refused::Full => ApiError::new(Code::Overloaded, "the request queue is full"),
             Refused::Closed => stopping(),
         })
     }
 
-    /// Refuses an operation before it is proposed if a disk has no room for it.
-    pub(crate) fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), ApiError> {
-        // The disks are not known before there is a cluster.
-        let Some((replica, disk)) = self.status.borrow().least_room else { return Ok(()) };
-        let Some(room) = disk.left_for(need, command_bytes) else { return Ok(()) };
+    /// Rejects an operation before it is proposed if any replica has too little free space for it.
+    pub(crate) fn check_disk_space(&self, need: Need, command_bytes: usize) -> Result<(), ApiError> {
+        // Free space is unknown until the cluster has formed.
+        let Some((replica, disk)) = self.status.borrow().limiting_disk else { return Ok(()) };
+        let Some(space) = disk.left_for(need, command_bytes) else { return Ok(()) };
         let files = match need {
             Need::Blob { here, .. } if replica == self.replica => here,
             Need::Blob { elsewhere, .. } => elsewhere,
             Need::Little | Need::Removal | Need::Write => 0,
         };
-        if room > files {
+        if space > files {
             return Ok(());
         }
-        let detail = format!("the disk of replica {replica} has room for {} of writes", ByteSize(room));
+        let detail = format!("not enough disk space: replica {replica} can accept only {} of writes", ByteSize(space));
         let hint = if replica == self.replica {
-            "ask another replica, and free space here; see d3b-recovery(7)"
+            "use another replica, and free up disk space on this one; see d3b-recovery(7)"
         } else {
-            "free space there, or drop databases; see d3b-recovery(7)"
+            "free up disk space on that replica, or drop databases; see d3b-recovery(7)"
         };
         Err(ApiError::new(Code::DiskFull, detail).with_hint(hint))
     }
 
-    /// Protects an uploaded file from garbage collection until the returned guard is dropped.
+    /// Pins an uploaded file against garbage collection until the returned guard is dropped.
     ///
     /// # Errors
-    /// `not-ready` if the file was collected already.
-    pub(crate) fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, ApiError> {
+    ///
+    /// Returns `not-ready` if the file has already been collected.
+    pub(crate) fn pin_blob(&self, blob: &BlobReference) -> Result<BlobPin, ApiError> {
         let blobs = &self.blobs;
-        let kept = blobs.keep(&blob.digest);
+        let pin = blobs.pin(&blob.digest);
         if blobs.contains(&blob.digest) {
-            Ok(kept)
+            Ok(pin)
         } else {
-            Err(ApiError::new(Code::NotReady, "the uploaded file was deleted when its grace period ended")
-                .with_hint("upload it again"))
+            Err(ApiError::new(Code::NotReady, "the uploaded file was deleted because its grace period expired")
+                .with_hint("upload the file again"))
         }
     }
 
@@ -232,15 +233,15 @@ pub(crate) struct Inner {
     pub(crate) parts: Parts,
     running: StatementList,
     next_ticket: AtomicU64,
-    /// The tick from which on the driver is told of a local read again.
+    /// The earliest tick at which to notify the driver of another local read.
     local_read_due: AtomicU64,
     pub(crate) limits: Limits,
     pub(crate) staged: Arc<Mutex<crate::backup::StagedFiles>>,
     watchers: Arc<Mutex<EntryWatchers>>,
 }
 
-/// Sends requests to the replica. It reads and writes by itself, and has a type for each other group of requests.
-/// Clones are cheap and share everything.
+/// A cheaply cloneable handle for sending requests to the replica. Reads and writes are methods on the handle; other
+/// requests are grouped into sub-APIs.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) inner: Arc<Inner>,
@@ -248,8 +249,7 @@ pub struct Handle {
 
 impl Handle {
     pub(crate) fn new(parts: Parts) -> Handle {
-        // Each process starts its tickets at a random number: peers may still send answers to requests of the process
-        // before.
+        // Start at a random ticket, because peers may still respond to the previous process's requests.
         let next_ticket = AtomicU64::new(parts.incarnation >> 1);
         let running = StatementList::new(parts.slow);
         let (local_read_due, limits, staged) = Default::default();
@@ -305,19 +305,22 @@ impl Handle {
         Ticket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Replicates an operation and waits for its outcome. If the operation has a blob, this replica's store must
-    /// already hold its bytes. The driver proposes the operation only when a majority holds them.
+    /// Replicates an operation and waits for its outcome.
+    ///
+    /// If the operation references a blob, the blob must already be in the local store. The driver proposes the
+    /// operation only once a majority has the blob.
     ///
     /// # Errors
-    /// The replicated outcome is a rejection, or there is no outcome. `outcome-unknown` carries the key with which the
-    /// client can ask for the outcome later.
-    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteAnswer, ApiError> {
+    ///
+    /// Fails if the replicated outcome is a rejection or if no outcome arrives. An `outcome-unknown` error carries the
+    /// key that the client can use to look up the outcome later.
+    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteResponse, ApiError> {
         self.check_quarantine()?;
         client::check(client::current().as_deref())?;
-        let author = Some(options.author.map_err(|refusal| *refusal)?);
+        let author = Some(options.author.map_err(|error| *error)?);
         let db = operation.subject();
         self.check_served(&operation.database(), options.deadline).await?;
-        let _kept = match operation.blob() {
+        let _pin = match operation.blob() {
             Some(_) => Box::pin(self.media().send_to_bucket(&operation, &mut options.deadline)).await?,
             None => None,
         };
@@ -327,7 +330,8 @@ impl Handle {
         let parts = self.parts();
         let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
         let unsent = UnsentWrite { replies: &parts.replies, ticket };
-        // A write with a file may wait for minutes before it is proposed. Until then, no later number could be forgotten.
+        // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
+        // discarded for that long.
         let has_serial = options.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
         let serial = has_serial.then(|| parts.replies.number_write(ticket));
         let key = match options.key {
@@ -339,38 +343,39 @@ impl Handle {
         let keyed = KeyedOperation { key, request: options.request, operation };
         let command = Command { origin, author, serial, counters: options.counters, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
-        let share = self.place_for_write(&db, command.len(), options.deadline).await?;
+        let permit = self.admit_write(&db, command.len(), options.deadline).await?;
         let running = self.inner.running.begin(&db, StatementKind::Write(command.clone()));
-        parts.check_room(need, command.len())?;
-        let kept = blob.map(|blob| parts.keep_blob(&blob)).transpose()?;
-        let answer = parts.replies.expect_write(ticket, (kept, share));
+        parts.check_disk_space(need, command.len())?;
+        let pin = blob.map(|blob| parts.pin_blob(&blob)).transpose()?;
+        let reply = parts.replies.expect_write(ticket, (pin, permit));
         parts.send(Event::Write(WriteRequest { ticket, command, blob, deadline: parts.ticks(options.deadline) }))?;
         unsent.sent();
-        let began = Instant::now();
-        let answer = answer.await;
-        crate::metrics::PROPOSALS.add_since(began);
-        match &answer {
+        let started_at = Instant::now();
+        let outcome = reply.await;
+        crate::metrics::PROPOSALS.add_since(started_at);
+        match &outcome {
             Ok(Ok((slot, outcome))) => running.statement.set_outcome(*slot, outcome),
             Ok(Err(_)) | Err(_) => {
                 crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
             }
         }
-        match answer {
-            Ok(Ok((slot, Ok(answer)))) => Ok(WriteAnswer { answer, slot, key: stored }),
+        match outcome {
+            Ok(Ok((slot, Ok(result)))) => Ok(WriteResponse { result, slot, key: stored }),
             Ok(Ok((_, Err(rejection)))) => Err(about(&db, rejection)),
             Ok(Err(failure)) => Err(write_failure(failure, &db, stored.as_ref())),
-            // The process is stopping. The write may have been proposed.
+            // The process is shutting down. The write may have been proposed.
             Err(_) => Err(write_failure(WriteFailure::OutcomeUnknown, &db, stored.as_ref())),
         }
     }
 
-    /// Waits until a write may begin. Small ones take no share: all connections together send few of them.
-    async fn place_for_write(
+    /// Applies backpressure to a write. Small writes need no permit, because the connection limit bounds their total
+    /// size.
+    async fn admit_write(
         &self,
         db: &DatabaseName,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Option<Share>, ApiError> {
+    ) -> Result<Option<Permit>, ApiError> {
         let readers = &self.parts().readers;
         if readers.progress().is_crowded(db) {
             self.wait_for_engine(deadline, || !readers.progress().is_crowded(db)).await?;
@@ -382,9 +387,11 @@ impl Handle {
         self.inner.limits.writes.wait(&client::current_client(), kib, deadline).await.map(Some)
     }
 
-    /// Refuses a database that is damaged here. If the others have it whole, they would execute a write whose outcome this replica
-    /// could not tell, and a read would miss their writes. Only requests come here that no other replica could answer, or that began
-    /// before the damage was found. Most databases are repaired within moments, for which this waits.
+    /// Rejects requests for a locally corrupt database, after briefly waiting for its repair.
+    ///
+    /// Replicas with an intact copy would execute a write whose outcome this replica cannot report, and a local read
+    /// would miss their writes. This only affects requests that could not be relayed or that started before the
+    /// corruption was detected.
     async fn check_served(&self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         loop {
             if self.parts().readers.corrupt().is_empty() {
@@ -393,40 +400,40 @@ impl Handle {
             let readers = self.parts().readers.clone();
             let name = db.clone();
             let Err(rejection) = blocking(move || readers.check_served(&name)).await? else { return Ok(()) };
-            let is_recent = self.parts().readers.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_MAX);
+            let is_recent = self.parts().readers.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_TIMEOUT);
             if rejection.code != Code::DatabaseFenced || !is_recent || Instant::now() >= deadline {
                 return Err(about(db, rejection));
             }
-            tokio::time::sleep(REPAIR_LOOK).await;
+            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
         }
     }
 
-    /// The last slot that this replica has given to its engine. A
-    /// later read at [`Level::AtLeast`] this slot sees at least what a read sees now.
+    /// Returns the last slot submitted to the engine. A later read at [`Level::AtLeast`] this slot sees at least what a
+    /// read would see now.
     #[must_use]
     pub fn newest_slot(&self) -> Slot {
         self.parts().readers.progress().queued()
     }
 
-    /// Changes whenever this replica has applied more entries.
+    /// Returns a receiver that is notified whenever more entries have been applied.
     pub fn progress(&self) -> watch::Receiver<Slot> {
         self.parts().progress.clone()
     }
 }
 
-/// A stream that keeps a place until its end.
-fn holding<T>(place: Share, stream: impl Stream<Item = T> + Send) -> impl Stream<Item = T> + Send {
-    stream.map(move |piece| {
-        let _ = &place;
-        piece
+/// Wraps a stream so that it holds a permit until dropped.
+fn holding<T>(permit: Permit, stream: impl Stream<Item = T> + Send) -> impl Stream<Item = T> + Send {
+    stream.map(move |item| {
+        let _ = &permit;
+        item
     })
 }
 
-/// The key of a write that came without one, and whose outcome is stored. It is random, because it opens the answer.
+/// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.
 fn secret_key() -> Result<IdempotencyKey, ApiError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    Ok(IdempotencyKey::new(format!("{REPLICAS_KEY}{:032x}", u128::from_be_bytes(bytes)))?)
+    Ok(IdempotencyKey::new(format!("{GENERATED_KEY_PREFIX}{:032x}", u128::from_be_bytes(bytes)))?)
 }
 
 fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
@@ -434,32 +441,34 @@ fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
 }
 
 pub(crate) fn stopping() -> ApiError {
-    ApiError::new(Code::NotReady, "this replica is stopping").with_hint("ask another replica")
+    ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica")
 }
 
 fn unavailable(unavailable: Unavailable) -> ApiError {
     let detail = unavailable.to_string();
     match unavailable {
-        Unavailable::NoQuorum => ApiError::new(Code::NoQuorum, detail)
-            .with_hint("see GET /v1/cluster for who is reachable; level=stale reads what this replica has"),
+        Unavailable::NoQuorum => ApiError::new(Code::NoQuorum, detail).with_hint(
+            "check which replicas are reachable with GET /v1/cluster; use level=stale to read this \
+                 replica's local data",
+        ),
         Unavailable::Forming { .. } => ApiError::new(Code::NotReady, detail).with_hint(
-            "every replica that --replicas names must be started once; a cluster that exists needs --join or d3bctl cluster add",
+            "start every replica listed in --replicas at least once; to enter an existing cluster, use --join \
+             or d3bctl cluster add",
         ),
         Unavailable::Evicted { .. } => ApiError::new(Code::NotReady, detail),
         Unavailable::Quarantined { .. } => ApiError::new(Code::Quarantined, detail)
-            .with_hint("ask another replica; d3bctl cluster rebuild repairs this one, see d3b-recovery(7)"),
+            .with_hint("use another replica, and repair this one with d3bctl cluster rebuild; see d3b-recovery(7)"),
         Unavailable::Stalled { .. } => ApiError::new(Code::NotReady, detail)
-            .with_hint("ask another replica; see d3b-recovery(7) if all are stalled"),
+            .with_hint("use another replica; if all are stalled, see d3b-recovery(7)"),
         Unavailable::DiskFull => ApiError::new(Code::DiskFull, detail)
-            .with_hint("ask another replica, and free space here; see d3b-recovery(7)"),
-        Unavailable::Release => {
-            ApiError::new(Code::NotReady, detail).with_hint("try again; d3bctl cluster status shows the releases")
-        }
+            .with_hint("use another replica, and free up disk space on this one; see d3b-recovery(7)"),
+        Unavailable::SqliteUpgrade => ApiError::new(Code::NotReady, detail)
+            .with_hint("retry; d3bctl cluster status shows each replica's SQLite version"),
         Unavailable::Overloaded => ApiError::new(Code::Overloaded, detail),
     }
 }
 
-/// The problem of a write without an outcome. `key` is the key under which its outcome will be stored.
+/// Builds the error for a write that has no outcome. `key` is the key under which the outcome will be stored.
 fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&IdempotencyKey>) -> ApiError {
     let detail = failure.to_string();
     match failure {
@@ -469,14 +478,19 @@ fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&Idempote
         WriteFailure::OutcomeUnknown => {
             let hint = match key {
                 Some(key) => {
-                    format!("GET /v1/db/{}/requests/{} tells whether it took effect", db.in_path(), key.as_str())
+                    format!(
+                        "check whether the write took effect with GET /v1/db/{}/requests/{}",
+                        db.in_path(),
+                        key.as_str()
+                    )
                 }
-                None => "read what it would have written; a write with an Idempotency-Key can simply be sent again"
+                None => "read the data to check whether the write took effect; a write with an Idempotency-Key is \
+                     safe to retry"
                     .to_owned(),
             };
-            let mut problem = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
-            problem.idempotency_key = key.map(|key| key.as_str().to_owned());
-            problem
+            let mut error = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
+            error.idempotency_key = key.map(|key| key.as_str().to_owned());
+            error
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads. A read first waits until this replica is as fresh as the read demands. Then it runs on a thread for blocking
-//! work, or directly if it certainly takes only microseconds.
+//! The read path. A read first waits until the replica satisfies its consistency level. It then runs on a blocking
+//! thread, or inline if it is known to take only microseconds.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,21 +9,21 @@ use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Sta
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
 use super::statements::{Counted, StatementKind};
-use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
+use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, acquire_permit, client, stopping, unavailable};
 use crate::metrics;
 use crate::tasks::blocking::blocking;
-use d3b_driver::{CLIENTS_STAY, Event, ReadRequest};
+use d3b_driver::{CLIENT_ACTIVITY_WINDOW, Event, ReadRequest};
 
-/// How long a streamed read waits for its place.
+/// How long a streaming read waits for a permit.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a stale read waits for work that the engine has put off.
+/// How long a stale read waits for the engine to flush deferred writes.
 const RECENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request waits for its cancelled read to end.
+/// How long a request waits for a cancelled read to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Cancels a read when the task that waits for it is dropped. That happens when the client has gone away.
+/// Cancels a read when the awaiting task is dropped, which happens when the client disconnects.
 struct CancelOnDrop(CancelToken);
 
 impl Drop for CancelOnDrop {
@@ -33,10 +33,11 @@ impl Drop for CancelOnDrop {
 }
 
 impl Handle {
-    /// Runs one statement. SQLite tells whether it is a read or a write. `write` is called only for a write.
+    /// Runs one statement, using SQLite to classify it as a read or a write. `write` is called only if needed.
     ///
     /// # Errors
-    /// SQLite or d3b rejects the statement, or the cluster cannot answer.
+    ///
+    /// Fails if SQLite or d3b rejects the statement, or if the cluster is unavailable.
     pub async fn execute<S: RowSink + 'static>(
         &self,
         db: DatabaseName,
@@ -68,8 +69,8 @@ impl Handle {
         }
     }
 
-    /// Classifies a statement again after SQLite could not prepare it. Perhaps this replica was only behind, and lacked
-    /// a table.
+    /// Retries classification after SQLite failed to prepare a statement, in case this replica was lagging and did not
+    /// have a table yet.
     async fn classify_again(
         &self,
         db: &DatabaseName,
@@ -85,8 +86,8 @@ impl Handle {
         match self.classify(db, statement, read.deadline).await {
             Ok(kind) => Ok(kind),
             Err(rejection) if matches!(read.level, Level::Stale { .. }) => Err(about(db, rejection)),
-            // An earlier request with this key may have succeeded, or may still be under way. Only its outcome in the
-            // log counts.
+            // An earlier request with this key may have succeeded or may still be in flight. Only the outcome in the
+            // log is authoritative.
             Err(rejection) if write.key.is_some() && rejection.code == Code::SqlError => Ok(Kind::Write),
             Err(rejection) => Err(about(db, rejection)),
         }
@@ -97,14 +98,14 @@ impl Handle {
         if let Some(kind) = readers.known_kind(db, &statement.sql) {
             return Ok(kind);
         }
-        // Boxed, as the other rare paths here, so that the future of every request stays small.
+        // Boxed, like the other slow paths here, to keep every request's future small.
         Box::pin(async {
-            let place = place(&self.inner.limits.reads, Some(deadline)).await.map_err(Rejection::from)?;
+            let permit = acquire_permit(&self.inner.limits.reads, Some(deadline)).await.map_err(Rejection::from)?;
             let readers = readers.clone();
             let db = db.clone();
             let sql = statement.sql.clone();
             run_cancellable(deadline, move |token| {
-                let _place = place;
+                let _permit = permit;
                 readers.classify(&db, &sql, token)
             })
             .await
@@ -112,10 +113,11 @@ impl Handle {
         .await
     }
 
-    /// Runs one read.
+    /// Runs one read-only statement.
     ///
     /// # Errors
-    /// `method-not-allowed` if the statement writes, otherwise those of [`Handle::execute`].
+    ///
+    /// Returns `method-not-allowed` if the statement writes. Otherwise the same as [`Handle::execute`].
     pub async fn read<S: RowSink + 'static>(
         &self,
         db: DatabaseName,
@@ -126,19 +128,20 @@ impl Handle {
         self.check_quarantine()?;
         match self.classify(&db, &statement, options.deadline).await {
             Ok(Kind::Write) => {
-                Err(ApiError::new(Code::MethodNotAllowed, "the statement writes, and this route only reads")
+                Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }
             Err(rejection) if rejection.code == Code::Overloaded => Err(about(&db, rejection)),
-            // The query says what is wrong. Perhaps this replica was only behind.
+            // Let the query report the error, since this replica may just have been lagging.
             Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink).await,
         }
     }
 
-    /// Describes the parameters and columns of a statement, without running it.
+    /// Describes a statement's parameters and columns without running it.
     ///
     /// # Errors
-    /// The statement is wrong or not allowed, or the cluster cannot answer.
+    ///
+    /// Fails if the statement is invalid or not allowed, or if the cluster is unavailable.
     pub async fn inspect(&self, db: DatabaseName, sql: String, options: ReadOptions) -> Result<Inspection, ApiError> {
         self.on_database(db, options, move |readers, db, token| {
             readers.inspect(db, &sql, token).map_err(|rejection| about(db, rejection))
@@ -158,7 +161,7 @@ impl Handle {
             None => options,
             Some(_) => {
                 let level = self.wait_until_fresh(options, Some(&db)).await?;
-                // Most reads take less time than it takes to wake another thread.
+                // Most reads finish faster than another thread could be woken.
                 if sink.restart()
                     && let Some(slot) = self.parts().readers.query_now(&db, &statement, &mut sink)
                 {
@@ -183,14 +186,14 @@ impl Handle {
             Some(_) => None,
             None => {
                 let deadline = options.deadline.min(Instant::now() + STREAM_TIMEOUT);
-                Some(place(&self.inner.limits.streams, Some(deadline)).await?)
+                Some(acquire_permit(&self.inner.limits.streams, Some(deadline)).await?)
             }
         };
         let running = self.inner.running.begin(&db, StatementKind::read(&statement.sql));
-        let noted = Arc::clone(&running.statement);
+        let listed = Arc::clone(&running.statement);
         self.on_database(db, options, move |readers, db, token| {
             let _stream = stream;
-            let mut counted = Counted { sink: &mut sink, statement: &noted };
+            let mut counted = Counted { sink: &mut sink, statement: &listed };
             let slot = readers
                 .query(db, &statement, token, options.result_bytes_max, &mut counted)
                 .map_err(|rejection| about(db, rejection))?;
@@ -199,7 +202,7 @@ impl Handle {
         .await
     }
 
-    /// Waits until a database is as fresh as the options demand, then runs `work` on a thread for blocking work.
+    /// Waits until `db` satisfies the consistency level, then runs `work` on a blocking thread.
     pub(super) async fn on_database<T: Send + 'static>(
         &self,
         db: DatabaseName,
@@ -209,31 +212,32 @@ impl Handle {
         self.wait_until_fresh(options, Some(&db)).await?;
         self.check_release()?;
         let read = self.on_readers(options.deadline, move |readers, token| work(readers, &db, token)).await;
-        // Another release may have taken over while the read waited for a thread.
+        // The active SQLite version may have changed while the read was waiting for a thread.
         self.check_release().and(read)
     }
 
-    /// Runs `work` on a thread for blocking work, when the client has a place for it.
+    /// Acquires a read permit, then runs `work` on a blocking thread.
     pub(super) async fn on_readers<T: Send + 'static>(
         &self,
         deadline: Instant,
         work: impl FnOnce(&Readers, &CancelToken) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let place = place(&self.inner.limits.reads, Some(deadline)).await?;
+        let permit = acquire_permit(&self.inner.limits.reads, Some(deadline)).await?;
         let readers = self.parts().readers.clone();
         run_cancellable(deadline, move |token| {
-            // Held until the work ends, even if the client goes away earlier.
-            let _place = place;
+            // Held until the work finishes, even if the client disconnects first.
+            let _permit = permit;
             work(&readers, token)
         })
         .await
     }
 
-    /// Waits until a database is as fresh as the options demand, or every database without `db`. Returns the level for
-    /// the read that follows. That level is satisfied already, so the read does not get a read index of its own.
+    /// Waits until `db` (or every database, if `None`) satisfies the consistency level. Returns an already satisfied
+    /// level for the following read, so that it does not request another read index.
     ///
     /// # Errors
-    /// The cluster cannot answer, or not before the deadline.
+    ///
+    /// Fails if the cluster is unavailable or the deadline passes.
     pub async fn wait_until_fresh(&self, options: ReadOptions, db: Option<&DatabaseName>) -> Result<Level, ApiError> {
         self.check_quarantine()?;
         if options.level != Level::Linearizable {
@@ -255,18 +259,18 @@ impl Handle {
         Ok(Level::AtLeast(slot))
     }
 
-    /// Keeps the driver from gathering entries for which a client waits.
+    /// Notifies the driver of a local read, so that it does not hold back entries for batching while a client waits.
     pub fn note_local_read(&self) {
         let now = self.parts().ticks(Instant::now()).0;
         let due = &self.inner.local_read_due;
         if now >= due.load(Relaxed) {
-            due.store(now + CLIENTS_STAY.0 / 2, Relaxed);
-            // A driver with a full queue is told the next time.
+            due.store(now + CLIENT_ACTIVITY_WINDOW.0 / 2, Relaxed);
+            // If the driver's queue is full, the next notification will get through.
             let _ = self.parts().send(Event::LocalRead);
         }
     }
 
-    /// Has the engine do the work that it has put off, for a stale read. If that takes long, the read sees an older state.
+    /// Flushes deferred writes before a stale read. If that takes too long, the read sees an older state.
     pub(super) async fn wait_for_recent(&self, db: Option<&DatabaseName>) {
         let progress = self.parts().readers.progress();
         let demand = Demand::Quick(db);
@@ -276,7 +280,7 @@ impl Handle {
         }
     }
 
-    /// The one place in which a read waits for entries.
+    /// Waits for entries up to `slot` to be applied. All reads wait here.
     pub(crate) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
         let progress = self.parts().readers.progress();
         if progress.ask(demand, slot) {
@@ -295,18 +299,18 @@ impl Handle {
         let waited = Box::pin(self.wait_for_engine(deadline, is_met)).await;
         self.check_quarantine()?;
         let here = progress.reported();
-        // Unless one entry has held the database for the second half of the wait, this replica is only late, and another one
-        // may answer in time. A database that catches up is slow, too, but it commits all the time.
+        // Unless a single entry held the database for the second half of the wait, this replica is merely lagging and
+        // another may respond in time. A database that is catching up is also slow, but it keeps committing.
         let is_held = |db| committed() == halfway && progress.ask(Demand::Quick(db), slot) && !is_met();
         let takes_long = || matches!(demand, Demand::All(db) if self.has_full_disk() || is_held(db));
         if waited.is_err() && (here < slot || !takes_long()) {
-            let detail = format!("slot {slot} is not applied here yet; this replica has the entries up to slot {here}");
-            return Err(ApiError::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
+            let detail = format!("slot {slot} has not been applied yet; this replica is at slot {here}");
+            return Err(ApiError::new(Code::NotReady, detail).with_hint("retry, or use another replica"));
         }
         waited
     }
 
-    /// Waits until a condition holds that depends on what the engine has done.
+    /// Waits until `holds` returns true, re-evaluating it whenever the engine makes progress.
     pub(super) async fn wait_for_engine(&self, deadline: Instant, holds: impl Fn() -> bool) -> Result<(), ApiError> {
         let mut progress = self.parts().progress.clone();
         let done = progress.wait_for(|_| holds());
@@ -314,12 +318,15 @@ impl Handle {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(stopping()),
             Err(_) if self.has_full_disk() => {
-                Err(ApiError::new(Code::DiskFull, "the database waits for room on the disk of this replica")
-                    .with_hint("ask another replica, or use level=stale; free space here, see d3b-recovery(7)"))
+                Err(ApiError::new(Code::DiskFull, "the database is waiting for free disk space on this replica")
+                    .with_hint(
+                        "use another replica or level=stale, and free up disk space on this one; see \
+                         d3b-recovery(7)",
+                    ))
             }
             Err(_) => {
-                Err(ApiError::new(Code::RequestTimeout, "the request waited too long for a long write to the database")
-                    .with_hint("allow more time, or use level=stale to read the data from before the write"))
+                Err(ApiError::new(Code::RequestTimeout, "timed out waiting for a long-running write to the database")
+                    .with_hint("increase the timeout, or use level=stale to read the state before the write"))
             }
         }
     }
@@ -336,35 +343,36 @@ impl Handle {
             Some(age) if age <= bound => Ok(()),
             Some(age) => {
                 let detail = format!(
-                    "the leader was last heard {} ms ago, the bound is {} ms",
+                    "last contact with the leader was {} ms ago, which exceeds the staleness limit of {} ms",
                     age.as_millis(),
                     bound.as_millis()
                 );
                 Err(ApiError::new(Code::NotReady, detail))
             }
-            None => Err(ApiError::new(Code::NotReady, "no leader has been heard from yet")),
+            None => Err(ApiError::new(Code::NotReady, "this replica has not heard from a leader yet")),
         }
     }
 
-    /// Asks the leader for a read index and waits until the engine has the entries up to there.
+    /// Requests a read index from the leader and waits until the engine has received the entries up to it.
     ///
     /// # Errors
-    /// `no-quorum`, `not-ready` or `overloaded`; `unauthorized` or `forbidden` if the client has lost its rights meanwhile.
+    ///
+    /// Returns `no-quorum`, `not-ready` or `overloaded`. Returns `unauthorized` or `forbidden` if the client has lost
+    /// its rights since the request arrived.
     pub async fn read_index(&self, deadline: Instant) -> Result<Slot, ApiError> {
         let ticket = self.ticket();
-        let answer = self.parts().replies.reads.expect(ticket);
+        let reply = self.parts().replies.reads.expect(ticket);
         self.parts().send(Event::Read(ReadRequest { ticket, deadline: self.parts().ticks(deadline) }))?;
-        let slot = answer.await.map_or_else(|| Err(stopping()), |result| result.map_err(unavailable))?;
+        let slot = reply.await.map_or_else(|| Err(stopping()), |result| result.map_err(unavailable))?;
         self.wait(Demand::Accounts, slot, deadline).await?;
-        // This replica may have been behind when it let the request in.
+        // This replica may have been lagging when it authorized the request.
         client::check_rights(client::current().as_deref(), &*self.accounts().await?)?;
         Ok(slot)
     }
 }
 
-/// Runs a read on a thread for blocking work. The read ends at its deadline, when its client closes the connection, or
-/// when a user cancels the request. If SQLite does not end the read within [`CANCEL_TIMEOUT`] after that, this returns
-/// without waiting longer.
+/// Runs a read on a blocking thread, and interrupts it on deadline, client disconnect or cancellation. Stops waiting if
+/// SQLite has not returned within [`CANCEL_TIMEOUT`] of the interrupt.
 pub(super) async fn run_cancellable<T: Send + 'static, E: From<Rejection> + Send + 'static>(
     deadline: Instant,
     read: impl FnOnce(&CancelToken) -> Result<T, E> + Send + 'static,
@@ -374,22 +382,22 @@ pub(super) async fn run_cancellable<T: Send + 'static, E: From<Rejection> + Send
     let cancel = CancelOnDrop(CancelToken::until(deadline).of_client(&client::current_client()));
     let token = cancel.0.clone();
     let mut running = blocking(move || read(&token));
-    let ended = tokio::select! {
-        ended = &mut running => Some(ended),
+    let finished = tokio::select! {
+        finished = &mut running => Some(finished),
         () = tokio::time::sleep_until(deadline.into()) => None,
         () = client::gone(request.as_deref()) => None,
     };
-    let ended = match ended {
-        Some(ended) => ended,
+    let finished = match finished {
+        Some(finished) => finished,
         None => {
             cancel.0.cancel();
-            let ended = tokio::time::timeout(CANCEL_TIMEOUT, running).await;
+            let finished = tokio::time::timeout(CANCEL_TIMEOUT, running).await;
             client::check(request.as_deref())?;
-            match ended {
-                Ok(ended) => ended,
+            match finished {
+                Ok(finished) => finished,
                 Err(_) => return Err(timed_out().into()),
             }
         }
     };
-    ended.map_err(Rejection::from)?
+    finished.map_err(Rejection::from)?
 }

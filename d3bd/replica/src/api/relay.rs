@@ -1,4 +1,4 @@
-//! What the server of HTTP needs to have a request answered by another replica.
+//! Support for the HTTP server to relay requests to another replica.
 
 use d3b::{ApiError, Code, DatabaseName, ReplicaId};
 use d3b_driver::Unavailable;
@@ -8,20 +8,21 @@ use super::{Handle, client, unavailable};
 use crate::net::peer::PeerStream;
 use crate::tasks::blocking::blocking;
 
-/// Passes requests on to other replicas, and takes theirs.
+/// Relays requests to other replicas and accepts requests relayed by them.
 #[derive(Clone, Copy)]
 pub struct RelayApi<'h> {
     pub(super) handle: &'h Handle,
 }
 
 impl RelayApi<'_> {
-    /// Whether no database is damaged here.
+    /// Returns `true` if no local database is corrupt.
     #[must_use]
     pub fn serves_all(self) -> bool {
         self.handle.parts().readers.corrupt().is_empty()
     }
 
-    /// Whether this replica serves a database, or all of them without `db`. It does not serve one that is under repair.
+    /// Returns whether this replica can serve `db` (or every database, if `None`). A database under repair is not
+    /// served.
     pub async fn serves(self, db: Option<&DatabaseName>) -> bool {
         if self.serves_all() {
             return true;
@@ -32,17 +33,18 @@ impl RelayApi<'_> {
         !matches!(checked, Ok(Err(rejection)) if rejection.code == Code::DatabaseFenced)
     }
 
-    /// Whether this replica may answer clients of others, too.
-    pub async fn may_stand_in(self, db: Option<&DatabaseName>) -> bool {
+    /// Returns whether this replica can serve requests relayed by other replicas.
+    pub async fn can_serve_relayed(self, db: Option<&DatabaseName>) -> bool {
         self.handle.check_quarantine().is_ok()
             && self.handle.takes_requests()
             && self.handle.status().leader.is_some()
             && self.serves(db).await
     }
 
-    /// The other replicas that can be reached, the leader first: it answers soonest. Readers come last.
+    /// Returns the reachable peers in order of preference: the leader first, because it responds fastest, and read
+    /// replicas last.
     #[must_use]
-    pub fn stand_ins(self) -> Vec<ReplicaId> {
+    pub fn relay_targets(self) -> Vec<ReplicaId> {
         let status = self.handle.status();
         let others = status.members.iter().filter(|member| member.id != self.handle.replica() && member.reachable);
         let others = others.filter(|member| member.sqlite.is_none_or(|standing| standing.takes_requests()));
@@ -51,15 +53,16 @@ impl RelayApi<'_> {
         others
     }
 
-    /// Opens a connection on which another replica answers requests of this one's clients.
+    /// Opens a connection for relaying client requests to another replica.
     ///
     /// # Errors
-    /// The other replica cannot be reached.
+    ///
+    /// Fails if the replica is unreachable.
     pub async fn open_relay(self, to: ReplicaId) -> std::io::Result<PeerStream> {
         self.handle.parts().peers.open_relay(to).await
     }
 
-    /// Waits until another replica cannot be reached any more, or until the client of this task has gone.
+    /// Waits until `other` becomes unreachable or the current client disconnects.
     pub fn lost(self, other: ReplicaId) -> impl Future<Output = ()> + Send + use<> {
         let mut status = self.handle.parts().status.clone();
         let request = client::current();
@@ -73,25 +76,37 @@ impl RelayApi<'_> {
         }
     }
 
-    /// The connections on which other replicas pass requests of their clients on. Only one server can have them.
+    /// Takes the receiver of incoming relay connections.
     ///
     /// # Panics
-    /// Another one has them.
+    ///
+    /// Panics if called more than once.
     #[must_use]
     pub fn take_relayed(self) -> mpsc::Receiver<PeerStream> {
-        self.handle.parts().relayed.lock().expect("no panic while held").take().expect("one server serves a replica")
+        self.handle
+            .parts()
+            .relayed
+            .lock()
+            .expect("mutex poisoned")
+            .take()
+            .expect("the relay receiver is taken only once")
     }
 }
 
 impl Handle {
-    /// Whether this replica begins to answer requests. During an update of SQLite they may have to wait, or go to another one.
+    /// Returns whether this replica accepts new requests. During a SQLite upgrade, requests may have to wait or be
+    /// relayed.
     #[must_use]
     pub fn takes_requests(&self) -> bool {
         self.parts().status.borrow().sqlite.takes_requests()
     }
 
-    /// Refuses to show data that a release of SQLite may have computed which does not count.
+    /// Fails unless this replica's data is known to come from the active SQLite version.
     pub(crate) fn check_release(&self) -> Result<(), ApiError> {
-        if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
+        if self.parts().status.borrow().sqlite.is_authoritative {
+            Ok(())
+        } else {
+            Err(unavailable(Unavailable::SqliteUpgrade))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The statements that run on this replica now: to list them, to cancel reads, and to log the slow ones.
+//! Tracks running statements, to list them, cancel reads and log slow statements.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -7,25 +7,25 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
-use d3b::{Answer, ApiError, Code, DatabaseName, Identity, Outcome, RowSink, SinkClosed, Slot, ValueRef};
+use d3b::{ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, RowSink, SinkClosed, Slot, ValueRef};
 
 use super::AdminApi;
 use super::client::{self, ClientRequest};
 use crate::api::log::describe::command_text;
 
-/// The most bytes of a statement in a list or in the log.
+/// Maximum length of a statement in listings and log messages, in bytes.
 const TEXT_BYTES_MAX: usize = 2_000;
 
 pub(super) enum StatementKind {
-    /// The text of a statement.
+    /// The SQL text.
     Read(String),
-    /// A command that was proposed. Its text is only made when it is asked for.
+    /// A proposed command. Its text is rendered on demand.
     Write(Bytes),
 }
 
 impl StatementKind {
     pub fn read(sql: &str) -> StatementKind {
-        StatementKind::Read(d3b::beginning(sql, TEXT_BYTES_MAX).to_owned())
+        StatementKind::Read(d3b::truncate_bytes(sql, TEXT_BYTES_MAX).to_owned())
     }
 
     fn text(&self) -> String {
@@ -37,21 +37,21 @@ impl StatementKind {
 }
 
 pub(super) struct StatementList {
-    /// Statements that take at least this long are logged.
+    /// Threshold for logging slow statements.
     slow: Option<Duration>,
     next: AtomicU64,
-    /// By a number that grows, so that the oldest is the first.
+    /// Keyed by sequence number, oldest first.
     statements: Mutex<BTreeMap<u64, Arc<RunningStatement>>>,
 }
 
 pub(super) struct RunningStatement {
-    /// `None` for the replica's own work.
+    /// `None` for internal work.
     request: Option<Arc<ClientRequest>>,
     db: DatabaseName,
-    began: Instant,
+    started_at: Instant,
     work: StatementKind,
     rows: AtomicU64,
-    /// The slot of a write; 0 until it has an outcome.
+    /// The slot of a write, or 0 until it has an outcome.
     slot: AtomicU64,
 }
 
@@ -60,14 +60,14 @@ impl StatementList {
         StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
     }
 
-    /// Notes a statement of this task's request, until the result is dropped.
+    /// Registers a statement for the current request until the returned guard is dropped.
     pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
         let rows = AtomicU64::new(0);
         let slot = AtomicU64::new(0);
         let request = client::current();
         let db = db.clone();
-        let began = Instant::now();
-        let statement = Arc::new(RunningStatement { request, db, began, work, rows, slot });
+        let started_at = Instant::now();
+        let statement = Arc::new(RunningStatement { request, db, started_at, work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
         self.statements().insert(number, Arc::clone(&statement));
         ListedStatement { running: self, number, statement }
@@ -78,7 +78,7 @@ impl StatementList {
     }
 }
 
-/// A statement in the list of those that run.
+/// Guard that unregisters a running statement on drop.
 pub(super) struct ListedStatement<'r> {
     running: &'r StatementList,
     number: u64,
@@ -99,14 +99,14 @@ impl RunningStatement {
 
     pub fn set_outcome(&self, slot: Slot, outcome: &Outcome) {
         self.slot.store(slot.0, Relaxed);
-        if let Ok(Answer::Results(results)) = outcome {
+        if let Ok(OperationResult::Results(results)) = outcome {
             self.set_rows(results.iter().map(|result| result.rows_affected.max(result.rows.len() as u64)).sum());
         }
     }
 
-    /// Logs the end of a write, so that the id of its request leads to its slot, and every slow statement.
+    /// Logs slow statements, and completed writes so that a request ID can be traced to its slot.
     fn log(&self, slow: Option<Duration>) {
-        let took = self.began.elapsed();
+        let took = self.started_at.elapsed();
         let slot = self.slot.load(Relaxed);
         let is_slow = slow.is_some_and(|slow| took >= slow);
         if !is_slow && (slot == 0 || !tracing::enabled!(target: "write", tracing::Level::DEBUG)) {
@@ -130,7 +130,7 @@ impl RunningStatement {
     }
 }
 
-/// Counts the rows of a read.
+/// A sink wrapper that counts rows.
 pub(super) struct Counted<'s, S> {
     pub sink: &'s mut S,
     pub statement: &'s RunningStatement,
@@ -148,29 +148,31 @@ impl<S: RowSink> RowSink for Counted<'_, S> {
 }
 
 impl AdminApi<'_> {
-    /// Lists what runs on this replica for some senders.
+    /// Lists the running requests whose author satisfies `is_visible`.
     #[must_use]
     pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
         let statements: Vec<_> = self.handle.inner.running.statements().values().cloned().collect();
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
-            let began = SystemTime::now().checked_sub(statement.began.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
+            let started_at =
+                SystemTime::now().checked_sub(statement.started_at.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
             Some(RunningRequest {
                 id: request.id.clone(),
                 account: request.author.identity.name(),
                 db: statement.db.to_string(),
-                since: d3b::time::rfc3339(u64::try_from(began.as_millis()).ok()?),
+                since: d3b::time::rfc3339(u64::try_from(started_at.as_millis()).ok()?),
                 kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
-                statement: d3b::beginning(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
+                statement: d3b::truncate_bytes(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
             })
         });
         RequestList { requests: requests.collect() }
     }
 
-    /// Cancels a request of some senders that runs on this replica.
+    /// Cancels a running request whose author satisfies `is_visible`.
     ///
     /// # Errors
-    /// `not-found`; `precondition` if it waits for the outcome of a write.
+    ///
+    /// Returns `not-found` if there is no such request, or `precondition` if it is a write awaiting its outcome.
     pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
         let statements = self.handle.inner.running.statements();
         let of_request = |statement: &&Arc<RunningStatement>| {
@@ -179,13 +181,13 @@ impl AdminApi<'_> {
         let Some(statement) = statements.values().find(of_request) else {
             return Err(ApiError::new(
                 Code::NotFound,
-                format!("no request {id} runs on replica {}", self.handle.replica()),
+                format!("request {id} is not running on replica {}", self.handle.replica()),
             )
-            .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
+            .with_hint("it has finished or is running on another replica; a request ID starts with its replica's ID"));
         };
         if matches!(statement.work, StatementKind::Write(_)) {
-            return Err(ApiError::new(Code::Precondition, "this write was proposed, and cannot be taken back")
-                .with_hint("its outcome will be in the log: d3bctl log tail"));
+            return Err(ApiError::new(Code::Precondition, "cannot cancel a write that has already been proposed")
+                .with_hint("its outcome will appear in the log; see d3bctl log tail"));
         }
         if let Some(request) = &statement.request {
             request.cancel();

@@ -1,43 +1,44 @@
-//! Uploads of files into the blob store.
+//! File uploads into the blob store.
 
 use bytes::{Bytes, BytesMut};
 use d3b::{ApiError, BlobReference, Code};
 
-use super::{Handle, place};
-use crate::api::fair_share::Share;
+use super::{Handle, acquire_permit};
+use crate::api::fair_share::Permit;
 use crate::error::io_error;
 use crate::storage::blobs::BlobWriter;
 use crate::tasks::blocking::{BlockingTask, blocking};
 
-/// How many bytes of an upload are hashed and written at once.
-const UPLOAD_PIECE: usize = 1 << 20;
+/// Number of bytes to hash and write at a time.
+const CHUNK_BYTES: usize = 1 << 20;
 
 impl Handle {
-    /// Begins the upload of a file of at most `size_max` bytes.
+    /// Starts uploading a file of at most `size_max` bytes.
     ///
     /// # Errors
-    /// `overloaded`, `disk-full` or `internal`.
+    ///
+    /// Returns `overloaded`, `disk-full` or `internal`.
     pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
         self.check_quarantine()?;
-        let place = place(&self.inner.limits.uploads, None).await?;
+        let permit = acquire_permit(&self.inner.limits.uploads, None).await?;
         let blobs = self.parts().blobs.clone();
         let forwarder = self.parts().forwarder.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
         let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
-        Ok(BlobUpload { state, piece: BytesMut::new(), _place: place })
+        Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
     }
 }
 
-/// A file that is being uploaded. If this is dropped before [`BlobUpload::finish`], nothing is left of the file.
+/// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
 #[derive(Debug)]
 pub struct BlobUpload {
     state: UploadState,
-    piece: BytesMut,
-    /// Bounds the number of uploads at once, because each needs memory.
-    _place: Share,
+    chunk: BytesMut,
+    /// Limits concurrent uploads, since each needs memory.
+    _permit: Permit,
 }
 
-/// A thread for blocking work hashes and writes one piece while the upload receives the next one.
+/// A blocking thread hashes and writes one chunk while the next is being received.
 #[derive(Debug)]
 enum UploadState {
     Idle(Box<BlobWriter>),
@@ -46,7 +47,7 @@ enum UploadState {
 }
 
 impl BlobUpload {
-    /// Keeps the file from the other replicas until an operation names it.
+    /// Disables forwarding, so that other replicas receive the file only once an operation references it.
     #[must_use]
     pub fn local(mut self) -> BlobUpload {
         if let UploadState::Idle(writer) = &mut self.state {
@@ -55,13 +56,14 @@ impl BlobUpload {
         self
     }
 
-    /// Takes the next bytes.
+    /// Appends bytes to the file.
     ///
     /// # Errors
-    /// `too-large` if the file exceeds its limit, `disk-full`, `not-ready` if this replica's disk fails.
+    ///
+    /// Returns `too-large` if the file exceeds its limit, `disk-full`, or `not-ready` on a local disk error.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), ApiError> {
-        self.piece.extend_from_slice(&bytes);
-        if self.piece.len() >= UPLOAD_PIECE { self.flush().await } else { Ok(()) }
+        self.chunk.extend_from_slice(&bytes);
+        if self.chunk.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
     }
 
     async fn writer(&mut self) -> Result<Box<BlobWriter>, ApiError> {
@@ -74,19 +76,20 @@ impl BlobUpload {
 
     async fn flush(&mut self) -> Result<(), ApiError> {
         let mut writer = self.writer().await?;
-        let piece = self.piece.split().freeze();
+        let chunk = self.chunk.split().freeze();
         self.state = UploadState::Writing(blocking(move || {
-            writer.write(&piece)?;
+            writer.write(&chunk)?;
             Ok(writer)
         }));
         Ok(())
     }
 
-    /// Makes the file durable, and returns its digest and size. The blob store keeps the file for a grace period, and
-    /// after that for as long as a row or a log entry refers to it.
+    /// Makes the file durable and returns its digest and size. The blob store keeps the file for a grace period, and
+    /// then for as long as a row or log entry references it.
     ///
     /// # Errors
-    /// `disk-full`, `not-ready` if this replica's disk fails.
+    ///
+    /// Returns `disk-full`, or `not-ready` on a local disk error.
     pub async fn finish(mut self) -> Result<BlobReference, ApiError> {
         self.flush().await?;
         let writer = self.writer().await?;

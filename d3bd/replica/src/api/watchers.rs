@@ -1,4 +1,4 @@
-//! Wakes the tasks that wait for the entries of single databases.
+//! Per-database notifications of new entries.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use super::DatabaseApi;
 
 impl DatabaseApi<'_> {
-    /// Follows the entries for one database. The value is a slot after which the engine has taken no such entry. Entries for other
-    /// databases do not change it.
+    /// Subscribes to new entries for one database. The engine has received no entry for it after the reported slot.
+    /// Entries for other databases do not trigger a notification.
     #[must_use]
     pub fn watch(self, db: &DatabaseName) -> watch::Receiver<Slot> {
         let mut watchers = lock(&self.handle.inner.watchers);
@@ -20,29 +20,29 @@ impl DatabaseApi<'_> {
     }
 }
 
-/// With them an idle sink or shape costs nothing, however busy other databases are.
+/// Per-database watchers, so that an idle sink or shape costs nothing however busy other databases are.
 #[derive(Default)]
 pub(super) struct EntryWatchers {
-    /// The last entry that the engine has taken.
+    /// The last slot that the engine has received.
     last: Slot,
     by_name: HashMap<DatabaseName, watch::Sender<Slot>>,
 }
 
 impl EntryWatchers {
-    /// Makes watchers that an engine tells of its entries.
+    /// Creates the watchers and registers them with the engine.
     pub(super) fn of(progress: &CommitProgress) -> Arc<Mutex<EntryWatchers>> {
         let watchers = Arc::<Mutex<EntryWatchers>>::default();
-        let told = Arc::clone(&watchers);
-        progress.set_on_entry(move |db, slot| lock(&told).tell(db, slot));
+        let shared = Arc::clone(&watchers);
+        progress.set_on_entry(move |db, slot| lock(&shared).notify(db, slot));
         watchers
     }
 
-    fn tell(&mut self, db: &DatabaseName, slot: Slot) {
+    fn notify(&mut self, db: &DatabaseName, slot: Slot) {
         self.last = slot;
         if self.by_name.get(db).is_some_and(|watcher| watcher.send(slot).is_err()) {
             self.by_name.remove(db);
         }
-        // A dropped database has no further entry that would remove it.
+        // A dropped database gets no further entry that would clean up its watcher.
         if db.is_catalogue() {
             self.by_name.retain(|_, watcher| !watcher.is_closed());
         }

@@ -1,7 +1,7 @@
 //! The crash marker, used to detect poison entries.
 //!
 //! `DATA/applying` stores the range of slots that this process is applying (the marker), the history of processes that
-//! crashed while applying entries ([`Deaths`]), and the slot that the log must at least reach.
+//! crashed while applying entries ([`CrashHistory`]), and the slot that the log must at least reach.
 //!
 //! The marker is two memory-mapped words: the first and the last slot. When idle, the last is 0 and the first is the
 //! last slot submitted to the engine. Updating it takes two stores and no system call. The page survives any process
@@ -22,7 +22,7 @@ use memmap2::MmapRaw;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::disk::sync_directory;
-use d3b_driver::{Deaths, Found};
+use d3b_driver::{CrashEvidence, CrashHistory};
 
 /// Name of the marker file. Layout: the marker (first slot, last slot), a checksum of the remainder, the crash history,
 /// and the last slot that earlier processes submitted to the engine.
@@ -50,7 +50,7 @@ struct PreviousState {
     mark: Option<RangeInclusive<Slot>>,
     /// Every entry up to this slot may have been acknowledged.
     answered: Slot,
-    deaths: Deaths,
+    deaths: CrashHistory,
     /// The last slot that it or any earlier process submitted to the engine.
     reached: Slot,
 }
@@ -71,7 +71,7 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 pub(crate) struct CrashMarker {
     map: MmapRaw,
     answered: MmapRaw,
-    deaths: Deaths,
+    deaths: CrashHistory,
 }
 
 impl CrashMarker {
@@ -89,7 +89,7 @@ impl CrashMarker {
             found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
         };
         let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(answered);
-        let deaths = deaths.after(Found { mark, answered, boot: boot_id(), durable, last });
+        let deaths = deaths.after(CrashEvidence { mark, acknowledged: answered, boot: boot_id(), durable, last });
         let body = postcard::to_allocvec(&(&deaths, reached)).map_err(io::Error::other)?;
         let mut bytes = vec![0; MARKER_BYTES];
         bytes.extend_from_slice(&xxh3_64(&body).to_le_bytes());
@@ -112,7 +112,7 @@ impl CrashMarker {
         Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, answered: bits, deaths })
     }
 
-    pub(crate) fn deaths(&self) -> &Deaths {
+    pub(crate) fn deaths(&self) -> &CrashHistory {
         &self.deaths
     }
 
@@ -185,7 +185,7 @@ fn read(data_dir: &Path) -> io::Result<PreviousState> {
     let (deaths, rest) = postcard::take_from_bytes(body).unwrap_or_default();
     // Without the marker, it is unknown what was acknowledged. An empty history assumes the worst, as after a power
     // failure.
-    let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { Deaths::default() };
+    let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { CrashHistory::default() };
     let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
     let reached = reached.max(mark.as_ref().map_or(answered, |mark| *mark.end()));
     Ok(PreviousState { mark, answered, deaths, reached })

@@ -1,8 +1,7 @@
-//! Counts the media files that this replica should hold and does not have, and has them fetched.
+//! Counts the media files that are missing on this replica, and schedules fetching them.
 //!
-//! The [`Prefetcher`] knows the files that it still has to fetch. It does not know all missing files after a start, or
-//! after it has given up some of them. Then a search goes through all databases and checks every media file that they
-//! name.
+//! The [`Prefetcher`] tracks pending fetches, but its list is incomplete after a restart or after it has dropped some
+//! files. In those cases, a scan checks every media file of every database.
 
 use std::time::{Duration, Instant};
 
@@ -12,155 +11,154 @@ use d3b_engine::{Engine, Fatal};
 use crate::error::with_causes;
 use crate::storage::blobs::{BlobStore, Prefetcher};
 
-/// The pause after a search, or after a sweep of the blob store, is this many times as long as the work took.
+/// The pause after a scan or a garbage collection sweep, as a multiple of its duration.
 pub(crate) const SWEEP_PAUSE: u32 = 20;
-/// How long a search through the databases may go on at once. Entries wait in the meantime. The database that is being
-/// read is always finished.
+/// Time slice of a scan, during which no entries are applied. The current database is always finished.
 pub(crate) const PART: Duration = Duration::from_millis(10);
-/// The pause after such a part is this many times as long as the part took.
+/// The pause after a time slice, as a multiple of its duration.
 pub(crate) const PART_PAUSE: u32 = 9;
-/// The longest pause before files that are still missing are searched again. It is longer if a search itself takes
-/// long.
+/// Maximum delay before rescanning for files that are still missing. Slow scans extend it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The number of missing files, and the search for them.
+/// Tracks the number of missing files and schedules scans.
 #[derive(Debug)]
 pub(crate) struct MissingFiles {
-    /// Whether a search is necessary, because files may be missing that the prefetcher does not know.
-    look_up: bool,
-    /// The earliest and the latest time of the next search.
-    look_after: (Instant, Instant),
-    /// The current back-off between searches.
+    /// Whether files unknown to the prefetcher may be missing.
+    needs_scan: bool,
+    /// Earliest and latest start time of the next scan.
+    next_scan: (Instant, Instant),
+    /// Current backoff between scans.
     pause: Duration,
-    /// Whether the prefetcher still had files to fetch when the last search ended. Once it has none, the next search
-    /// may begin before the latest time.
-    expects: bool,
-    /// The search that is under way.
-    look: Option<Look>,
-    /// How many files the last search has found to be missing; `None` if that is not known.
+    /// Whether the prefetcher had pending files when the last scan ended. If so, the next scan may start early once it
+    /// has none.
+    awaits_prefetch: bool,
+    /// The scan in progress.
+    scan: Option<Scan>,
+    /// Number of missing files found by the last scan, if known.
     found: Option<u64>,
-    /// The number that the driver was last told.
+    /// The count last reported to the driver.
     reported: Option<u64>,
-    /// Whether this replica was a voter or a reader at the last call of [`MissingFiles::look`].
+    /// Whether this replica was a voter or read replica at the last call to [`MissingFiles::poll`].
     had_role: bool,
 }
 
-/// A search through every database, in parts.
+/// An incremental scan of all databases.
 #[derive(Debug, Default)]
-struct Look {
-    /// The last database that was searched.
+struct Scan {
+    /// The last database scanned.
     after: Option<DatabaseId>,
-    /// When the pause after the last part ends, and the last entry before it. An idle replica makes no pause.
+    /// End of the pause after the last time slice, and the last slot before that pause. An idle replica does not pause.
     pause: Option<(Instant, Slot)>,
-    /// How many files are missing in the databases up to there.
+    /// Number of missing files found so far.
     missing: u64,
-    /// The time that the search has taken so far.
+    /// Time spent so far.
     took: Duration,
-    /// Whether files may be missing now in databases that the search has already passed.
+    /// Whether files may have gone missing in databases that were already scanned.
     is_stale: bool,
 }
 
 impl MissingFiles {
-    /// The state after a start. A search is necessary, because the prefetcher's list does not outlive its process.
+    /// Creates the initial state. A scan is required, because the prefetcher's list is not persisted.
     pub(crate) fn new() -> MissingFiles {
         let now = Instant::now();
         MissingFiles {
-            look_up: true,
-            look_after: (now, now),
+            needs_scan: true,
+            next_scan: (now, now),
             pause: Duration::ZERO,
-            expects: false,
-            look: None,
+            awaits_prefetch: false,
+            scan: None,
             found: None,
             reported: None,
             had_role: false,
         }
     }
 
-    /// Whether a search is under way.
-    pub(crate) fn looks(&self) -> bool {
-        self.look.is_some()
+    /// Returns whether a scan is in progress.
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.is_some()
     }
 
-    /// Continues the search if one is due, and asks the prefetcher to fetch the missing files. If the number of missing
-    /// files has changed since the last call, returns it; the inner `None` says that the number is not known.
-    pub(crate) fn look(
+    /// Advances the scan if it is due, and passes missing files to the prefetcher. Returns the number of missing files
+    /// if it has changed since the last call. The inner `None` means unknown.
+    pub(crate) fn poll(
         &mut self,
-        (engine, blobs, prefetcher): (&Engine, &BlobStore, &Prefetcher),
+        engine: &Engine,
+        blobs: &BlobStore,
+        prefetcher: &Prefetcher,
         has_role: bool,
     ) -> Option<Option<u64>> {
-        // `waiting` must be read before `has_forgotten`: otherwise a file that the prefetcher gives up in between would
-        // be in neither answer.
+        // Read `waiting` before `has_forgotten`, or a file that the prefetcher drops in between would be missed by
+        // both.
         let waiting = prefetcher.waiting();
         let takes_role = has_role && !std::mem::replace(&mut self.had_role, has_role);
-        // When this replica becomes a voter, an earlier result no longer counts. Only a search that begins after that
-        // shows that no file is missing.
+        // Becoming a voter invalidates earlier results: only a scan started afterwards proves that no file is missing.
         if blobs.take_has_set_aside() | prefetcher.has_forgotten() || takes_role {
-            self.doubt();
+            self.invalidate();
         }
-        self.look_up |= !has_role;
-        let pause = self.look.as_ref().and_then(|look| look.pause);
+        self.needs_scan |= !has_role;
+        let pause = self.scan.as_ref().and_then(|scan| scan.pause);
         let pauses = pause
             .is_some_and(|(until, last)| Instant::now() < until && (engine.queued() > last || engine.load().ready > 0));
-        if self.look_up
+        if self.needs_scan
             && !pauses
-            && (self.looks() || self.is_due(waiting))
-            && let Err(error) = self.look_on(engine, blobs, prefetcher, has_role)
+            && (self.is_scanning() || self.is_due(waiting))
+            && let Err(error) = self.advance_scan(engine, blobs, prefetcher, has_role)
         {
-            tracing::warn!(error = with_causes(&error), "search for missing media files failed; retrying later");
+            tracing::warn!(error = with_causes(&error), "scan for missing media files failed; will retry");
             let retry_at = Instant::now() + PAUSE_MAX;
-            self.look_after = (retry_at, retry_at);
+            self.next_scan = (retry_at, retry_at);
         }
-        let known = if self.look_up { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
+        let known = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
         let before = std::mem::replace(&mut self.reported, known);
         (known != before).then_some(known)
     }
 
-    /// Notes that more files may be missing than the last search has found.
-    fn doubt(&mut self) {
-        self.look_up = true;
+    /// Records that more files may be missing than the last scan found.
+    fn invalidate(&mut self) {
+        self.needs_scan = true;
         self.found = self.found.filter(|found| *found > 0);
-        if let Some(look) = &mut self.look {
-            look.is_stale = true;
+        if let Some(scan) = &mut self.scan {
+            scan.is_stale = true;
         }
     }
 
     fn is_due(&self, waiting: u64) -> bool {
-        let (earliest, latest) = self.look_after;
+        let (earliest, latest) = self.next_scan;
         let now = Instant::now();
-        now >= latest || now >= earliest && self.expects && waiting == 0
+        now >= latest || now >= earliest && self.awaits_prefetch && waiting == 0
     }
 
-    fn look_on(
+    fn advance_scan(
         &mut self,
         engine: &Engine,
         blobs: &BlobStore,
         prefetcher: &Prefetcher,
         has_role: bool,
     ) -> Result<(), Fatal> {
-        let mut look = self.look.take().unwrap_or_default();
-        let began = Instant::now();
-        let mut show = |reference: BlobReference| {
+        let mut scan = self.scan.take().unwrap_or_default();
+        let started_at = Instant::now();
+        let mut visit = |reference: BlobReference| {
             if !blobs.contains(&reference.digest) && !blobs.is_in_bucket(&reference.digest) {
-                look.missing += 1;
+                scan.missing += 1;
                 prefetcher.want(reference);
             }
         };
-        let more = engine.media_in_part(None, look.after, &|| began.elapsed() >= PART, &mut show)?;
-        look.took += began.elapsed();
+        let more = engine.media_in_part(None, scan.after, &|| started_at.elapsed() >= PART, &mut visit)?;
+        scan.took += started_at.elapsed();
         if more.is_some() {
-            let pause = Some((Instant::now() + began.elapsed() * PART_PAUSE, engine.queued()));
-            self.look = Some(Look { after: more, pause, ..look });
+            let pause = Some((Instant::now() + started_at.elapsed() * PART_PAUSE, engine.queued()));
+            self.scan = Some(Scan { after: more, pause, ..scan });
             return Ok(());
         }
-        let least = look.took * SWEEP_PAUSE;
-        // If the search finds as many missing files as the last one, the pause doubles.
-        let vain = look.missing > 0 && self.found == Some(look.missing);
-        self.pause = if vain { (self.pause * 2).min(PAUSE_MAX).max(least) } else { least };
+        let least = scan.took * SWEEP_PAUSE;
+        // Double the backoff if there was no progress since the last scan.
+        let no_progress = scan.missing > 0 && self.found == Some(scan.missing);
+        self.pause = if no_progress { (self.pause * 2).min(PAUSE_MAX).max(least) } else { least };
         let now = Instant::now();
-        self.look_after = (now + least, now + self.pause);
-        self.expects = prefetcher.waiting() > 0;
-        self.found = Some(look.missing).filter(|missing| *missing > 0 || !look.is_stale);
-        self.look_up = look.missing > 0 || look.is_stale || !has_role;
+        self.next_scan = (now + least, now + self.pause);
+        self.awaits_prefetch = prefetcher.waiting() > 0;
+        self.found = Some(scan.missing).filter(|missing| *missing > 0 || !scan.is_stale);
+        self.needs_scan = scan.missing > 0 || scan.is_stale || !has_role;
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Replays databases whose files have lost committed entries from this replica's log, one at a time, on a separate thread. The
-//! driver independently asks peers for a copy, which covers the databases that cannot be replayed.
+//! Rebuilds databases that have lost committed entries by replaying the local log, one database at a time on a separate
+//! thread. Independently, the driver requests a copy from peers, which covers databases that cannot be replayed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use crate::storage::blobs::BlobStore;
 use crate::storage::copies;
 use crate::storage::log::LogReader;
 use crate::tasks::process::Stop;
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 
 /// The delay after the first failed replay of a database. It doubles with each failure, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
@@ -50,14 +50,14 @@ impl Replays {
             let result = match result.try_recv() {
                 Ok(result) => result,
                 Err(TryRecvError::Empty) => return Ok(()),
-                Err(TryRecvError::Disconnected) => Err("its thread panicked or could not be started".to_owned()),
+                Err(TryRecvError::Disconnected) => Err("the replay thread panicked or could not be spawned".to_owned()),
             };
             let copy = result.as_ref().ok().map(|(copy, _)| copy.as_path());
             if parts.engine.end_repair(*database, *last, copy)?.is_some() {
                 tracing::info!(%database, slot = %last, "database replayed from the log");
             } else {
-                let problem = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
-                tracing::error!(%database, problem, "database cannot be replayed from the log (see d3b-recovery(7))");
+                let reason = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
+                tracing::error!(%database, reason, "database cannot be replayed from the log (see d3b-recovery(7))");
                 let delay = self.failed.get(database).map_or(BACKOFF_MIN, |last| (last.delay * 2).min(BACKOFF_MAX));
                 self.failed.insert(*database, Backoff { delay, until: Instant::now() + delay });
             }
@@ -111,13 +111,13 @@ struct LogSource {
 
 impl LogSource {
     fn feed(&self, replay: &mut Replay) -> Result<PathBuf, Box<dyn std::error::Error>> {
-        let unlimited = Rate::new(0);
+        let unlimited = RateLimiter::new(0);
         let mut pace = copies::pace(&self.blobs, &unlimited, || self.stop.asked());
         let mut next = replay.start(self.base, &mut pace)?;
         while next <= replay.last() {
             pace(0)?;
             let records = self.log.records(next, replay.last(), CHUNK_BYTES)?;
-            next = records.last().ok_or_else(|| format!("the log does not have slot {next}"))?.slot.next();
+            next = records.last().ok_or_else(|| format!("slot {next} is missing from the log"))?.slot.next();
             let entries = records.iter().map(|record| chosen_entry(record, self.voided.contains(&record.slot)));
             replay.apply(entries, &self.blobs)?;
         }

@@ -1,5 +1,6 @@
-//! The continuous backup. The leader runs the shipper and the keeper of [`d3b_backup`], each on a thread that may wait for the
-//! store for any time. Every other replica asks the leader how far they are, and keeps the log that a successor would need.
+//! Continuous backup. The leader runs the log shipper and the retention task of [`d3b_backup`], each on its own thread
+//! because the store can block indefinitely. The other replicas poll the leader's progress and retain the log that a
+//! new leader would need.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,8 +13,8 @@ use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::{ApiError, BlobReference, Code, ReplicaId, Slot};
 use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
-use d3b_backup::keeper::{BaseSnapshot, DatabaseSource, Keeper, SnapshotUpload};
 use d3b_backup::repository::{BackupFile, LoggedEntry, Repository};
+use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
 use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
 use d3b_driver::Phase;
 use d3b_driver::entries::{Needed, operation_on_files};
@@ -26,21 +27,21 @@ use crate::backup::{self, BackupContext, CopySink, LOG_PATH, SEGMENT_BYTES, STAT
 use crate::error::io_error;
 use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
-use crate::storage::copies::Temporary;
+use crate::storage::copies::TempFile;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
 use crate::tasks::process::Stop;
 
-/// How often the log is uploaded, and how often the other replicas ask.
+/// How often the leader uploads the log and the other replicas poll its progress.
 const TICK: Duration = Duration::from_secs(1);
-/// How often a waiting thread looks whether its term is over.
-const LOOK: Duration = Duration::from_millis(100);
-/// The pause between two rounds of the keeper.
+/// How often a waiting thread checks whether its term has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between rounds of the retention task.
 const ROUND: Duration = Duration::from_secs(120);
-/// How long another replica may take to send a segment.
-const BORROW_MAX: Duration = Duration::from_secs(30);
+/// Timeout for fetching a log segment from another replica.
+const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs on every replica until it stops. `held` keeps the log.
+/// Runs on every replica until shutdown. `held` prevents log compaction.
 pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
     let parts = handle.parts();
     let mut led = None;
@@ -59,7 +60,7 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
                 stop: Arc::clone(&stop),
                 runtime: tokio::runtime::Handle::current(),
                 state: Mutex::default(),
-                has_met_corruption: AtomicBool::new(false),
+                found_corruption: AtomicBool::new(false),
                 incidents: AtomicU64::new(0),
             };
             let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
@@ -68,22 +69,22 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
         if asked.elapsed() >= TICK {
             asked = Instant::now();
             if let Some(leader) = status.leader.filter(|leader| *leader != parts.replica)
-                && let Ok(Some(told)) = tokio::time::timeout(TICK, ask(&handle, leader)).await
+                && let Ok(Some(reported)) = tokio::time::timeout(TICK, ask(&handle, leader)).await
             {
-                parts.backup.learn(told);
+                parts.backup.learn(reported);
             }
             drop(std::mem::replace(&mut held, published.reserve(first_needed(&handle, settings))));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks the leader. The inner `None` says that it makes no backups.
+/// Fetches the leader's backup status. The inner `None` means that backups are not configured there.
 async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
     serde_json::from_slice(&handle.parts().fetcher.get(leader, STATUS_PATH, 64 << 10).await?).ok()
 }
 
-/// Asks the other replicas for the records from a slot on. Returns those of the first one that has a record after that slot.
+/// Asks all peers for the records starting at `slot`, and returns the first response that extends past it.
 async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
     let handle = &handle;
     let path = &format!("{LOG_PATH}{slot}");
@@ -93,21 +94,22 @@ async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
         let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
         (fits && records.last()?.slot.0 > slot).then_some(records)
     };
-    let answers: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
-    tokio::time::timeout(BORROW_MAX, answers.filter_map(std::future::ready).next()).await.ok()?
+    let responses: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
+    tokio::time::timeout(PEER_FETCH_TIMEOUT, responses.filter_map(std::future::ready).next()).await.ok()?
 }
 
-/// The slot from which the log and its files are kept. The writes of users come first: a disk that fills up keeps nothing.
+/// Returns the first slot whose entry and files must be retained for the backup. Client writes take priority, so
+/// nothing is retained when disk space is low.
 fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
     let parts = handle.parts();
-    let Some(room) = parts.blobs.room().ok().filter(|room| room.for_forwarded(0).is_ok()) else {
+    let Some(space) = parts.blobs.space().ok().filter(|space| space.for_forwarded(0).is_ok()) else {
         return Slot(parts.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
     };
-    let bound = parts.log.cut_due(room.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
+    let bound = parts.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
     Slot(parts.backup.status().map_or(0, |status| status.settled)).max(bound)
 }
 
-/// The backup for as long as this replica leads with one ballot.
+/// The continuous backup for one leadership term.
 struct Term {
     handle: Handle,
     repository: Repository,
@@ -116,25 +118,25 @@ struct Term {
     stop: Arc<Stop>,
     runtime: tokio::runtime::Handle,
     state: Mutex<TermState>,
-    /// Whether a damaged database has ended the last snapshot. The next one takes it as it is, or leaves it out.
-    has_met_corruption: AtomicBool,
+    /// Whether the last snapshot failed on a corrupt database. The next one then copies it as is or omits it.
+    found_corruption: AtomicBool,
     /// [`DriverStatus::incidents`](d3b_driver::DriverStatus::incidents) at the start of the last snapshot of this term.
     incidents: AtomicU64,
 }
 
-/// What the two threads tell each other.
+/// State shared by the shipper and the retention task.
 #[derive(Default)]
 struct TermState {
     /// [`Shipper::shipped`]; `None` until the shipper has resumed.
     shipped: Option<u64>,
     skipped: u64,
-    /// The store has all entries that were chosen at this moment.
+    /// The store has every entry that was chosen at this instant.
     complete: Option<Instant>,
-    /// [`Keeper::base`]
+    /// [`RetentionTask::base`]
     base: Option<BaseSnapshot>,
     settled: u64,
-    /// What has failed last: in the shipper, and in the keeper.
-    problems: [Option<String>; 2],
+    /// The last error of the shipper and of the retention task.
+    errors: [Option<String>; 2],
 }
 
 impl Term {
@@ -146,41 +148,41 @@ impl Term {
                 self.report(1, Err(io_error(error)));
             }
             let mut shipper = None;
-            while !self.is_over() {
-                let began = Instant::now();
-                self.report(0, self.ship(&mut shipper, began));
-                self.wait(|| began.elapsed() >= TICK);
+            while !self.has_ended() {
+                let started_at = Instant::now();
+                self.report(0, self.ship(&mut shipper, started_at));
+                self.wait(|| started_at.elapsed() >= TICK);
             }
         });
     }
 
-    fn is_over(&self) -> bool {
+    fn has_ended(&self) -> bool {
         let status = self.handle.parts().status.borrow();
         self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
     }
 
     fn wait(&self, is_due: impl Fn() -> bool) {
-        while !self.is_over() && !is_due() {
-            std::thread::sleep(LOOK / 2);
+        while !self.has_ended() && !is_due() {
+            std::thread::sleep(POLL_INTERVAL / 2);
         }
     }
 
     fn state(&self) -> MutexGuard<'_, TermState> {
-        self.state.lock().expect("no panic while held")
+        self.state.lock().expect("mutex poisoned")
     }
 
-    /// Waits for a request to the replica. Its runtime may end meanwhile.
+    /// Runs a future on the replica's runtime and blocks on it. Fails if the runtime shuts down first.
     fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, ApiError> {
-        let (reply, answer) = tokio::sync::oneshot::channel();
+        let (reply, receiver) = tokio::sync::oneshot::channel();
         self.runtime.spawn(async move { drop(reply.send(request.await)) });
-        answer.blocking_recv().map_err(|_| stopping())
+        receiver.blocking_recv().map_err(|_| stopping())
     }
 
-    /// Uploads all entries that were chosen at `began`.
-    fn ship(&self, shipper: &mut Option<Shipper>, began: Instant) -> Result<(), ApiError> {
-        // This also proves that no other replica leads, and waits until this one has the entries.
+    /// Uploads all entries that were chosen at `started_at`.
+    fn ship(&self, shipper: &mut Option<Shipper>, started_at: Instant) -> Result<(), ApiError> {
+        // This also confirms leadership, and waits until the entries are available locally.
         let handle = self.handle.clone();
-        let chosen = self.call(async move { handle.read_index(began + 5 * TICK).await })??;
+        let chosen = self.call(async move { handle.read_index(started_at + 5 * TICK).await })??;
         let shipper = match shipper {
             Some(shipper) => shipper,
             none => none.insert(Shipper::resume(&self.repository, self)?),
@@ -200,50 +202,51 @@ impl Term {
         }
         let mut state = self.state();
         state.shipped = Some(upto);
-        state.complete = (chosen.0 <= upto).then_some(began).or(state.complete);
+        state.complete = (chosen.0 <= upto).then_some(started_at).or(state.complete);
         Ok(())
     }
 
     fn keep(&self) {
         d3b_engine::ThreadPriority::of_this_thread().lower(10);
         let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
-        let mut keeper = Keeper::new(self.settings.keep.as_millis() as u64, settled);
+        let mut keeper = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);
-        let mut back_off = TICK;
+        let mut backoff = TICK;
         self.wait(|| self.state().shipped.is_some());
-        while !self.is_over() {
+        while !self.has_ended() {
             let TermState { shipped, skipped, .. } = *self.state();
             let done = keeper.round(&self.repository, self, shipped.unwrap_or(0));
-            back_off = if done.is_ok() && keeper.base.is_some() { TICK } else { back_off.min(round) * 2 };
+            backoff = if done.is_ok() && keeper.base.is_some() { TICK } else { backoff.min(round) * 2 };
             let mut state = self.state();
             state.base = keeper.base;
             state.settled = keeper.settled;
             drop(state);
-            let lacks = |db| {
-                let detail = format!("the newest snapshot has no sound copy of the damaged database {db}");
+            let incomplete = |db| {
+                let detail = format!("the latest snapshot has no intact copy of corrupt database {db}");
                 Err(ApiError::new(Code::DatabaseFenced, detail))
             };
-            self.report(1, done.and(keeper.corrupt.first().map_or(Ok(()), lacks)));
-            let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
-            let must_retake = || back_off == TICK && self.distrusts_snapshot();
+            self.report(1, done.and(keeper.corrupt.first().map_or(Ok(()), incomplete)));
+            let due = Instant::now() + if backoff == TICK { round } else { backoff.min(round) };
+            let must_retake = || backoff == TICK && self.distrusts_snapshot();
             self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());
         }
     }
 
-    /// Publishes the state, with the last result of one of the two threads.
+    /// Publishes the backup status, including the latest result of the given thread.
     fn report(&self, thread: usize, result: Result<(), ApiError>) {
-        if self.is_over() {
+        if self.has_ended() {
             return;
         }
         let mut state = self.state();
-        let words = |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
-        let problem = result.err().map(words);
-        match (&state.problems[thread], &problem) {
-            (None, Some(problem)) => tracing::warn!(problem, "the backup fails, and is tried again"),
-            (Some(_), None) => tracing::info!("the backup goes on"),
+        let describe =
+            |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
+        let error = result.err().map(describe);
+        match (&state.errors[thread], &error) {
+            (None, Some(error)) => tracing::warn!(error, "continuous backup failed; will retry"),
+            (Some(_), None) => tracing::info!("continuous backup resumed"),
             (None, None) | (Some(_), Some(_)) => {}
         }
-        state.problems[thread] = problem;
+        state.errors[thread] = error;
         let is_whole =
             state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
         let reached = state.shipped.zip(state.complete).filter(|_| is_whole);
@@ -253,11 +256,11 @@ impl Term {
             slot: reached.map(|(slot, _)| slot),
             age_ms: reached.map_or(0, |(_, complete)| complete.elapsed().as_millis() as u64),
             settled: state.settled,
-            problem: state.problems.iter().flatten().next().cloned(),
+            problem: state.errors.iter().flatten().next().cloned(),
         }));
     }
 
-    /// Makes sure that a file is on this disk. Returns false if no replica has it.
+    /// Ensures that a file is on the local disk. Returns `false` if no replica can provide it.
     fn fetch(&self, blob: BlobReference) -> Result<bool, ApiError> {
         let parts = self.handle.parts();
         if parts.blobs.contains(&blob.digest) {
@@ -268,7 +271,7 @@ impl Term {
         match self.call(async move { fetcher.fetch(blob, &others).await })? {
             Ok(()) => Ok(true),
             Err(error @ FetchError::Disk(_)) => Err(ApiError::new(Code::DiskFull, error.to_string())),
-            // The keeper asks again. The log must not wait for a replica that is down.
+            // The retention task will retry. Log shipping must not wait for a replica that is down.
             Err(_) => Ok(false),
         }
     }
@@ -276,7 +279,7 @@ impl Term {
     fn logged(&self, record: Record) -> Result<LoggedEntry, ApiError> {
         let mut files = Vec::new();
         if let Some(operation) = operation_on_files(&record) {
-            // The files of a restore are only known from its manifest.
+            // A restore's files are listed only in its manifest.
             operation.blob().filter(|_| operation.changes_accounts()).map(|blob| self.fetch(blob)).transpose()?;
             for (needed, blob) in blobs_needed_by(&operation, &self.handle.parts().blobs) {
                 let is_media = needed == Needed::Later;
@@ -286,7 +289,7 @@ impl Term {
         }
         // Replicas may have accepted the entry at different ballots.
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
-        let bytes = Bytes::from(postcard::to_allocvec(&record).expect("plain data can be written"));
+        let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
         Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files })
     }
 }
@@ -297,31 +300,31 @@ impl LogSource for Term {
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
-        if self.is_over() {
+        if self.has_ended() {
             return Err(stopping());
         }
         let records = self.handle.parts().log.records(Slot(first), Slot(last), SEGMENT_BYTES);
         let records =
-            records.map_err(|error| ApiError::new(Code::Internal, format!("the log cannot be read: {error}")))?;
+            records.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
         records.into_iter().map(|record| self.logged(record)).collect()
     }
 
     fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
-        if self.is_over() {
+        if self.has_ended() {
             return Err(stopping());
         }
         let blobs = &self.handle.parts().blobs;
-        let _kept = blobs.keep(&blob.digest);
-        // A file that is damaged here would stop the log for good.
+        let _pin = blobs.pin(&blob.digest);
+        // A locally corrupt file would block log shipping forever.
         if let Ok((_, false)) = blobs.check(&blob.digest, &mut |_| Ok(())) {
             blobs.set_aside(&blob.digest);
         }
-        // All media files together may not fit on this disk.
+        // Stream from the bucket, because the media files may not all fit on this disk.
         let bucket = blobs.bucket().filter(|bucket| bucket.takes(blob) && !blobs.contains(&blob.digest));
         match bucket.map_or(Ok(None), |bucket| bucket.open(*blob, 0..blob.size)) {
             Ok(Some(reader)) => return Ok(Some(Box::new(reader))),
-            // A bucket that is away has not lost the file.
-            Err(problem) if problem.code == Code::NotReady && !self.fetch(*blob)? => return Err(problem),
+            // An unreachable bucket does not mean that the file is lost.
+            Err(error) if error.code == Code::NotReady && !self.fetch(*blob)? => return Err(error),
             Ok(None) | Err(_) => {}
         }
         let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_error)?;
@@ -333,10 +336,11 @@ impl LogSource for Term {
     }
 }
 
-/// Records of another replica. A leader that has installed a snapshot lacks the log before it, which the store may lack, too.
+/// Records fetched from another replica. A leader that installed a snapshot has no log before it, and the store may be
+/// missing those entries too.
 struct BorrowedLog<'t> {
     term: &'t Term,
-    /// Consecutive, and at least one.
+    /// Consecutive and non-empty.
     records: Vec<Record>,
 }
 
@@ -346,7 +350,7 @@ impl LogSource for BorrowedLog<'_> {
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
-        if self.term.is_over() {
+        if self.term.has_ended() {
             return Err(stopping());
         }
         let wanted = self.records.iter().filter(|record| (first..=last).contains(&record.slot.0));
@@ -374,8 +378,8 @@ impl DatabaseSource for Term {
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
         let incidents = self.handle.parts().status.borrow().incidents;
         let handle = self.handle.clone();
-        let whole = !self.has_met_corruption.load(Ordering::Relaxed);
-        let (mut source, about) =
+        let whole = !self.found_corruption.load(Ordering::Relaxed);
+        let (mut source, request) =
             self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
         source.source.compute_digests();
         let parts = self.handle.parts();
@@ -383,20 +387,20 @@ impl DatabaseSource for Term {
             log: &parts.log,
             blobs: &parts.blobs,
             applied: &|| self.handle.newest_slot(),
-            abandoned: &|| self.is_over(),
+            abandoned: &|| self.has_ended(),
         };
-        let header = backup::copy_all(&mut source, about, &context, &mut BucketSink::new(upload, &self.handle));
-        let is_corrupt = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
-        self.has_met_corruption.store(is_corrupt, Ordering::Relaxed);
+        let header = backup::copy_all(&mut source, request, &context, &mut BucketSink::new(upload, &self.handle));
+        let is_corrupt = header.as_ref().is_err_and(|error| error.code == Code::DatabaseFenced);
+        self.found_corruption.store(is_corrupt, Ordering::Relaxed);
         header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
     }
 }
 
-/// Uploads each copy at once, so that the disk needs room for one only.
+/// Uploads each copy immediately, so that only one is on disk at a time.
 struct BucketSink<'a, 'u> {
     upload: &'a mut SnapshotUpload<'u>,
     handle: &'a Handle,
-    /// The databases of the last snapshot that the store still has, with their media files, by their ids.
+    /// The previous snapshot's databases that are still in the store, with their media files, by database ID.
     earlier: HashMap<&'u str, (&'u ArchivedDatabase, Vec<BlobReference>)>,
 }
 
@@ -407,9 +411,9 @@ impl<'a, 'u> BucketSink<'a, 'u> {
             media.entry(file.db.as_deref()).or_default().push(file.blob);
         }
         let databases = upload.previous.into_iter().flat_map(|list| &list.header.databases);
-        let sound = databases.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
+        let intact = databases.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
         let earlier =
-            sound.map(|it| (&*it.id, (it, media.get(&Some(&*it.name)).cloned().unwrap_or_default()))).collect();
+            intact.map(|it| (&*it.id, (it, media.get(&Some(&*it.name)).cloned().unwrap_or_default()))).collect();
         BucketSink { upload, handle, earlier }
     }
 }
@@ -422,15 +426,15 @@ impl CopySink for BucketSink<'_, '_> {
     fn add(
         &mut self,
         of: &ArchivedDatabase,
-        copy: Option<Temporary>,
+        copy: Option<TempFile>,
         media: Vec<BlobReference>,
     ) -> Result<(), ApiError> {
-        let _kept: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.keep(&blob.digest)).collect();
+        let _pins: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.pin(&blob.digest)).collect();
         let content: &mut dyn Read = match &copy {
             Some(copy) => &mut File::open(&copy.0).map_err(io_error)?,
             None => &mut io::empty(),
         };
         let db = Some(&*of.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
-        self.upload.add(db, (of.file.into(), content), &media)
+        self.upload.add(db, of.file.into(), content, &media)
     }
 }

@@ -1,15 +1,15 @@
-//! Backups. A backup is one archive with everything that a replica holds ([`d3b_backup::archive`]). It is restored into an
-//! empty cluster.
+//! Backup and restore. A backup is a single archive of everything a replica stores ([`d3b_backup::archive`]), and is
+//! restored into an empty cluster.
 //!
-//! A backup is fuzzy, like a snapshot: its databases are copied while writes go on, so each copy stands at a slot of
-//! its own. The archive also contains the log, and a restore uses it to bring all databases to the same slot:
+//! Like a snapshot, a backup is fuzzy: databases are copied while writes continue, so each copy is at a different slot.
+//! The archive also contains the log, which a restore uses to bring all databases to the same slot:
 //!
-//! 1. The replica that gets the request [unpacks](`Unpacked`) the archive.
-//! 2. It [replays](`replay`) the archive's log on the databases, with an engine that it only uses for that.
-//! 3. It offers the resulting files to the other replicas, and proposes the operation that restores them.
+//! 1. The replica that receives the request [unpacks](`Unpacked`) the archive.
+//! 2. It [replays](`replay`) the archived log on the databases, using a temporary engine.
+//! 3. It offers the resulting files to the other replicas and proposes the restore operation.
 //!
-//! A continuous backup (`continuous.rs`) has the same copies and the same log in a bucket. To restore it, d3bctl sends the files
-//! one by one, which takes the place of step 1.
+//! A [continuous] backup keeps the same copies and log in a bucket, for point-in-time recovery. To restore one, d3bctl
+//! uploads the files individually, which replaces step 1.
 
 pub(crate) mod api;
 pub(crate) mod continuous;
@@ -20,7 +20,7 @@ mod status;
 mod unpack;
 
 pub(crate) use create::{BackupContext, BackupRequest, CopySink, PreparedBackup, copy_all, prepare};
-pub use replay::RestoreWish;
+pub use replay::RestoreTarget;
 pub(crate) use replay::{RestoredFiles, replay};
 pub(crate) use status::{BackupState, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 pub(crate) use unpack::Unpacked;
@@ -31,21 +31,21 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::io_error;
 
-/// The files that a client has sent for a restore.
+/// Files that a client has uploaded for a restore.
 #[derive(Default)]
 pub(crate) struct StagedFiles {
-    files: std::collections::HashMap<Digest, crate::storage::blobs::Kept>,
-    /// The task that lets them go.
+    files: std::collections::HashMap<Digest, crate::storage::blobs::BlobPin>,
+    /// The task that unpins them after a timeout.
     expiry: Option<AbortOnDropHandle<()>>,
 }
 
-/// Translates an error of an archive for the client.
-pub(crate) fn archive_problem(error: ArchiveError) -> ApiError {
+/// Converts an archive error to an API error.
+pub(crate) fn archive_error(error: ArchiveError) -> ApiError {
     match error {
         ArchiveError::Visitor(error) | ArchiveError::Source(error) => io_error(error),
-        ArchiveError::Cut(_) | ArchiveError::Corrupt(_) => ApiError::new(Code::DigestMismatch, error.to_string())
-            .with_hint("nothing was restored; d3bctl backup --verify FILE checks an archive"),
-        ArchiveError::Foreign(_) | ArchiveError::Format(_) => ApiError::new(Code::BadRequest, error.to_string())
-            .with_hint("nothing was restored; only archives that d3bctl backup has made can be restored"),
+        ArchiveError::Truncated(_) | ArchiveError::Corrupt(_) => ApiError::new(Code::DigestMismatch, error.to_string())
+            .with_hint("nothing was restored; check the archive with d3bctl backup --verify FILE"),
+        ArchiveError::NotAnArchive(_) | ArchiveError::Format(_) => ApiError::new(Code::BadRequest, error.to_string())
+            .with_hint("nothing was restored; only archives created by d3bctl backup can be restored"),
     }
 }

@@ -1,4 +1,4 @@
-//! What a replica knows of the continuous backup.
+//! A replica's view of the continuous backup.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -10,17 +10,17 @@ use d3b_engine::Readers;
 use crate::settings::BackupSettings;
 use crate::storage::log::LogReader;
 
-/// The path at which other replicas get [`BackupState::status`] as JSON.
+/// Peer endpoint that serves [`BackupState::status`] as JSON.
 pub(crate) const STATUS_PATH: &str = "/backup";
-/// With a slot after it, the path at which the uploader gets [`BackupState::lend`].
+/// Peer endpoint that serves [`BackupState::lend`]. The slot is appended to the path.
 pub(crate) const LOG_PATH: &str = "/backup/log/";
-/// How many bytes of entries a segment has, unless one entry is larger.
+/// Size of a log segment in bytes, unless a single entry is larger.
 pub(crate) const SEGMENT_BYTES: usize = 4 << 20;
 
 pub(crate) struct BackupState {
-    /// `None` if this replica makes no continuous backups.
+    /// `None` if continuous backup is not configured on this replica.
     pub settings: Option<BackupSettings>,
-    /// The status, and when its age was right.
+    /// The status, and the instant at which its `age_ms` was measured.
     known: Mutex<(BackupStatus, Instant)>,
     log: LogReader,
     readers: Readers,
@@ -33,7 +33,8 @@ impl BackupState {
         BackupState { settings, known, log, readers }
     }
 
-    /// The record at a slot and a segment of chosen ones after it, encoded; `None` if this replica lacks them. Blocks.
+    /// Encodes the record at `slot` and a segment of the chosen records after it. Returns `None` if they are not
+    /// available. Blocks.
     pub fn lend(&self, slot: Slot) -> Option<Vec<u8>> {
         let chosen = self.readers.progress().queued();
         if slot >= chosen {
@@ -45,24 +46,24 @@ impl BackupState {
     }
 
     pub fn status(&self) -> Option<BackupStatus> {
-        let (status, at) = &*self.known.lock().expect("no panic while held");
+        let (status, at) = &*self.known.lock().expect("mutex poisoned");
         let age_ms = status.age_ms.saturating_add(at.elapsed().as_millis() as u64);
         self.settings.as_ref().map(|_| BackupStatus { age_ms, ..status.clone() })
     }
 
-    /// Takes the status of the leader. A new one may know less than this replica does.
-    pub fn learn(&self, told: Option<BackupStatus>) {
-        let (status, at) = &mut *self.known.lock().expect("no panic while held");
-        let Some(told) = told.filter(|told| told.url == status.url) else {
-            status.problem = Some("the leader has another backup.url, or none".to_owned());
+    /// Merges in the leader's status. A new leader may have less information than this replica.
+    pub fn learn(&self, reported: Option<BackupStatus>) {
+        let (status, at) = &mut *self.known.lock().expect("mutex poisoned");
+        let Some(reported) = reported.filter(|reported| reported.url == status.url) else {
+            status.problem = Some("backup.url is unset or different on the leader".to_owned());
             return;
         };
-        status.uploader = told.uploader;
-        status.problem = told.problem;
-        status.settled = status.settled.max(told.settled);
-        if told.slot.is_some() {
-            status.slot = told.slot;
-            status.age_ms = told.age_ms;
+        status.uploader = reported.uploader;
+        status.problem = reported.problem;
+        status.settled = status.settled.max(reported.settled);
+        if reported.slot.is_some() {
+            status.slot = reported.slot;
+            status.age_ms = reported.age_ms;
             *at = Instant::now();
         }
     }

@@ -1,4 +1,4 @@
-//! Unpacks an archive onto the disk, and verifies it at the same time.
+//! Unpacks an archive to disk, verifying it along the way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -8,38 +8,39 @@ use std::path::{Path, PathBuf};
 use d3b::{ApiError, Code, DatabaseId, Digest};
 use d3b_backup::archive::{self, Header, Part, StagedRestore, Visitor};
 
-use super::archive_problem;
+use super::archive_error;
 use crate::error::io_error;
-use crate::storage::blobs::{BlobStore, Kept};
+use crate::storage::blobs::{BlobPin, BlobStore};
 
-/// The files of an archive, in a temporary directory that is removed when this is dropped.
+/// The files of an archive, in a temporary directory that is removed on drop.
 pub(crate) struct Unpacked {
     directory: tempfile::TempDir,
     store: BlobStore,
     /// The header of the first archive.
     pub(crate) header: Header,
-    /// The last slot whose log record is here.
+    /// The last slot unpacked so far.
     last: u64,
-    /// When the last archive was taken, in milliseconds since 1970.
+    /// When the last archive was taken, in milliseconds since the Unix epoch.
     pub(crate) taken_ms: u64,
-    /// The parts of the log by their first slots: the last slot and the file of each.
+    /// Maps the first slot of each log part to its last slot and file.
     pub(crate) log: BTreeMap<u64, (u64, PathBuf)>,
     blobs: BTreeSet<Digest>,
-    /// Slots that the cluster has voided after the end of this log.
+    /// Slots voided by entries past the end of this log.
     pub(crate) voided: Vec<u64>,
-    /// For a [`StagedRestore`]: its files, which are in the blob store.
-    staged: BTreeMap<Digest, Kept>,
+    /// The files of a [`StagedRestore`], which are in the blob store.
+    staged: BTreeMap<Digest, BlobPin>,
 }
 
 impl Unpacked {
     /// Unpacks an archive.
     ///
     /// # Errors
-    /// The archive is damaged, or the disk is full. No files are left behind then.
+    ///
+    /// Fails if the archive is corrupt or the disk is full. No files are left behind.
     pub(crate) fn first(from: &mut dyn BufRead, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let directory = make_directory(store).map_err(io_error)?;
         let mut unpacker = Unpacker::new(directory.path(), store, None);
-        let header = archive::read(from, &mut unpacker).map_err(archive_problem)?;
+        let header = archive::read(from, &mut unpacker).map_err(archive_error)?;
         let Unpacker { log, blobs, .. } = unpacker;
         seal_databases(directory.path(), &header)?;
         let last = header.slot;
@@ -57,27 +58,27 @@ impl Unpacked {
         })
     }
 
-    /// Takes the files of the [`StagedRestore`] with this digest from the blob store.
+    /// Loads the [`StagedRestore`] with digest `list` from the blob store.
     ///
     /// # Errors
-    /// One of them is missing, or the disk is full.
+    ///
+    /// Fails if one of its files is missing or the disk is full.
     pub(crate) fn staged(list: &Digest, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let mut staged = BTreeMap::new();
         let mut path = |digest: &Digest| {
-            staged.insert(*digest, store.keep(digest));
+            staged.insert(*digest, store.pin(digest));
             store.path(digest).ok_or_else(|| {
-                ApiError::new(Code::NotFound, format!("this replica lacks the file {digest}"))
-                    .with_hint("restore again")
+                ApiError::new(Code::NotFound, format!("staged file {digest} is missing on this replica"))
+                    .with_hint("retry the restore")
             })
         };
-        let malformed =
-            |cause: String| ApiError::new(Code::BadRequest, format!("the list of files is malformed: {cause}"));
+        let malformed = |cause: String| ApiError::new(Code::BadRequest, format!("malformed file list: {cause}"));
         let list = File::open(path(list)?).map_err(io_error)?.take(d3b::restore::BYTES_MAX);
         let StagedRestore { header, log, voided } =
             serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(error.to_string()))?;
         if header.slot < header.from || header.slot > i64::MAX as u64 || log.iter().any(|(it, _)| it.last > header.slot)
         {
-            return Err(malformed("its slots do not fit".to_owned()));
+            return Err(malformed("inconsistent slot range".to_owned()));
         }
         let log = log.iter().map(|(range, digest)| Ok((range.first, (range.last, path(digest)?))));
         let log = log.collect::<Result<_, ApiError>>()?;
@@ -86,8 +87,8 @@ impl Unpacked {
         for database in &header.databases {
             let to = directory.path().join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
             let from = path(&database.file.sha256)?;
-            let room = store.room().map_err(io_error)?;
-            room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_error)?;
+            let space = store.space().map_err(io_error)?;
+            space.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_error)?;
         }
         seal_databases(directory.path(), &header)?;
         let last = header.slot;
@@ -95,26 +96,27 @@ impl Unpacked {
         Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms: 0, log, blobs, voided, staged })
     }
 
-    /// Whether a file is in the blob store already.
+    /// Returns whether a file is already in the blob store.
     pub(crate) fn is_staged(&self, digest: &Digest) -> bool {
         self.staged.contains_key(digest)
     }
 
-    /// Adds the log and the blobs of a later archive of the same cluster.
+    /// Adds the log and blobs of a later archive from the same cluster.
     ///
     /// # Errors
-    /// Those of [`Unpacked::first`]; or there is a gap between its log and those of the archives before.
+    ///
+    /// Same as [`Unpacked::first`]. Also fails if there is a gap between its log and the earlier ones.
     pub(crate) fn later(&mut self, from: &mut dyn BufRead) -> Result<(), ApiError> {
         let directory = self.directory.path().to_owned();
         let mut unpacker = Unpacker::new(&directory, &self.store, Some((&self.header.cluster, self.last)));
         unpacker.blobs = std::mem::take(&mut self.blobs);
         let result = archive::read(from, &mut unpacker);
-        let Unpacker { log, blobs, misfit, .. } = unpacker;
+        let Unpacker { log, blobs, mismatch, .. } = unpacker;
         self.blobs = blobs;
         self.log.extend(log);
-        match (result, misfit) {
-            (_, Some(misfit)) => Err(ApiError::new(Code::BadRequest, misfit)),
-            (Err(error), None) => Err(archive_problem(error)),
+        match (result, mismatch) {
+            (_, Some(mismatch)) => Err(ApiError::new(Code::BadRequest, mismatch)),
+            (Err(error), None) => Err(archive_error(error)),
             (Ok(later), None) => {
                 self.last = self.last.max(later.slot);
                 self.taken_ms = self.taken_ms.max(taken_ms(&later));
@@ -142,7 +144,7 @@ fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
     Ok(directory)
 }
 
-/// Gives the unpacked databases their page checksums.
+/// Computes page checksums for the unpacked databases.
 fn seal_databases(directory: &Path, header: &Header) -> Result<(), ApiError> {
     for database in &header.databases {
         let path = directory.join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
@@ -171,13 +173,13 @@ impl d3b_engine::Blobs for Unpacked {
 struct Unpacker<'a> {
     directory: &'a Path,
     store: &'a BlobStore,
-    /// If this is a later archive: the cluster of the first one, and the last slot whose log record is here. From a later
-    /// archive only the log and the blobs are unpacked.
+    /// For a later archive: the first archive's cluster, and the last slot unpacked so far. Only the log and blobs of a
+    /// later archive are unpacked.
     before: Option<(&'a str, u64)>,
     /// The databases already contain every entry up to this slot.
     from: u64,
     /// Why this archive does not continue the first one.
-    misfit: Option<String>,
+    mismatch: Option<String>,
     file: Option<File>,
     log: BTreeMap<u64, (u64, PathBuf)>,
     blobs: BTreeSet<Digest>,
@@ -185,14 +187,14 @@ struct Unpacker<'a> {
 
 impl<'a> Unpacker<'a> {
     fn new(directory: &'a Path, store: &'a BlobStore, before: Option<(&'a str, u64)>) -> Unpacker<'a> {
-        let misfit = None;
+        let mismatch = None;
         let file = None;
         let log = BTreeMap::new();
         let blobs = BTreeSet::new();
-        Unpacker { directory, store, before, from: 0, misfit, file, log, blobs }
+        Unpacker { directory, store, before, from: 0, mismatch, file, log, blobs }
     }
 
-    fn place(&mut self, part: &Part) -> Option<PathBuf> {
+    fn destination(&mut self, part: &Part) -> Option<PathBuf> {
         match part {
             Part::Database(_) if self.before.is_some() => None,
             Part::Database(database) => Some(self.directory.join("databases").join(format!("{}.sqlite3", database.id))),
@@ -216,27 +218,27 @@ impl Visitor for Unpacker<'_> {
         self.from = header.from;
         if let Some((cluster, last)) = self.before {
             self.from = last;
-            self.misfit = if header.cluster != cluster {
-                Some("the later backup is from another cluster".to_owned())
+            self.mismatch = if header.cluster != cluster {
+                Some("the later backup is from a different cluster".to_owned())
             } else if header.log.first > last + 1 {
                 let first = header.log.first;
                 Some(format!(
-                    "the log of the later backup begins at slot {first}, and what comes before it ends at slot {last}: give \
-                     the backups between them, too, the oldest first"
+                    "the later backup's log starts at slot {first}, but the preceding one ends at slot {last}; \
+                     also provide the backups in between, oldest first"
                 ))
             } else {
                 None
             };
-            if self.misfit.is_some() {
-                return Err(io::Error::other("the later backup does not belong to the first one"));
+            if self.mismatch.is_some() {
+                return Err(io::Error::other("the later backup does not continue the first one"));
             }
         }
-        self.store.room()?.for_file(header.bytes())
+        self.store.space()?.for_file(header.bytes())
     }
 
     fn begin(&mut self, part: &Part, length: u64) -> io::Result<()> {
-        self.store.room()?.for_file(length)?;
-        self.file = match self.place(part) {
+        self.store.space()?.for_file(length)?;
+        self.file = match self.destination(part) {
             Some(path) => Some(File::options().read(true).write(true).create_new(true).open(path)?),
             None => None,
         };

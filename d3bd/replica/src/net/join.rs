@@ -1,4 +1,4 @@
-//! Joins a running cluster: the replica asks any member for the list of members, and then asks to be added.
+//! Joining a running cluster: the replica fetches the member list from any member, then requests to be added.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -15,16 +15,17 @@ use d3b_paxos::types::Configuration;
 use crate::settings::ReplicaSettings;
 use {crate::error::ReplicaError, crate::tasks::process::Stop};
 
-/// Back-off before the replica asks again to be added.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long one request may take.
-const WAIT: Duration = Duration::from_secs(15);
+/// Delay between join attempts.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Timeout for a single request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Finds out what a new replica needs before it formats its data directory: its id and the peer addresses of the
-/// members. In a formatted directory, the log has both.
+/// Determines a new replica's ID and the members' peer addresses before its data directory is formatted. If it is
+/// already formatted, the log provides both.
 ///
 /// # Errors
-/// The URL is not valid, or no member of a cluster answers there.
+///
+/// Fails if the join URL is invalid or no cluster member responds there.
 pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError> {
     if let Some(id) = formatted(&settings.data_dir)? {
         if !settings.id_given {
@@ -34,15 +35,15 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
     }
     if settings.is_reader && settings.join.is_none() && settings.replicas.len() < 2 {
         let hint = "add --join with the URL of any member";
-        return Err(ReplicaError::Reader { problem: "it knows no cluster to follow", hint });
+        return Err(ReplicaError::Reader { reason: "no cluster to follow is configured", hint });
     }
     let Some(url) = settings.join.clone() else { return Ok(()) };
-    let refused = |problem: String| ReplicaError::Join { url: url.clone(), problem };
+    let refused = |reason: String| ReplicaError::Join { url: url.clone(), reason };
     let response =
         client(&url, settings)?.send(&Request::get(&["v1", "cluster"])).map_err(|error| refused(error.to_string()))?;
     let cluster: ClusterInfo = response.json().map_err(|error| refused(error.to_string()))?;
     if cluster.cluster.is_empty() {
-        return Err(refused("that replica belongs to no cluster yet".to_owned()));
+        return Err(refused("that replica is not part of a cluster yet".to_owned()));
     }
     if !settings.id_given {
         settings.id = ReplicaId(cluster.next_id);
@@ -58,59 +59,62 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
     Ok(())
 }
 
-/// Whether the replica with this log is a reader. The data directory decides that, with or without the setting.
+/// Returns whether this is a read replica. The data directory is authoritative, regardless of the setting.
 ///
 /// # Errors
-/// The setting asks for a reader, and the replica votes or is going to.
+///
+/// Fails if `--reader` is set but the replica is, or will become, a voter.
 pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSettings) -> Result<bool, ReplicaError> {
     let votes = log.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
     let is_reader = log.disk.is_for_reader() && !votes;
     if settings.is_reader && !is_reader {
-        let hint = "start it without --reader, or remove it from the cluster and let it join with an empty directory";
-        return Err(ReplicaError::Reader { problem: "its data directory is that of a voter", hint });
+        let hint = "start it without --reader, or remove it from the cluster and rejoin with an empty data directory";
+        return Err(ReplicaError::Reader { reason: "the data directory belongs to a voter", hint });
     }
     Ok(is_reader)
 }
 
-/// The id of the replica to which a data directory belongs; `None` if it is not formatted.
+/// Returns the replica ID stored in a data directory, or `None` if it is not formatted.
 fn formatted(data_dir: &Path) -> Result<Option<ReplicaId>, ReplicaError> {
     Ok(crate::storage::log::replica_of(data_dir)?)
 }
 
-/// Compares the cluster in the data directory with the one that the settings describe. The data directory counts.
+/// Checks the settings against the cluster stored in the data directory, which takes precedence.
 ///
 /// # Errors
-/// The replica would serve alone, although the settings make it one of several.
+///
+/// Fails if the replica would run alone although the settings describe a multi-replica cluster.
 pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) -> Result<(), ReplicaError> {
-    let strangers: Vec<_> = settings.given_addresses.keys().filter(|id| !formed.members.contains_key(id)).collect();
-    let listed = strangers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    // A replica that is the last one of a larger cluster may keep its old settings. One that has other members may have
-    // been down while they added more.
+    let non_members: Vec<_> = settings.given_addresses.keys().filter(|id| !formed.members.contains_key(id)).collect();
+    let listed = non_members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    // The last remaining replica of a larger cluster may keep its old settings. A replica with peers may have been down
+    // while they added members.
     if formed.members.len() == 1 {
         let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
         if let Some(url) = settings.join.as_ref().filter(|_| formed.epoch.0 == 0) {
-            return Err(alone(format!("peer.join names the cluster at {url}")));
+            return Err(alone(format!("peer.join points to the cluster at {url}")));
         }
-        if strangers.iter().any(|id| **id >= formed.next_id) {
-            return Err(alone(format!("peer.replicas also names replica {listed}")));
+        if non_members.iter().any(|id| **id >= formed.next_id) {
+            return Err(alone(format!("peer.replicas also lists replica {listed}")));
         }
     }
-    if !strangers.is_empty() {
+    if !non_members.is_empty() {
         tracing::warn!(
-            hint = "the setting gives only addresses now; d3bctl cluster status shows the members",
-            "peer.replicas names replica {listed}, but the cluster in the data directory has no such member"
+            hint = "after the first start, this setting only overrides addresses; list the members with d3bctl \
+                 cluster status",
+            "peer.replicas lists replica {listed}, but the cluster in the data directory has no such member"
         );
     }
     if settings.join.is_some() {
-        tracing::info!(cluster = %formed.cluster, "peer.join has no effect, because this replica has a cluster");
+        tracing::info!(cluster = %formed.cluster, "ignoring peer.join: this replica already belongs to a cluster");
     }
     Ok(())
 }
 
-/// Starts a thread that asks the cluster to add this replica, until it has done so or the process stops.
+/// Spawns a thread that asks the cluster to add this replica, retrying until it succeeds or the process stops.
 ///
-/// If two new replicas join at the same time, they may choose the same id. The one that is refused starts again with
-/// another id, unless the operator has set its id.
+/// Two replicas that join concurrently may pick the same ID. The rejected one restarts with a new ID, unless its ID was
+/// set explicitly.
 pub(crate) fn ask(
     settings: &ReplicaSettings,
     disk: DiskId,
@@ -124,25 +128,25 @@ pub(crate) fn ask(
     let may_change_id = !settings.id_given;
     let add = AddReplica { id: id.0, disk: disk.to_string(), peer, replaces: None };
     let work = move || {
-        let mut told = String::new();
+        let mut last_logged = String::new();
         while !stop.asked() {
             match send(&client, &add) {
                 Ok(changed) => {
-                    tracing::info!(replica = %id, epoch = changed.cluster.epoch, "the cluster has added this replica");
+                    tracing::info!(replica = %id, epoch = changed.cluster.epoch, "joined the cluster");
                     return;
                 }
-                Err(ClientError::ApiError { problem, .. }) if may_change_id && problem.code == Code::Exists => {
-                    tracing::info!(replica = %id, problem = problem.detail, "another replica has this id");
-                    stop.ask_for_id();
+                Err(ClientError::ApiError { error, .. }) if may_change_id && error.code == Code::Exists => {
+                    tracing::info!(replica = %id, error = error.detail, "replica ID is already in use");
+                    stop.request_new_id();
                     return;
                 }
                 Err(error) => {
-                    let problem = error.to_string();
-                    if problem != told {
-                        tracing::warn!(url, problem, "the cluster has not added this replica yet");
-                        told = problem;
+                    let reason = error.to_string();
+                    if reason != last_logged {
+                        tracing::warn!(url, reason, "failed to join the cluster; will retry");
+                        last_logged = reason;
                     }
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RETRY_DELAY);
                 }
             }
         }
@@ -152,16 +156,17 @@ pub(crate) fn ask(
 }
 
 fn send(client: &HttpClient, add: &AddReplica) -> Result<MembersChanged, ClientError> {
-    let body = serde_json::to_vec(add).expect("numbers and texts can be written as JSON");
+    let body = serde_json::to_vec(add).expect("numbers and strings always serialize to JSON");
     let request = Request::new(Method::POST, &["v1", "cluster", "replicas"])
         .body("application/json", Body::bytes(body))
-        .waiting(WAIT, true);
+        .waiting(REQUEST_TIMEOUT, true);
     client.send(&request)?.json()
 }
 
-/// A client for the cluster to join. With certificates for peers, it shows this replica's, and trusts their CA.
+/// Builds an HTTP client for the cluster to join. With peer TLS, it presents this replica's certificate and trusts the
+/// peer CA.
 fn client(url: &str, settings: &ReplicaSettings) -> Result<HttpClient, ReplicaError> {
-    let failed = |problem: String| ReplicaError::Join { url: url.to_owned(), problem };
+    let failed = |reason: String| ReplicaError::Join { url: url.to_owned(), reason };
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| failed(error.to_string()))?;
     let tls = settings.peer_tls.as_ref().map_or_else(|| Ok(ClientTls::default()), |tls| tls.for_client());
     let agent = concat!("d3bd/", env!("CARGO_PKG_VERSION"));
@@ -173,8 +178,8 @@ fn client(url: &str, settings: &ReplicaSettings) -> Result<HttpClient, ReplicaEr
     }
 }
 
-/// The address at which the other replicas reach this one. If it listens on all addresses, that is the one from which it
-/// reaches the cluster.
+/// Returns the address to advertise to other replicas. For a wildcard listener, this is the local address used to reach
+/// the cluster.
 pub(crate) fn reachable(listening: SocketAddr, url: Option<&str>) -> SocketAddr {
     if !listening.ip().is_unspecified() {
         return listening;
@@ -182,15 +187,15 @@ pub(crate) fn reachable(listening: SocketAddr, url: Option<&str>) -> SocketAddr 
     let found = || {
         let endpoint: Endpoint = url?.parse().ok()?;
         let socket = UdpSocket::bind((listening.ip(), 0)).ok()?;
-        // This sends nothing: the system only looks for the way.
+        // Connecting a UDP socket sends nothing; it only performs a route lookup.
         socket.connect((endpoint.host(), 9)).ok()?;
         socket.local_addr().ok()
     };
     found().map_or(listening, |own| SocketAddr::new(own.ip(), listening.port()))
 }
 
-/// The peer addresses of the members of a configuration. Those that the operator has given for this start count more: a
-/// replica may have moved to another machine.
+/// Returns the members' peer addresses. Addresses set by the operator take precedence, because a replica may have
+/// moved.
 pub(crate) fn addresses(
     configuration: &Configuration,
     given: &BTreeMap<ReplicaId, String>,
@@ -203,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_listens_everywhere_finds_its_address() {
+    fn resolves_wildcard_listen_address() {
         let check = |listening: &str, url: Option<&str>, expected: &str| {
             assert_eq!(reachable(listening.parse().unwrap(), url).to_string(), expected);
         };

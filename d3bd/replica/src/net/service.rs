@@ -1,5 +1,5 @@
-//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, for
-//! the state and the log of the backup, and for measurements.
+//! The HTTP service for peers. It serves blobs, locally hosted transactions, database copies, the backup status and
+//! log, and metrics history.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::tasks::blocking::blocking;
 use crate::tasks::history::{HISTORY_PATH, SampleRing};
 use crate::tasks::repair::{self, Copier};
 
-/// How long a peer may take to send the head of a request.
+/// Timeout for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -33,27 +33,27 @@ pub(crate) struct PeerService {
 }
 
 impl PeerService {
-    /// Answers requests on a stream until the peer closes it.
+    /// Serves requests on a stream until the peer closes it.
     pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let service = hyper::service::service_fn(move |request| {
             let service = self.clone();
-            async move { Ok::<_, Infallible>(service.answer(request).await) }
+            async move { Ok::<_, Infallible>(service.handle_request(request).await) }
         });
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT)
             .serve_connection(TokioIo::new(stream), service);
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "a peer's stream for requests ended");
+            tracing::debug!(%error, "incoming peer HTTP connection failed");
         }
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Response<blobs::BlobBody> {
+    async fn handle_request(self, request: Request<Incoming>) -> Response<blobs::BlobBody> {
         if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
-            return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.answer(copy));
+            return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.respond(copy));
         }
         let body = match request.uri().path() {
-            open_transactions::PATH => open_transactions::answer(request, &self.transactions).await,
+            open_transactions::PATH => open_transactions::handle_request(request, &self.transactions).await,
             STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
             path if path.starts_with(LOG_PATH) => {
                 let slot = path[LOG_PATH.len()..].parse().ok();
@@ -64,7 +64,7 @@ impl PeerService {
                 let history = path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.history.since(time_ms));
                 history.and_then(|it| serde_json::to_vec(&it).ok()).map(Into::into).ok_or(StatusCode::NOT_FOUND)
             }
-            _ => return blobs::answer(request, self.blobs, self.on_served).await,
+            _ => return blobs::handle_request(request, self.blobs, self.on_served).await,
         };
         match body {
             Ok(body) => Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync()),

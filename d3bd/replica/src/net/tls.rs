@@ -1,4 +1,4 @@
-//! The certificates with which this process serves HTTP or talks to other replicas. They can be replaced while it runs.
+//! TLS certificates for the HTTP server and for peer connections. They can be reloaded at run time.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,11 +14,11 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-/// From how many days before its end on a certificate is worth a warning.
+/// Number of days before expiry at which to start warning.
 const WARNING_DAYS: i64 = 30;
 const DAY: i64 = 24 * 3600;
 
-/// What a certificate is for.
+/// What a certificate is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateUse {
     Http,
@@ -34,12 +34,12 @@ impl fmt::Display for CertificateUse {
     }
 }
 
-/// The files that certificates are read from.
+/// Paths of the certificate files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// The CAs whose certificates the other side must have. Without it, the other side needs none.
+    /// CAs for verifying the other side. If `None`, no client certificate is required.
     pub ca: Option<PathBuf>,
 }
 
@@ -51,7 +51,7 @@ pub struct Certificates {
     loaded: Mutex<Arc<Loaded>>,
 }
 
-/// What one reading of the files has given. New connections use the latest one.
+/// The loaded contents of the files. New connections use the latest version.
 #[derive(Debug)]
 struct Loaded {
     server: Arc<ServerConfig>,
@@ -62,30 +62,32 @@ struct Loaded {
 }
 
 impl Certificates {
-    /// Reads the files.
+    /// Loads the certificate files.
     ///
     /// # Errors
-    /// A file cannot be read or does not hold what it should, or the key does not belong to the certificate.
+    ///
+    /// Fails if a file is unreadable or malformed, or if the key does not match the certificate.
     pub fn read(purpose: CertificateUse, files: CertificateFiles) -> Result<Certificates, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(&files)?));
         Ok(Certificates { purpose, files, loaded })
     }
 
-    /// Reads the files again. Open connections stay as they are.
+    /// Reloads the files. Existing connections are unaffected.
     ///
     /// # Errors
-    /// As [`Certificates::read`]. New connections then use what was read before.
+    ///
+    /// Same as [`Certificates::read`]. On error, the previous certificates remain in use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let loaded = Arc::new(Loaded::read(&self.files)?);
-        *self.loaded.lock().expect("no panic while held") = loaded;
+        *self.loaded.lock().expect("mutex poisoned") = loaded;
         Ok(())
     }
 
     fn loaded(&self) -> Arc<Loaded> {
-        Arc::clone(&self.loaded.lock().expect("no panic while held"))
+        Arc::clone(&self.loaded.lock().expect("mutex poisoned"))
     }
 
-    /// Tells when the certificate expires.
+    /// Returns the certificate's expiry in its API representation.
     pub(crate) fn to_api(&self) -> Certificate {
         let expires = self.loaded().expires;
         Certificate {
@@ -96,35 +98,37 @@ impl Certificates {
     }
 
     /// Logs a warning if the certificate expires soon.
-    pub fn warn_of_expiry(&self) {
+    pub fn warn_if_expiring(&self) {
         let Certificate { purpose, expires, days_left } = self.to_api();
         let file = self.files.certificate.display();
         if days_left < 0 {
-            tracing::warn!(purpose, %file, expires, "the certificate has expired: renew it and send SIGHUP");
+            tracing::warn!(purpose, %file, expires, "TLS certificate has expired; renew it and send SIGHUP");
         } else if days_left < WARNING_DAYS {
-            tracing::warn!(purpose, %file, expires, "the certificate expires soon: renew it and send SIGHUP");
+            tracing::warn!(purpose, %file, expires, "TLS certificate expires soon; renew it and send SIGHUP");
         }
     }
 
-    /// The same certificate and CAs for requests to other servers.
+    /// Builds a client configuration from the same certificate and CAs.
     ///
     /// # Errors
-    /// As [`Certificates::read`].
+    ///
+    /// Same as [`Certificates::read`].
     pub(crate) fn for_client(&self) -> Result<ClientTls, TlsError> {
         let CertificateFiles { certificate, key, ca } = &self.files;
         ClientTls::read(ca.as_deref(), Some(IdentityFiles { certificate, key }))
     }
 
-    /// Runs the TLS handshake on a connection that a client has opened.
+    /// Performs the TLS handshake on an incoming connection.
     ///
     /// # Errors
-    /// The client has no certificate that is trusted here, does not speak TLS, or has closed the connection.
+    ///
+    /// Fails if the client has no trusted certificate, does not use TLS, or disconnects.
     pub async fn accept(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         Ok(TlsAcceptor::from(Arc::clone(&self.loaded().server)).accept(stream).await?.into())
     }
 
-    /// The same for a connection from a replica. Its certificate must also be one for servers. So the certificates of
-    /// clients, which may come from the same CA, do not open this door.
+    /// Like [`Self::accept`], for a peer. The certificate must also be valid for server authentication, so that client
+    /// certificates from the same CA are rejected.
     pub(crate) async fn accept_peer(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         let stream = self.accept(stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -132,7 +136,7 @@ impl Certificates {
         Ok(stream)
     }
 
-    /// Runs the TLS handshake on a connection to the replica at this address, whose host must be in its certificate.
+    /// Performs the TLS handshake with the replica at `address`, whose certificate must be valid for that host.
     pub(crate) async fn connect_peer(&self, stream: TcpStream, address: &str) -> std::io::Result<TlsStream<TcpStream>> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -155,17 +159,17 @@ impl Loaded {
         };
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(rustls::ALL_VERSIONS)
-            .expect("ring supports every version of TLS that rustls has")
+            .expect("ring supports all TLS versions that rustls offers")
             .with_client_cert_verifier(verifier)
             .with_single_cert(identity.chain.clone(), identity.key.clone_key())
-            .map_err(|error| identity.refused(error))?;
+            .map_err(|error| identity.unusable(error))?;
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let expires = expiry(&identity.chain[0])
-            .ok_or_else(|| identity.refused(rustls::Error::InvalidCertificate(CertificateError::BadEncoding)))?;
+            .ok_or_else(|| identity.unusable(rustls::Error::InvalidCertificate(CertificateError::BadEncoding)))?;
         Ok(Loaded { server: Arc::new(server), client, roots, expires })
     }
 
-    /// Checks that a certificate may be used by a server.
+    /// Checks that a certificate is valid for server authentication.
     fn check_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let (first, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let first = ParsedCertificate::try_from(first)?;
@@ -174,7 +178,7 @@ impl Loaded {
     }
 }
 
-/// When a certificate expires; `None` if it cannot be read.
+/// Returns a certificate's expiry time, or `None` if it cannot be parsed.
 #[must_use]
 pub fn expiry(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;

@@ -1,4 +1,4 @@
-//! What snapshots, backups and repairs share: they copy databases into temporary files, slowly and one at a time.
+//! Helpers for snapshots, backups and repairs, which copy databases to temporary files, throttled and one at a time.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::storage::blobs::BlobStore;
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 
-/// Clients come first: after each copied piece, the copying thread sleeps for as long as the piece took, but at most
-/// this long.
+/// To give clients priority, the copying thread sleeps after each chunk for as long as the chunk took, up to this
+/// limit.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Returns the function that a copy calls with the number of bytes after each piece. It sleeps, and fails if the disk has
-/// no room or the copy is abandoned.
+/// Returns a throttling callback to call with the byte count after each chunk. It fails if disk space is low or the
+/// copy was abandoned.
 pub(crate) fn pace(
     blobs: &BlobStore,
-    rate: &Rate,
+    rate: &RateLimiter,
     is_abandoned: impl Fn() -> bool,
 ) -> impl FnMut(u64) -> io::Result<()> {
     let mut since = Instant::now();
     move |bytes| {
-        blobs.room()?.for_file(bytes)?;
+        blobs.space()?.for_file(bytes)?;
         let mut left = rate.wait(bytes, Instant::now()).max(since.elapsed().min(PAUSE_MAX));
         while !is_abandoned() {
             if left.is_zero() {
@@ -34,11 +34,11 @@ pub(crate) fn pace(
             std::thread::sleep(left.min(PAUSE_MAX));
             left = left.saturating_sub(PAUSE_MAX);
         }
-        Err(io::Error::other("the copy is not needed any more"))
+        Err(io::Error::other("the copy is no longer needed"))
     }
 }
 
-/// A single permit, for work that needs much disk space or time. Clones share it.
+/// A single permit for disk- or time-intensive work, shared by clones.
 #[derive(Debug, Clone)]
 pub(crate) struct OneAtATime(Arc<Semaphore>);
 
@@ -49,27 +49,27 @@ impl Default for OneAtATime {
 }
 
 impl OneAtATime {
-    /// `None` while the work is under way.
+    /// Returns `None` if the work is already in progress.
     pub(crate) fn begin(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).try_acquire_owned().ok()
     }
 }
 
-/// The path of a temporary file, which is removed when this is dropped.
+/// The path of a temporary file that is removed on drop.
 #[derive(Debug)]
-pub(crate) struct Temporary(pub(crate) PathBuf);
+pub(crate) struct TempFile(pub(crate) PathBuf);
 
-impl Temporary {
-    pub(crate) fn new(blobs: &BlobStore) -> Temporary {
+impl TempFile {
+    pub(crate) fn new(blobs: &BlobStore) -> TempFile {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        Temporary(blobs.temporary_directory().join(format!("snapshot-{}-{number}", std::process::id())))
+        TempFile(blobs.temporary_directory().join(format!("snapshot-{}-{number}", std::process::id())))
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // A file that cannot be removed now is removed at the next start.
+        // On failure, the file is removed at the next startup.
         for suffix in ["", "-journal", "-wal", "-shm", "-sums"] {
             let mut path = self.0.clone().into_os_string();
             path.push(suffix);

@@ -1,8 +1,7 @@
-//! The room on the disk: what this replica tells the cluster of it, and what it keeps.
+//! Disk space accounting and file system helpers.
 //!
-//! If the log cannot write because the disk is full, the replica cannot vote. So requests are refused while the log still has
-//! room: first files, then writes, and then operations that only remove rows. What deletes a database or a file is never
-//! refused.
+//! A replica that cannot write its log cannot vote, so requests are rejected before the disk fills up: first file
+//! uploads, then writes, then operations that only delete rows. Deleting a database or a file is never rejected.
 
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -10,40 +9,41 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::Hasher;
-use d3b_driver::{DiskRoom, Waits};
+use d3b_driver::{Blocked, DiskReport};
 use d3b_engine::Sizes;
 
-/// The smallest and the largest reserve, in bytes. The reserve is the space that files must leave free: a twentieth of
-/// the disk, within these bounds. Half of the largest reserve is more than one operation can take. The rows that an
-/// operation changes are bounded ([`d3b_engine::WRITTEN_BYTES_MAX`]), and are written with their indexes to a
-/// write-ahead log and to the database.
+/// Bounds of the reserve, in bytes. The reserve is the space that files must leave free: 5% of the disk, clamped to
+/// these bounds.
+///
+/// Half of the maximum exceeds what one operation can consume: it changes at most [`d3b_engine::WRITTEN_BYTES_MAX`] of
+/// rows, which are written with their indexes to both the WAL and the database.
 const RESERVE_MIN: u64 = 8 << 20;
 const RESERVE_MAX: u64 = 8 * d3b_engine::WRITTEN_BYTES_MAX;
-/// With less free space, in bytes, nothing is applied. The engine must be able to write to the catalogue.
+/// Minimum free space for applying entries, in bytes. The engine must be able to write to the catalogue.
 const ENTRIES: u64 = 512 << 10;
-/// The first and the longest pause after the engine has found the disk full.
+/// Initial and maximum backoff after the engine hits a full disk.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// With this much free space, in bytes, a few writes cannot fill the disk.
+/// Above this much free space, in bytes, a few writes cannot fill the disk.
 const SCARCE: u64 = 4 << 30;
 
-/// Whether an error says that the disk has no room.
+/// Returns whether an error means that the disk is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether the disk of a data directory has no room for a replica to start.
+/// Returns whether a data directory's disk is too full for a replica to start.
 #[must_use]
-pub fn lacks_room(data_dir: &Path) -> bool {
-    Room::of(data_dir).is_ok_and(|room| !room.suffices_for_entries())
+pub fn is_out_of_space(data_dir: &Path) -> bool {
+    DiskSpace::of(data_dir).is_ok_and(|space| !space.suffices_for_entries())
 }
 
-/// Makes created, renamed and removed names in a directory durable.
+/// Makes the creation, renaming and removal of a directory's entries durable.
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
-/// `None` if the file or directory does not exist.
+/// Maps a `NotFound` error to `None`.
 pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -51,20 +51,22 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Hashes the rest of a file. `pace` is called with the number of bytes after each read, and can end this with an error.
+/// Hashes the rest of a file. `pace` is called with the byte count after each read, and can abort by returning an
+/// error.
 pub(crate) fn hash_file(mut file: &std::fs::File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
-    let (mut hasher, mut piece) = (Hasher::new(), vec![0; 1 << 20]);
+    let mut hasher = Hasher::new();
+    let mut chunk = vec![0; 1 << 20];
     loop {
-        let read = file.read(&mut piece)?;
+        let read = file.read(&mut chunk)?;
         if read == 0 {
             return Ok(hasher);
         }
-        hasher.update(&piece[..read]);
+        hasher.update(&chunk[..read]);
         pace(read as u64)?;
     }
 }
 
-/// Like [`hash_file`] for a closed copy of a database. Verifies each page, so that corruption does not get a valid digest.
+/// Like [`hash_file`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid digest.
 pub(crate) fn hash_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     d3b_engine::checksum::VerifiedFile::open(path)?.read_all(&mut |bytes| {
@@ -80,7 +82,7 @@ pub(crate) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Undoes [`with_checksum`]; `None` if the bytes are corrupt.
+/// Reverses [`with_checksum`]. Returns `None` if the bytes are corrupt.
 pub(crate) fn without_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (content, _) = bytes.split_last_chunk::<18>()?;
     (with_checksum(content.to_vec()) == bytes).then_some(content)
@@ -91,68 +93,70 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if_exists(std::fs::remove_file(path))?.and(path.parent()).map_or(Ok(()), sync_directory)
 }
 
-/// When the engine last found the disk full, and how often in a row before. The replica starts again in the same process
-/// after that, so this belongs to the process.
+/// When the engine last hit a full disk, and how many consecutive times before that. Process-wide, because it must
+/// survive the in-process restart that follows.
 static LAST_FULL: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
 fn pause_after(times: u32) -> Duration {
     (PAUSE_MIN * 2_u32.saturating_pow(times)).min(PAUSE_MAX)
 }
 
-/// Notes that the engine has found the disk full. After its next start the replica waits before it applies entries.
+/// Records that the engine hit a full disk, so that the restarted replica backs off before applying entries.
 pub(crate) fn pause_after_full() {
     let mut last = LAST_FULL.lock().unwrap_or_else(PoisonError::into_inner);
     let times = last.filter(|(at, times)| at.elapsed() < 4 * pause_after(*times)).map_or(0, |(_, times)| times + 1);
     *last = Some((Instant::now(), times));
 }
 
-/// Whether the pause after that lasts.
+/// Returns whether that backoff is still in effect.
 pub(crate) fn is_pausing() -> bool {
     let last = *LAST_FULL.lock().unwrap_or_else(PoisonError::into_inner);
     last.is_some_and(|(at, times)| at.elapsed() < pause_after(times))
 }
 
-/// The free space and the size of a file system, in bytes.
+/// Free and total space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     available: u64,
     total: u64,
 }
 
-impl Room {
-    /// Asks the file system of a directory. The kernel has the numbers in memory, so this does not wait for the disk.
+impl DiskSpace {
+    /// Queries the file system that contains `directory`. The kernel has these numbers in memory, so this does not
+    /// block on the disk.
     ///
     /// # Errors
-    /// The directory does not exist.
-    pub(crate) fn of(directory: &Path) -> io::Result<Room> {
+    ///
+    /// Fails if the directory does not exist.
+    pub(crate) fn of(directory: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(directory)?;
-        Ok(Room {
+        Ok(DiskSpace {
             available: found.f_bavail.saturating_mul(found.f_frsize),
             total: found.f_blocks.saturating_mul(found.f_frsize),
         })
     }
 
-    /// The free space and the size; `None` if the file system reports no numbers.
+    /// Returns the free and total space, or `None` if the file system does not report them.
     pub(crate) fn bytes(self) -> Option<(u64, u64)> {
         (self.total > 0).then_some((self.available, self.total))
     }
 
-    /// What the other members are told of this disk, on which `of_log` free bytes belong to the log. `None` if the file system
-    /// reports no numbers.
-    pub(crate) fn told(self, data_dir: &Path, of_log: u64, waits: Waits) -> Option<DiskRoom> {
+    /// Builds the disk report for other members, excluding the `log_reserve` free bytes reserved for the log. Returns `None`
+    /// if the file system does not report its size.
+    pub(crate) fn report(self, data_dir: &Path, log_reserve: u64, waits: Blocked) -> Option<DiskReport> {
         let used = self.total - self.available.min(self.total);
-        // With ample room the exact sizes do not matter.
+        // Exact sizes do not matter when there is plenty of space.
         let sizes = if self.is_scarce() { Sizes::of(&data_dir.join("databases")).ok() } else { None };
         let sizes = sizes.unwrap_or(Sizes { largest: used, growth: 0 });
-        let left = |kept: u64| self.available.saturating_sub(sizes.growth + of_log + kept);
+        let left = |reserved: u64| self.available.saturating_sub(sizes.growth + log_reserve + reserved);
         let reserve = self.reserve();
         let writes = left(reserve / 2);
         let deletions = left(reserve / 4);
-        let room = DiskRoom { writes, deletions, database: sizes.largest, waits };
-        (self.total > 0).then_some(room)
+        let space = DiskReport { writes, deletions, database: sizes.largest, waits };
+        (self.total > 0).then_some(space)
     }
 
-    /// Whether a few writes may take all of it.
+    /// Returns whether a few writes could fill the disk.
     pub(crate) fn is_scarce(self) -> bool {
         self.available < SCARCE
     }
@@ -161,45 +165,47 @@ impl Room {
         (self.total / 20).clamp(RESERVE_MIN, RESERVE_MAX)
     }
 
-    /// How many bytes databases must leave free, whatever an entry writes.
-    pub(crate) fn kept_free(self) -> u64 {
+    /// Returns the number of bytes that databases must always leave free.
+    pub(crate) fn database_reserve(self) -> u64 {
         self.reserve() / 8
     }
 
-    /// How many bytes of the log are kept if `wanted` bytes are asked for: it must not fill a small disk.
+    /// Caps the log retention size `wanted`, so that the log cannot fill a small disk.
     pub(crate) fn for_log(self, wanted: u64) -> u64 {
         if self.total == 0 { wanted } else { wanted.min(self.total / 10) }
     }
 
-    /// Whether entries can be applied at all.
+    /// Returns whether there is enough space to apply entries.
     pub(crate) fn suffices_for_entries(self) -> bool {
         self.check(ENTRIES).is_ok()
     }
 
-    /// Checks that there is room for a file of this many bytes.
+    /// Checks that a file of `bytes` fits.
     ///
     /// # Errors
-    /// `StorageFull` if less than the reserve would be left.
+    ///
+    /// Returns `StorageFull` if less than the reserve would remain.
     pub(crate) fn for_file(self, bytes: u64) -> io::Result<()> {
         self.check(bytes.saturating_add(self.reserve()))
     }
 
-    /// Checks that there is room for this many bytes of an upload that another replica forwards, and may still refuse.
+    /// Checks that `bytes` of a forwarded upload fit. The limit is stricter because the upload may still be rejected.
     ///
     /// # Errors
-    /// `StorageFull` if less than four times the reserve would be left.
+    ///
+    /// Returns `StorageFull` if less than four times the reserve would remain.
     pub(crate) fn for_forwarded(self, bytes: u64) -> io::Result<()> {
         self.check(bytes.saturating_add(self.reserve().saturating_mul(4)))
     }
 
-    /// Whether the disk is so large that a few files of this many bytes do not matter, even when it is later so full
-    /// that requests are refused.
+    /// Returns whether the disk is large enough that a few files of `bytes` are negligible, even once it is too full to
+    /// accept requests.
     pub(crate) fn is_ample_for(self, bytes: u64) -> bool {
         self.reserve() / 2 >= bytes && self.for_file(bytes.saturating_mul(8)).is_ok()
     }
 
     fn check(self, wanted: u64) -> io::Result<()> {
-        // Some file systems report no numbers. Then only a failed write shows that the disk is full.
+        // Some file systems do not report their size. There, only a failed write reveals a full disk.
         if self.total > 0 && self.available < wanted { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }
@@ -209,26 +215,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletions_are_refused_last() {
+    fn rejects_deletions_last() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("databases")).unwrap();
         let allowed = |available: u64| {
-            let room = Room { available, total: 40 << 20 };
-            let told = room.told(directory.path(), 0, Waits::Nothing).unwrap();
-            [room.for_file(1 << 20).is_ok(), told.writes > 0, told.deletions > 0]
+            let space = DiskSpace { available, total: 40 << 20 };
+            let report = space.report(directory.path(), 0, Blocked::Nothing).unwrap();
+            [space.for_file(1 << 20).is_ok(), report.writes > 0, report.deletions > 0]
         };
         assert_eq!(allowed(20 << 20), [true, true, true]);
         assert_eq!(allowed(8 << 20), [false, true, true]);
         assert_eq!(allowed(3 << 20), [false, false, true]);
         assert_eq!(allowed(1 << 20), [false; 3]);
-        let silent = Room { available: 0, total: 0 };
-        assert!(silent.for_file(1 << 20).is_ok(), "this file system reports no numbers");
+        let silent = DiskSpace { available: 0, total: 0 };
+        assert!(silent.for_file(1 << 20).is_ok(), "this file system does not report its size");
     }
 
     #[test]
-    fn a_disk_that_is_not_full_has_room() {
+    fn reports_free_space() {
         let directory = tempfile::tempdir().unwrap();
-        let room = Room::of(directory.path()).unwrap();
-        assert!(room.total >= room.available && room.suffices_for_entries());
+        let space = DiskSpace::of(directory.path()).unwrap();
+        assert!(space.total >= space.available && space.suffices_for_entries());
     }
 }

@@ -1,4 +1,4 @@
-//! The blobs to which a log record refers, including those that the manifest of a restored backup lists.
+//! Finds the blobs that a log record references, including those listed in a restore manifest.
 
 use d3b::restore::{self, RestoreManifest};
 use d3b::{BlobReference, CatalogueChange, Operation};
@@ -6,15 +6,16 @@ use d3b_driver::entries::{Needed, blob_named_by, operation_on_files};
 use d3b_engine::Blobs;
 use d3b_paxos::types::Record;
 
-/// The blobs that a record's operation needs, see [`blobs_needed_by`].
+/// Returns the blobs that a record's operation needs. See [`blobs_needed_by`].
 #[must_use]
 pub fn blobs_of(record: &Record, blobs: &dyn Blobs) -> Vec<(Needed, BlobReference)> {
     operation_on_files(record).map_or_else(Vec::new, |operation| blobs_needed_by(&operation, blobs))
 }
 
-/// The blobs that an operation needs. If it restores a backup, its blob is a manifest, and the result includes the files
-/// that the manifest lists. If the manifest is not here, they are unknown. Then this replica has not fetched them for this
-/// operation either.
+/// Returns the blobs that an operation needs.
+///
+/// For a restore, this includes the files listed in its manifest. They are omitted if the manifest is not available
+/// locally, in which case this replica has not fetched them for this operation either.
 #[must_use]
 pub fn blobs_needed_by(operation: &Operation, blobs: &dyn Blobs) -> Vec<(Needed, BlobReference)> {
     let Some(first) = blob_named_by(operation) else { return Vec::new() };
@@ -31,7 +32,7 @@ pub fn blobs_needed_by(operation: &Operation, blobs: &dyn Blobs) -> Vec<(Needed,
     all
 }
 
-/// Reads a manifest; `None` if it is not here.
+/// Reads a manifest. Returns `None` if it is missing or invalid.
 fn read_manifest(manifest: &BlobReference, blobs: &dyn Blobs) -> Option<RestoreManifest> {
     if manifest.size > restore::BYTES_MAX {
         return None;

@@ -1,5 +1,5 @@
-//! `DATA/quarantined` exists while this replica is quarantined, because its data differs from the majority's. The file
-//! holds the reason. The replica neither votes nor answers clients until its databases are replaced by those of a peer.
+//! The `DATA/quarantined` marker, which records that this replica's data has diverged from the majority, and why. A
+//! quarantined replica neither votes nor serves clients until its databases are replaced with a peer's.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,39 +9,38 @@ use d3b::Slot;
 
 use crate::storage::disk::{if_exists, remove_file};
 
-/// The file in the data directory.
 const FILE: &str = "quarantined";
 
-fn place(data_dir: &Path) -> PathBuf {
+fn marker_path(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE)
 }
 
-/// The reason of the quarantine; `None` if the replica is not quarantined. An empty or torn file counts too, because a
+/// Returns the reason for the quarantine, or `None` if there is none. An empty or torn file still counts, because a
 /// crash may have interrupted its creation.
 pub(crate) fn read(data_dir: &Path) -> io::Result<Option<String>> {
-    let bytes = if_exists(std::fs::read(place(data_dir)))?;
+    let bytes = if_exists(std::fs::read(marker_path(data_dir)))?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
 }
 
-/// The reason to quarantine a replica whose catalogue has the durable mark `durable` while its log begins at `base`. The log is never
-/// compacted past the mark, so a gap means that the catalogue went back and cannot be replayed.
+/// Returns a quarantine reason if the catalogue's durable watermark is behind the log base. The log is never compacted
+/// past the watermark, so a gap means that the catalogue has regressed and cannot be replayed.
 pub(crate) fn catalogue_regression(durable: Slot, base: Slot) -> Option<String> {
     (durable.next() < base).then(|| {
-        format!("its catalogue has lost committed entries: it is at slot {durable}, but the log begins at slot {base}")
+        format!("its catalogue has lost committed entries: it is at slot {durable}, but the log starts at slot {base}")
     })
 }
 
-/// Quarantines the replica, durably.
+/// Durably quarantines the replica.
 pub(crate) fn write(data_dir: &Path, reason: &str) -> io::Result<()> {
-    let mut file = File::create(place(data_dir))?;
+    let mut file = File::create(marker_path(data_dir))?;
     writeln!(file, "{reason}")?;
     file.sync_all()?;
     File::open(data_dir)?.sync_all()
 }
 
-/// Ends the quarantine, durably.
+/// Durably lifts the quarantine.
 pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
-    remove_file(&place(data_dir))
+    remove_file(&marker_path(data_dir))
 }
 
 #[cfg(test)]
@@ -49,13 +48,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_process_finds_the_quarantine() {
+    fn quarantine_persists_until_removed() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read(directory.path()).unwrap(), None);
-        write(directory.path(), "it differs").unwrap();
-        assert_eq!(read(directory.path()).unwrap().as_deref(), Some("it differs"));
-        std::fs::write(place(directory.path()), b"").unwrap();
-        assert_eq!(read(directory.path()).unwrap().as_deref(), Some(""), "a torn one counts as well");
+        write(directory.path(), "data diverged").unwrap();
+        assert_eq!(read(directory.path()).unwrap().as_deref(), Some("data diverged"));
+        std::fs::write(marker_path(directory.path()), b"").unwrap();
+        assert_eq!(read(directory.path()).unwrap().as_deref(), Some(""), "a torn marker still counts");
         remove(directory.path()).unwrap();
         remove(directory.path()).unwrap();
         assert_eq!(read(directory.path()).unwrap(), None);

@@ -35,14 +35,14 @@ impl Removal {
         }
         let created = File::create(self.data_dir.join(FILE));
         self.is_removed.store(true, Ordering::Relaxed);
-        tracing::error!("this replica was removed from the cluster, and no longer serves clients");
+        tracing::error!("this replica was removed from the cluster and no longer serves clients");
         if let Err(error) = created.and_then(|_| sync_directory(&self.data_dir)) {
             tracing::error!(%error, "cannot write the removal marker; do not restart this replica");
         }
     }
 }
 
-/// Deletes the marker, durably, when the replica becomes a new cluster.
+/// Durably deletes the marker when the replica becomes a new cluster.
 pub(crate) fn clear(data_dir: &Path) -> io::Result<()> {
     remove_file(&data_dir.join(FILE))
 }

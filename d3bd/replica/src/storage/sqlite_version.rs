@@ -1,20 +1,21 @@
-//! `DATA/sqlite` holds the [`ReleaseMark`] of this replica, as JSON. The first update of SQLite creates it. No peer has this
-//! information, so the file holds two copies, each with a checksum.
+//! `DATA/sqlite` stores this replica's [`UpgradeMarker`] as JSON. It is created by the first SQLite upgrade. No peer has
+//! this information, so the file holds two checksummed copies.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use d3b_driver::ReleaseMark;
+use d3b_driver::UpgradeMarker;
 
 use crate::storage::disk::{sync_directory, with_checksum, without_checksum};
 
 const FILE: &str = "sqlite";
 
-/// Reads the mark. If another release has used the databases, their indexes are made anew first. They must not be open yet.
-pub(crate) fn open(data_dir: &Path) -> io::Result<ReleaseMark> {
+/// Reads the marker, and rebuilds all indexes if the databases were last used by a different SQLite version. The
+/// databases must not be open.
+pub(crate) fn open(data_dir: &Path) -> io::Result<UpgradeMarker> {
     let mut mark = match std::fs::read(data_dir.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => ReleaseMark::FIRST,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => UpgradeMarker::FIRST,
         read => {
             let bytes = read?;
             let (first, second) = bytes.split_at(bytes.len() / 2);
@@ -30,7 +31,7 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<ReleaseMark> {
         }
     };
     if mark.release != Some(d3b_engine::release::own()) {
-        // If this process ends halfway, the indexes fit neither release.
+        // After a crash halfway through, the indexes would match neither version.
         mark.release = None;
         write(data_dir, mark)?;
         d3b_engine::release::reindex_all(&data_dir.join("databases"))?;
@@ -38,8 +39,8 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<ReleaseMark> {
     Ok(mark)
 }
 
-/// Replaces the mark, atomically and durably.
-pub(crate) fn write(data_dir: &Path, mark: ReleaseMark) -> io::Result<()> {
+/// Replaces the marker atomically and durably.
+pub(crate) fn write(data_dir: &Path, mark: UpgradeMarker) -> io::Result<()> {
     let new = data_dir.join(FILE).with_extension("tmp");
     let mut file = File::create(&new)?;
     file.write_all(&with_checksum(serde_json::to_vec(&mark)?).repeat(2))?;
@@ -53,9 +54,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_is_repaired() {
+    fn repairs_bit_flip() {
         let directory = tempfile::tempdir().unwrap();
-        let mark = ReleaseMark { release: Some(d3b_engine::release::own()), exact: d3b::Slot(1_234), doubts: true };
+        let mark = UpgradeMarker { release: Some(d3b_engine::release::own()), exact: d3b::Slot(1_234), doubts: true };
         write(directory.path(), mark).unwrap();
         let path = directory.path().join(FILE);
         let intact = std::fs::read(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Work that may block, such as access to files, runs on tokio's threads for such work.
+//! Runs blocking work, such as file I/O, off the async threads.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,25 +7,26 @@ use std::task::{Context, Poll};
 use d3b::{ApiError, Code, Rejection};
 use tokio::sync::oneshot;
 
-/// Starts work that may block, and returns a future for its result. The work goes on if the future is dropped.
+/// Runs `work` on Tokio's blocking pool and returns a future for its result. The work continues if the future is
+/// dropped.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
     start(Box::new(move || drop(sender.send(work()))));
     BlockingTask(result)
 }
 
-/// The same for work that waits for a bucket. A store that hangs then takes no thread from other work, and does not delay the end
-/// of the process. The caller bounds how many run at once.
+/// Like [`blocking`], but on a dedicated thread, for object store requests. A hung store then neither starves the pool
+/// nor delays process exit. The caller must limit concurrency.
 pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(LOWERED.with(|()| work()))));
     if let Err(error) = std::thread::Builder::new().name("d3bd-bucket".to_owned()).spawn(work) {
-        tracing::error!(%error, "the system refuses a thread");
+        tracing::error!(%error, "cannot spawn a thread");
     }
     BlockingTask(result)
 }
 
-/// Tokio's code for a task is large. Because all work has the same type here, the compiler makes this code only once.
+/// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
     drop(tokio::task::spawn_blocking(|| {
         LOWERED.with(|_| ());
@@ -33,15 +34,15 @@ fn start(work: Box<dyn FnOnce() + Send>) {
     }));
 }
 
-/// The priority of threads for blocking work, see `nice(1)`. Some of it takes long, and the threads that agree on writes and
-/// answer short requests go first.
+/// Niceness of blocking threads (see `nice(1)`), so that consensus and short requests take priority over long-running
+/// work.
 const NICENESS: i32 = 5;
 
 thread_local! {
     static LOWERED: () = d3b_engine::ThreadPriority::of_this_thread().lower(NICENESS);
 }
 
-/// Waits for the result of [`blocking`].
+/// A future for the result of [`blocking`].
 #[derive(Debug)]
 pub struct BlockingTask<T>(oneshot::Receiver<T>);
 
@@ -53,9 +54,9 @@ impl<T> Future for BlockingTask<T> {
     }
 }
 
-/// The work panicked, or it did not begin because the process ends.
+/// The work panicked, or never started because the process is exiting.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("work of this replica ended without a result; its log says why")]
+#[error("a background task ended without a result; see the replica's log")]
 pub struct NoResult;
 
 impl From<NoResult> for Rejection {
@@ -87,11 +88,11 @@ mod tests {
     use super::blocking;
 
     #[tokio::test]
-    async fn a_panic_is_an_error() {
+    async fn panic_becomes_error() {
         assert_eq!(blocking(|| 7).await.ok(), Some(7));
-        let error = blocking(|| panic!("planted")).await.unwrap_err();
+        let error = blocking(|| panic!("deliberate panic")).await.unwrap_err();
         assert!(error.to_string().contains("without a result"));
-        // The thread still serves others.
+        // The pool still works after a panic.
         assert_eq!(blocking(|| 8).await.ok(), Some(8));
     }
 }

@@ -1,4 +1,4 @@
-//! Looks at the disk, and tells the driver how much room there is and what waits for room.
+//! Polls free disk space, and reports it to the driver along with what is blocked by a full disk.
 
 use std::io;
 use std::path::Path;
@@ -6,68 +6,75 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b_driver::{Event, Waits};
+use d3b_driver::{Blocked, Event};
 
-use crate::storage::disk::Room;
-use crate::storage::log::Spare;
+use crate::storage::disk::DiskSpace;
+use crate::storage::log::Reserve;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
 
-/// How often the disk is looked at: in general, and if it has so little room that a few writes may take it all.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-const LOOK_INTERVAL_IF_SCARCE: Duration = Duration::from_millis(10);
-/// A look that takes long, because there are many databases, is followed by a pause that is this many times longer.
-const LOOK_PAUSES: u32 = 20;
+/// Poll interval: normally, and when a few writes could fill the disk.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_IF_SCARCE: Duration = Duration::from_millis(10);
+/// Minimum pause after a poll, as a multiple of its duration. Polls are slow when there are many databases.
+const PAUSE_FACTOR: u32 = 20;
 
-/// What waits for room on the disk. The threads of the replica share it.
+/// Shared flags for what is waiting for disk space.
 #[derive(Debug, Default)]
-pub(crate) struct Fullness {
-    /// No entry is applied.
+pub(crate) struct DiskPressure {
+    /// No entries are being applied.
     pub(crate) applies_nothing: AtomicBool,
-    /// The log repeats a write until there is room. Meanwhile this replica does not vote.
+    /// The log is retrying a write, so this replica cannot vote.
     log_waits: Arc<AtomicBool>,
-    /// Some databases wait, and the others go on.
+    /// Some databases are blocked while the others continue.
     pub(crate) database_waits: AtomicBool,
 }
 
-impl Fullness {
-    pub(crate) fn new(log_waits: Arc<AtomicBool>) -> Fullness {
-        Fullness { log_waits, ..Fullness::default() }
+impl DiskPressure {
+    pub(crate) fn new(log_waits: Arc<AtomicBool>) -> DiskPressure {
+        DiskPressure { log_waits, ..DiskPressure::default() }
     }
 
-    fn waits(&self) -> Waits {
+    fn waits(&self) -> Blocked {
         if self.applies_nothing.load(Ordering::Relaxed) || self.log_waits.load(Ordering::Relaxed) {
-            Waits::Everything
+            Blocked::Everything
         } else if self.database_waits.load(Ordering::Relaxed) {
-            Waits::Databases
+            Blocked::Databases
         } else {
-            Waits::Nothing
+            Blocked::Nothing
         }
     }
 }
 
-/// Starts the thread that looks at the disk and tells the driver how much room there is. It has looked once when this returns, so
-/// that the first write has a budget. It ends by itself when the replica stops.
-pub(crate) fn watch(data_dir: &Path, fullness: Arc<Fullness>, events: Events, stop: Arc<Stop>) -> io::Result<()> {
-    let (data_dir, spare, mut told) = (data_dir.to_owned(), Spare::of(data_dir), None);
-    let mut look = move || {
-        let began = Instant::now();
-        let room = Room::of(&data_dir).ok();
-        let disk = room.and_then(|room| room.told(&data_dir, spare.released(), fullness.waits()));
+/// Spawns the monitor thread, which exits when the replica stops. Polls once before returning, so that the first write
+/// has a budget.
+pub(crate) fn watch(
+    data_dir: &Path,
+    disk_pressure: Arc<DiskPressure>,
+    events: Events,
+    stop: Arc<Stop>,
+) -> io::Result<()> {
+    let spare = Reserve::of(data_dir);
+    let data_dir = data_dir.to_owned();
+    let mut reported = None;
+    let mut poll = move || {
+        let started_at = Instant::now();
+        let space = DiskSpace::of(&data_dir).ok();
+        let disk = space.and_then(|space| space.report(&data_dir, spare.released(), disk_pressure.waits()));
         if let Some(disk) = disk
-            && told.replace(disk) != Some(disk)
+            && reported.replace(disk) != Some(disk)
         {
             events.send(Event::Disk(disk));
         }
-        let is_scarce = room.is_some_and(Room::is_scarce);
-        let interval = if is_scarce { LOOK_INTERVAL_IF_SCARCE } else { LOOK_INTERVAL };
-        interval.max(began.elapsed() * LOOK_PAUSES)
+        let is_scarce = space.is_some_and(DiskSpace::is_scarce);
+        let interval = if is_scarce { POLL_INTERVAL_IF_SCARCE } else { POLL_INTERVAL };
+        interval.max(started_at.elapsed() * PAUSE_FACTOR)
     };
-    let mut pause = look();
+    let mut pause = poll();
     let run = move || {
         while !stop.asked() {
             std::thread::sleep(pause);
-            pause = look();
+            pause = poll();
         }
     };
     std::thread::Builder::new().name("d3bd-disk".to_owned()).spawn(run).map(|_| ())

@@ -1,45 +1,45 @@
-//! A ring of measurements: the samples of all replicas from the last hour, in memory.
+//! An in-memory ring buffer of the last hour of metrics samples from all replicas.
 //!
-//! Each replica also keeps the samples of the others. So any replica can show the past of one that is dead, and one that has
-//! restarted gets its past back.
+//! Every replica keeps the others' samples too, so it can show the history of a replica that is down, and a restarted
+//! replica recovers its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use d3b::api::history::{ClusterHistory, ReplicaSample};
 
-/// With a time in milliseconds after it, the path at which other replicas get [`SampleRing::since`] as JSON.
+/// Peer endpoint that serves [`SampleRing::since`] as JSON. A time in milliseconds is appended to the path.
 pub(crate) const HISTORY_PATH: &str = "/history/";
-/// The time between two samples of a replica.
+/// The sampling interval.
 pub(crate) const STEP_MS: u64 = 5_000;
 /// How long a sample is kept.
-const KEPT_MS: u64 = 3_600_000;
-/// An hour of 16 replicas, which is about 2 MiB.
-const SAMPLES_MAX: usize = 16 * (KEPT_MS / STEP_MS) as usize;
+const RETENTION_MS: u64 = 3_600_000;
+/// One hour for 16 replicas, or about 2 MiB.
+const SAMPLES_MAX: usize = 16 * (RETENTION_MS / STEP_MS) as usize;
 
-/// The samples by their time and their replica.
+/// Samples keyed by time and replica.
 #[derive(Default)]
 pub(crate) struct SampleRing(Mutex<BTreeMap<(u64, u32), ReplicaSample>>);
 
 impl SampleRing {
-    /// Adds samples. Then it drops those that are too old, and those after `now_ms`: a clock was wrong.
+    /// Adds samples, then drops those that are too old or, because of clock skew, later than `now_ms`.
     pub fn add(&self, added: impl IntoIterator<Item = ReplicaSample>, now_ms: u64) {
         let mut samples = self.lock();
         samples.extend(added.into_iter().map(|sample| ((sample.time_ms, sample.replica), sample)));
-        samples.retain(|(time_ms, _), _| now_ms.checked_sub(*time_ms).is_some_and(|age| age < KEPT_MS));
+        samples.retain(|(time_ms, _), _| now_ms.checked_sub(*time_ms).is_some_and(|age| age < RETENTION_MS));
         while samples.len() > SAMPLES_MAX {
             samples.pop_first();
         }
     }
 
-    /// The samples from a time on.
+    /// Returns the samples taken at or after `time_ms`.
     pub fn since(&self, time_ms: u64) -> ClusterHistory {
         let samples = self.lock().range((time_ms, 0)..).map(|(_, sample)| sample.clone()).collect();
         ClusterHistory { step_ms: STEP_MS, samples }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(u64, u32), ReplicaSample>> {
-        self.0.lock().expect("no panic while held")
+        self.0.lock().expect("mutex poisoned")
     }
 }
 
@@ -58,22 +58,22 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_has_each_sample_of_the_last_hour_once() {
+    fn keeps_each_sample_of_last_hour_once() {
         let ring = SampleRing::default();
         ring.add([sample(10_000, 2), sample(5_000, 1), sample(10_000, 1)], 10_000);
         ring.add([sample(10_000, 2), sample(15_000, 2), sample(u64::MAX, 3)], 10_000);
         assert_eq!(keys(&ring, 0), [(5_000, 1), (10_000, 1), (10_000, 2)]);
         assert_eq!(keys(&ring, 10_000), [(10_000, 1), (10_000, 2)]);
-        ring.add([], KEPT_MS + 5_000);
+        ring.add([], RETENTION_MS + 5_000);
         assert_eq!(keys(&ring, 0), [(10_000, 1), (10_000, 2)]);
     }
 
     #[test]
-    fn a_full_ring_drops_its_oldest_samples() {
+    fn drops_oldest_samples_when_full() {
         let ring = SampleRing::default();
         ring.add([sample(5_000, 1)], 5_000);
         ring.add((0..).take(SAMPLES_MAX).map(|replica| sample(10_000, replica)), 10_000);
-        let kept = keys(&ring, 0);
-        assert_eq!((kept.len(), kept[0]), (SAMPLES_MAX, (10_000, 0)));
+        let remaining = keys(&ring, 0);
+        assert_eq!((remaining.len(), remaining[0]), (SAMPLES_MAX, (10_000, 0)));
     }
 }

@@ -1,8 +1,8 @@
-//! The thread that moves media files: into the bucket, off this disk, and on the leader out of the bucket. Each round begins with a
-//! census of the files in use. [`d3b_backup::media`] has the two rules for deleting.
+//! The media tiering thread. It uploads files to the bucket, evicts local copies and, on the leader, deletes unused
+//! objects. Each round starts with a census of the files in use. See [`d3b_backup::media`] for the two deletion rules.
 //!
-//! An upload still reaches the disks of a majority, and stays there for the grace period. That covers a store which answers before it
-//! has synced, and a copy that is deleted before its row is chosen.
+//! An upload is still replicated to a majority of disks and stays there for the grace period. That protects against a
+//! store that acknowledges before syncing, and against an object being deleted before its row is chosen.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -19,28 +19,28 @@ use crate::error::ReplicaError;
 use crate::storage::blobs::{Census, MediaBucket};
 use crate::tasks::process::Stop;
 
-/// The longest pause between two rounds.
+/// Maximum interval between rounds.
 const ROUND_MAX: Duration = Duration::from_secs(300);
-/// How often the waiting thread looks whether the replica stops.
-const LOOK: Duration = Duration::from_millis(100);
-/// After this many failures in a row, the store counts as away until the next round.
+/// How often the idle thread checks for shutdown.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After this many consecutive failures, the store is considered down until the next round.
 const FAILURES_MAX: u32 = 8;
 
 struct MediaMover {
-    /// Weak, so that a store that hangs keeps no database open when the replica starts again.
+    /// Weak, so that a hung store cannot keep databases open across a replica restart.
     replica: Weak<Inner>,
     bucket: Arc<MediaBucket>,
     stop: Arc<Stop>,
     runtime: tokio::runtime::Handle,
-    /// The files that the bucket lacked in the last round. A follower leaves them to the leader for one round.
+    /// Files that were missing from the bucket in the last round. A follower gives the leader one round to upload them.
     absent: HashSet<Digest>,
-    /// The copies whose tombstones were seen before this round's census, with the ids of their files.
+    /// Objects whose tombstones were seen before this round's census, with their file IDs.
     condemned: Vec<(Digest, MediaCopy)>,
-    /// When the next step is due for each unused id, in milliseconds since 1970.
+    /// When the next step is due for each unused ID, in milliseconds since the Unix epoch.
     due: HashMap<Digest, u64>,
 }
 
-/// Starts the thread if there is a bucket for media. The replica does not wait for its end, because a store can hang.
+/// Spawns the thread if a media bucket is configured. It is never joined, because a store can hang.
 pub(crate) fn spawn(handle: &Handle, stop: &Arc<Stop>, runtime: &tokio::runtime::Handle) -> Result<(), ReplicaError> {
     let Some(bucket) = handle.parts().blobs.bucket() else { return Ok(()) };
     let replica = Arc::downgrade(&handle.inner);
@@ -57,14 +57,14 @@ impl MediaMover {
         d3b_engine::ThreadPriority::of_this_thread().lower(5);
         let mut next = Instant::now();
         while !self.stop.asked() {
-            std::thread::sleep(LOOK);
-            let began = SystemTime::now();
+            std::thread::sleep(POLL_INTERVAL);
+            let started_at = SystemTime::now();
             let Some(census) = (Instant::now() >= next).then(|| self.census()).flatten() else { continue };
-            let problem = self.round(&census, began).err().filter(|_| !self.stop.asked());
-            let text = problem.map(|it| it.hint.iter().fold(it.detail, |text, hint| format!("{text} ({hint})")));
-            let before = std::mem::replace(&mut *self.bucket.problem(), text.clone());
-            if let (None, Some(problem)) = (before, text) {
-                tracing::warn!(problem, "media files cannot be moved, which is tried again");
+            let reason = self.round(&census, started_at).err().filter(|_| !self.stop.asked());
+            let text = reason.map(|it| it.hint.iter().fold(it.detail, |text, hint| format!("{text} ({hint})")));
+            let before = std::mem::replace(&mut *self.bucket.last_error(), text.clone());
+            if let (None, Some(reason)) = (before, text) {
+                tracing::warn!(reason, "failed to move media files; will retry");
             }
             next = Instant::now() + ROUND_MAX.min(self.bucket.grace / 3);
         }
@@ -74,27 +74,30 @@ impl MediaMover {
         self.replica.upgrade().map(|inner| Handle { inner }).ok_or_else(stopping)
     }
 
-    /// Waits for a sweep that sees every row which is chosen now; `None` if this replica cannot know them.
+    /// Waits for a sweep that sees every row chosen so far. Returns `None` if this replica cannot catch up.
     fn census(&self) -> Option<Census> {
-        let (handle, bucket, (reply, census)) = (self.handle().ok()?, Arc::clone(&self.bucket), mpsc::channel());
+        let handle = self.handle().ok()?;
+        let bucket = Arc::clone(&self.bucket);
+        let (reply, census) = mpsc::channel();
         self.runtime.spawn(async move {
             let chosen = handle.read_index(Instant::now() + Duration::from_secs(5)).await.ok()?;
             handle.progress().wait_for(|applied| *applied >= chosen).await.ok()?;
             bucket.census().replace(reply)
         });
         loop {
-            match census.recv_timeout(LOOK) {
+            match census.recv_timeout(POLL_INTERVAL) {
                 Err(mpsc::RecvTimeoutError::Timeout) if !self.stop.asked() => {}
                 result => return result.ok(),
             }
         }
     }
 
-    fn round(&mut self, census: &Census, began: SystemTime) -> Result<(), ApiError> {
+    fn round(&mut self, census: &Census, started_at: SystemTime) -> Result<(), ApiError> {
         let folder = self.bucket.folder()?;
         let status = self.handle()?.status();
         folder.check_key()?;
-        let (ids, leads): (HashSet<_>, _) = (folder.ids()?.into_iter().collect(), status.phase == Phase::Leader);
+        let ids: HashSet<_> = folder.ids()?.into_iter().collect();
+        let leads = status.phase == Phase::Leader;
         let listed: HashSet<_> = census.large.keys().filter(|digest| ids.contains(&folder.id(digest))).collect();
         self.bucket.known().retain(|digest, _| listed.contains(digest));
         let blobs = self.handle()?.parts().blobs.clone();
@@ -106,10 +109,10 @@ impl MediaMover {
             here.extend(modified.map(|modified| (used.max(Some(modified)), modified, BlobReference { digest, size })));
         }
         self.bucket.absent.store(absent.len() as u64, Ordering::Relaxed);
-        // Each replica has another order here, so that two of them seldom upload the same file.
+        // The order differs between replicas, so they rarely upload the same file at once.
         let uploaded = self.each(&here, |(_, _, blob)| {
             let is_known = self.bucket.known().contains_key(&blob.digest);
-            if !is_known && self.bucket.lasting(blob)?.is_none() {
+            if !is_known && self.bucket.live_copy(blob)?.is_none() {
                 absent.insert(blob.digest);
                 if !leads && !self.absent.contains(&blob.digest) {
                     return Ok(());
@@ -122,26 +125,26 @@ impl MediaMover {
         self.bucket.absent.store(absent.len() as u64, Ordering::Relaxed);
         self.absent = absent;
 
-        // A quarter of the cache is left for what clients read until the next round. A disk that fills up has no cache.
-        let has_room = blobs.room().is_ok_and(|room| room.for_forwarded(0).is_ok());
-        let bound = if has_room { self.bucket.settings.cache_bytes_max } else { 0 };
+        // Leave a quarter of the cache for reads until the next round. Disable the cache if disk space is low.
+        let has_space = blobs.space().is_ok_and(|space| space.for_forwarded(0).is_ok());
+        let bound = if has_space { self.bucket.settings.cache_bytes_max } else { 0 };
         let mut held: u64 = here.iter().map(|(_, _, blob)| blob.size).sum();
         here.sort_by_key(|(used, _, _)| *used);
         let evicted = self.each(&here, |(_, modified, blob)| {
-            let may_go = *modified + self.bucket.grace <= began && !census.of_entries.contains(&blob.digest);
-            if held > bound - bound / 4 && may_go && self.is_safe(&folder, blob)? && !self.stop.asked() {
-                held -= if blobs.evict(&blob.digest, self.bucket.grace, began) { blob.size } else { 0 };
+            let is_evictable = *modified + self.bucket.grace <= started_at && !census.of_entries.contains(&blob.digest);
+            if held > bound - bound / 4 && is_evictable && self.is_safe(&folder, blob)? && !self.stop.asked() {
+                held -= if blobs.evict(&blob.digest, self.bucket.grace, started_at) { blob.size } else { 0 };
             }
             Ok(())
         });
-        self.bucket.cache_room.store(bound.saturating_sub(held), Ordering::Relaxed);
+        self.bucket.cache_space.store(bound.saturating_sub(held), Ordering::Relaxed);
 
-        let is_sound = self.handle()?.parts().readers.corrupt().is_empty() && status.divergences.is_empty();
-        let referenced = census.referenced.as_ref().filter(|_| leads && is_sound);
+        let is_intact = self.handle()?.parts().readers.corrupt().is_empty() && status.divergences.is_empty();
+        let referenced = census.referenced.as_ref().filter(|_| leads && is_intact);
         uploaded.and(evicted).and(referenced.map_or(Ok(()), |referenced| self.collect(&folder, ids, referenced)))
     }
 
-    /// Works on all items, also after some have failed. Returns the first error.
+    /// Runs `work` on every item, continuing after failures. Returns the first error.
     fn each<T>(&self, items: &[T], mut work: impl FnMut(&T) -> Result<(), ApiError>) -> Result<(), ApiError> {
         let mut first = Ok(());
         let mut failures = 0;
@@ -156,9 +159,9 @@ impl MediaMover {
         first
     }
 
-    /// Whether the bucket has a copy without a tombstone, has had it for the grace period, and then sends the right bytes.
+    /// Returns whether the bucket has had an untombstoned copy for the grace period, and that copy reads back intact.
     fn is_safe(&self, folder: &MediaFolder, blob: &BlobReference) -> Result<bool, ApiError> {
-        let Some(copy) = self.bucket.lasting(blob)?.filter(|copy| copy.seen.elapsed() >= self.bucket.grace) else {
+        let Some(copy) = self.bucket.live_copy(blob)?.filter(|copy| copy.seen.elapsed() >= self.bucket.grace) else {
             return Ok(false);
         };
         let read = folder.open(&copy.key, *blob, 0..blob.size).and_then(|mut reader| {
@@ -169,15 +172,16 @@ impl MediaMover {
             }
             Ok(true)
         });
-        if read.as_ref().is_err_and(|problem| matches!(problem.code, Code::DigestMismatch | Code::NotFound)) {
-            tracing::error!(object = copy.key, "a media file is damaged in the bucket, and is uploaded again");
+        if read.as_ref().is_err_and(|error| matches!(error.code, Code::DigestMismatch | Code::NotFound)) {
+            tracing::error!(object = copy.key, "a media file is corrupt in the bucket and will be uploaded again");
             folder.put_tombstone(&copy.key, now_ms())?;
             self.bucket.known().remove(&blob.digest);
         }
         read
     }
 
-    /// Takes the next step for each copy of an unused file: writes its tombstone, sees it, or deletes the copy.
+    /// Advances the deletion of each copy of an unused file by one step: write a tombstone, observe it, or delete the
+    /// copy.
     fn collect(
         &mut self,
         folder: &MediaFolder,
@@ -190,7 +194,8 @@ impl MediaMover {
         let mut condemned = std::mem::take(&mut self.condemned);
         condemned.retain(|(id, _)| ids.contains(id));
         self.each(&condemned, |(_, copy)| folder.delete(copy))?;
-        // A young copy may be an upload whose row is still to come. A tombstone must reach the disks of the store.
+        // A recent object may be an upload whose row has not been chosen yet, and a tombstone needs time to become
+        // durable in the store.
         let now = now_ms();
         let wait = self.bucket.settings.keep.max(self.bucket.grace).as_millis() as u64;
         self.due.retain(|id, due| now < *due && ids.remove(id));

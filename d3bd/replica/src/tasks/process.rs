@@ -1,4 +1,4 @@
-//! What all threads of a replica share: the signal to stop, and the clocks.
+//! The stop signal and clocks shared by all of a replica's threads.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use d3b_paxos::types::{Now, Ticks};
 
-/// Tells every thread of the replica to stop, and holds the reason.
+/// Signals all of the replica's threads to stop, and records why.
 #[derive(Debug, Default)]
 pub(crate) struct Stop {
     asked: AtomicBool,
-    /// Whether the replica should start again in the same process.
+    /// Whether the replica should restart in the same process.
     restart: AtomicBool,
-    /// Whether it needs another id then, because another replica has its id.
+    /// Whether it must pick a new ID on restart, because its ID is taken.
     id_taken: AtomicBool,
     /// The first fatal error.
     fatal: Mutex<Option<String>>,
@@ -28,14 +28,14 @@ impl Stop {
         self.asked.store(true, Ordering::Release);
     }
 
-    /// Asks the replica to stop and start again.
+    /// Requests an in-process restart.
     pub(crate) fn request_restart(&self) {
         self.restart.store(true, Ordering::Release);
         self.ask();
     }
 
-    /// Asks the replica to stop and start again with another id.
-    pub(crate) fn ask_for_id(&self) {
+    /// Requests an in-process restart with a new ID.
+    pub(crate) fn request_new_id(&self) {
         self.id_taken.store(true, Ordering::Release);
         self.request_restart();
     }
@@ -44,10 +44,10 @@ impl Stop {
         self.restart.load(Ordering::Acquire)
     }
 
-    /// Stops the replica because of a fatal error. If there are several, the first cause is kept.
+    /// Stops the replica because of a fatal error. Only the first cause is kept.
     pub(crate) fn fatal(&self, cause: String) {
         tracing::error!(cause, "this replica must stop");
-        self.fatal.lock().expect("no panic while held").get_or_insert(cause);
+        self.fatal.lock().expect("mutex poisoned").get_or_insert(cause);
         self.ask();
     }
 
@@ -56,7 +56,7 @@ impl Stop {
     }
 
     pub(crate) fn cause(&self) -> Option<String> {
-        self.fatal.lock().expect("no panic while held").clone()
+        self.fatal.lock().expect("mutex poisoned").clone()
     }
 }
 

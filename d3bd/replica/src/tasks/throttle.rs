@@ -1,27 +1,27 @@
-//! Limits the speed of background work, so that it does not slow down the requests of clients.
+//! Rate limiting for background work, so that it does not slow down client requests.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How much unused time a caller may catch up on. What was not used before that is lost.
+/// Maximum amount of unused time that can be spent as a burst.
 const BURST: Duration = Duration::from_millis(100);
 
-/// A token bucket. Before a thread moves bytes, it asks how long it has to wait. All callers share the same limit.
+/// A token bucket shared by all callers. A caller asks how long to wait before transferring bytes.
 #[derive(Debug)]
-pub struct Rate {
+pub struct RateLimiter {
     bytes_per_second: u64,
-    /// When all bytes that were asked for so far will have been moved; never before `now - BURST`.
+    /// When all bytes reserved so far will have been transferred. Never earlier than `now - BURST`.
     busy_until: Mutex<Option<Instant>>,
 }
 
-impl Rate {
-    /// A limit in bytes per second; 0 for no limit.
+impl RateLimiter {
+    /// Creates a limiter for `bytes_per_second`. 0 means unlimited.
     #[must_use]
-    pub fn new(bytes_per_second: u64) -> Rate {
-        Rate { bytes_per_second, busy_until: Mutex::default() }
+    pub fn new(bytes_per_second: u64) -> RateLimiter {
+        RateLimiter { bytes_per_second, busy_until: Mutex::default() }
     }
 
-    /// Returns how long the caller must wait before it moves this many bytes. They count as moved from now on.
+    /// Reserves `bytes` and returns how long the caller must wait before transferring them.
     #[must_use]
     pub fn wait(&self, bytes: u64, now: Instant) -> Duration {
         if self.bytes_per_second == 0 {
@@ -42,9 +42,9 @@ mod tests {
 
     const KIB: u64 = 1 << 10;
 
-    /// Simulates one minute in which a caller for each of these sizes moves pieces as fast as allowed. Returns the time
-    /// and the size of each piece.
-    fn move_pieces(rate: &Rate, sizes: &[u64], start: Instant) -> Vec<(Instant, u64)> {
+    /// Simulates one minute with one caller per size, each transferring chunks as fast as allowed. Returns the time and
+    /// size of each chunk.
+    fn simulate(rate: &RateLimiter, sizes: &[u64], start: Instant) -> Vec<(Instant, u64)> {
         let mut ready: Vec<Instant> = sizes.iter().map(|size| start + rate.wait(*size, start)).collect();
         let mut moved = Vec::new();
         loop {
@@ -59,8 +59,8 @@ mod tests {
 
     #[track_caller]
     fn check(bytes_per_second: u64, sizes: &[u64]) {
-        let rate = Rate::new(bytes_per_second);
-        let moved = move_pieces(&rate, sizes, Instant::now());
+        let rate = RateLimiter::new(bytes_per_second);
+        let moved = simulate(&rate, sizes, Instant::now());
         // The limit must hold in every interval.
         for (first, (from, _)) in moved.iter().enumerate().step_by(7) {
             let mut total = 0;
@@ -72,11 +72,11 @@ mod tests {
             }
         }
         let all: u64 = moved.iter().map(|(_, bytes)| bytes).sum();
-        assert!(all >= bytes_per_second * 58, "the callers use nearly all that is allowed: {all}");
+        assert!(all >= bytes_per_second * 58, "the callers should use nearly the full rate: {all}");
     }
 
     #[test]
-    fn all_callers_together_stay_within_the_limit() {
+    fn callers_share_the_limit() {
         check(1 << 20, &[256 * KIB]);
         check(1 << 20, &[256 * KIB, 64 * KIB, 256 * KIB, KIB]);
         check(10 << 20, &[256 * KIB; 9]);
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn unused_time_is_lost_after_the_burst() {
-        let rate = Rate::new(1_000);
+        let rate = RateLimiter::new(1_000);
         let start = Instant::now();
         assert_eq!(rate.wait(1_000, start), Duration::from_secs(1));
         let later = start + Duration::from_secs(3_600);
@@ -93,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_no_caller_waits() {
-        let rate = Rate::new(0);
+    fn zero_means_unlimited() {
+        let rate = RateLimiter::new(0);
         assert_eq!(rate.wait(u64::MAX, Instant::now()), Duration::ZERO);
     }
 }

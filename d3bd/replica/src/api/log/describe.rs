@@ -1,4 +1,4 @@
-//! Describes entries of the Paxos log for people.
+//! Human-readable descriptions of Paxos log entries.
 
 use std::fmt::Write as _;
 
@@ -13,48 +13,51 @@ use d3b::time::rfc3339;
 use d3b::{AccessChange, Arguments, CatalogueChange, InsertMode, MediaChange, Operation, Rights, Statement, Value};
 use d3b_paxos::types::{Configuration, Payload, Record};
 
-/// The most arguments of a statement in a short entry.
+/// Maximum number of arguments per statement in an abbreviated entry.
 const SHORT_ARGUMENTS_MAX: usize = 32;
-/// The most bytes of one such argument.
+/// Maximum size of each argument in an abbreviated entry, in bytes.
 const SHORT_ARGUMENT_BYTES_MAX: usize = 200;
 
-/// How much of an entry is described.
+/// Controls the level of detail in an entry's description.
 #[derive(Debug, Clone, Default)]
 pub struct EntryForm {
-    /// Whether statements and arguments are complete. Otherwise the entry has the form of [`d3b::api::log`].
+    /// Whether to include statements and arguments in full. Otherwise they are abbreviated as described in
+    /// [`d3b::api::log`].
     pub is_full: bool,
     pub with_arguments: bool,
-    /// A part of the statements, their arguments, or the description, in lower case. Entries without it are left out. Of many
-    /// statements, a short entry shows those that have it.
+    /// Lowercase substring to search for in statements, arguments and the description. Entries that do not match are
+    /// omitted. An abbreviated entry with many statements shows only the matching ones.
     pub text: Option<String>,
 }
 
 impl EntryForm {
     const FULL: EntryForm = EntryForm { is_full: true, with_arguments: true, text: None };
 
-    fn finds_in(&self, text: &str) -> bool {
+    fn matches_text(&self, text: &str) -> bool {
         self.text.as_ref().is_none_or(|wanted| text.to_lowercase().contains(wanted))
     }
 
-    fn finds(&self, statement: &Statement) -> bool {
+    fn matches_statement(&self, statement: &Statement) -> bool {
         let in_value = |value: &Value| match value {
-            Value::Text(text) => self.finds_in(text),
-            other => self.finds_in(&String::from_utf8_lossy(&encoded(other))),
+            Value::Text(text) => self.matches_text(text),
+            other => self.matches_text(&String::from_utf8_lossy(&encoded(other))),
         };
-        self.finds_in(&statement.sql)
+        self.matches_text(&statement.sql)
             || match &statement.arguments {
                 Arguments::Positional(values) => values.iter().any(in_value),
-                Arguments::Named(values) => values.iter().any(|(name, value)| self.finds_in(name) || in_value(value)),
+                Arguments::Named(values) => {
+                    values.iter().any(|(name, value)| self.matches_text(name) || in_value(value))
+                }
             }
     }
 
-    /// Describes a record without its state and outcome. `None` if it lacks [`EntryForm::text`].
+    /// Describes a record, excluding its state and outcome. Returns `None` if it does not match [`EntryForm::text`].
     #[must_use]
     pub fn describe(&self, record: &Record) -> Option<LogEntryInfo> {
-        let (mut entry, statements) = take_apart(record);
+        let (mut entry, statements) = split_record(record);
         let is_found = self.text.is_none()
-            || entry.change.iter().any(|change| self.finds_in(change))
-            || statements.iter().any(|statement| self.finds(statement));
+            || entry.change.iter().any(|change| self.matches_text(change))
+            || statements.iter().any(|statement| self.matches_statement(statement));
         is_found.then(|| {
             self.add_statements(&mut entry, &statements);
             entry
@@ -72,7 +75,8 @@ impl EntryForm {
                 self.add_arguments(entry, &statement.arguments);
             }
         } else {
-            let found: Vec<&Statement> = statements.iter().filter(|statement| self.finds(statement)).collect();
+            let found: Vec<&Statement> =
+                statements.iter().filter(|statement| self.matches_statement(statement)).collect();
             for alike in found.chunk_by(|one, next| one.sql == next.sql) {
                 entry.count(&alike[0].sql, alike.len() as u64);
                 if entry.args.len() < entry.sql.len() {
@@ -90,33 +94,38 @@ impl EntryForm {
         }
     }
 
-    /// Adds the arguments of a statement in JSON, as a client would send them.
+    /// Adds a statement's arguments, in the JSON form that a client would send.
     fn add_arguments(&self, entry: &mut LogEntryInfo, arguments: &Arguments) {
         if !self.with_arguments {
             return;
         }
         let (count_max, bytes_max) =
             if self.is_full { (usize::MAX, usize::MAX) } else { (SHORT_ARGUMENTS_MAX, SHORT_ARGUMENT_BYTES_MAX) };
-        let mut is_cut = false;
+        let mut is_truncated = false;
         let mut value = |value: &Value| -> serde_json::Value {
-            is_cut |= value.as_ref().size() > bytes_max;
+            is_truncated |= value.as_ref().size() > bytes_max;
             match value {
-                Value::Text(text) if text.len() > bytes_max => format!("{}...", d3b::beginning(text, bytes_max)).into(),
+                Value::Text(text) if text.len() > bytes_max => {
+                    format!("{}...", d3b::truncate_bytes(text, bytes_max)).into()
+                }
                 Value::Blob(blob) if blob.len() > bytes_max => {
                     format!("(a blob of {})", ByteSize(blob.len() as u64)).into()
                 }
-                _ => serde_json::from_slice(&encoded(value)).expect("what was just encoded is JSON"),
+                _ => serde_json::from_slice(&encoded(value)).expect("the encoder produces valid JSON"),
             }
         };
         let (count, args) = match arguments {
             Arguments::Positional(values) => (values.len(), values.iter().take(count_max).map(value).collect()),
             Arguments::Named(values) => {
                 let named = values.iter().take(count_max);
-                (values.len(), named.map(|(name, named)| (d3b::beginning(name, bytes_max), value(named))).collect())
+                (
+                    values.len(),
+                    named.map(|(name, named)| (d3b::truncate_bytes(name, bytes_max), value(named))).collect(),
+                )
             }
         };
         entry.args.push(args);
-        entry.shortened |= is_cut || count > count_max;
+        entry.shortened |= is_truncated || count > count_max;
     }
 }
 
@@ -127,7 +136,7 @@ fn encoded(value: &Value) -> Vec<u8> {
     bytes
 }
 
-/// What a command does, as SQL or in words.
+/// Describes a command as SQL or in words.
 #[must_use]
 pub fn command_text(bytes: &[u8]) -> String {
     let mut entry = LogEntryInfo::default();
@@ -136,16 +145,16 @@ pub fn command_text(bytes: &[u8]) -> String {
     texts.join("; ")
 }
 
-/// Describes a record in full, without its state and outcome.
+/// Describes a record in full, excluding its state and outcome.
 #[must_use]
 pub fn describe_record(record: &Record) -> LogEntryInfo {
-    let (mut entry, statements) = take_apart(record);
+    let (mut entry, statements) = split_record(record);
     EntryForm::FULL.add_statements(&mut entry, &statements);
     entry
 }
 
-/// The description of a record without its statements, and those.
-fn take_apart(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
+/// Splits a record into its description and its statements.
+fn split_record(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
     let mut statements = Vec::new();
     let mut entry = LogEntryInfo {
         slot: record.slot.0,
@@ -161,7 +170,7 @@ fn take_apart(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
             Ok(command) => statements = describe_command(command, &mut entry),
             Err(error) => {
                 entry.kind = "sql".to_owned();
-                entry.change = Some(format!("not readable: {error}"));
+                entry.change = Some(format!("cannot decode the command: {error}"));
             }
         },
         Payload::Configuration(configuration) => {
@@ -193,7 +202,7 @@ fn describe_configuration(configuration: &Configuration) -> String {
     )
 }
 
-/// Describes a command except for its statements, and returns those.
+/// Fills in `entry` from a command, and returns the command's statements.
 fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement> {
     entry.key = command.serial.is_none().then(|| command.keyed.key.as_str().to_owned());
     if let Some(author) = &command.author {
@@ -202,7 +211,7 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
     }
     entry.db = Some(command.keyed.operation.subject().to_string());
     let (kind, change, statements) = match command.keyed.operation {
-        Operation::Sql { statements, media, .. } => ("sql", media.as_ref().map(media_words), statements),
+        Operation::Sql { statements, media, .. } => ("sql", media.as_ref().map(describe_media_change), statements),
         Operation::Transaction(transaction) => {
             ("transaction", None, transaction.steps.into_iter().map(|step| step.statement).collect())
         }
@@ -218,19 +227,19 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
             ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)), Vec::new())
         }
         Operation::KeepChanges { keep, .. } => {
-            let words = if keep { "keep the changes of rows" } else { "drop the changes of rows" };
-            ("changes", Some(words.to_owned()), Vec::new())
+            let description = if keep { "enable change data capture" } else { "disable change data capture" };
+            ("changes", Some(description.to_owned()), Vec::new())
         }
-        Operation::Compare { .. } => ("compare", Some("compare the contents on all replicas".to_owned()), Vec::new()),
-        Operation::Access(change) => ("access", Some(access_words(&change)), Vec::new()),
-        Operation::Sink(change) => ("sink", Some(sink_words(&change)), Vec::new()),
+        Operation::Compare { .. } => ("compare", Some("compare contents across replicas".to_owned()), Vec::new()),
+        Operation::Access(change) => ("access", Some(describe_access_change(&change)), Vec::new()),
+        Operation::Sink(change) => ("sink", Some(describe_sink_change(&change)), Vec::new()),
         Operation::Catalogue(change) => {
-            let words = Some(catalogue_words(&change));
+            let description = Some(describe_catalogue_change(&change));
             match change {
                 CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. } => {
-                    ("catalogue", words, vec![statement])
+                    ("catalogue", description, vec![statement])
                 }
-                _ => ("catalogue", words, Vec::new()),
+                _ => ("catalogue", description, Vec::new()),
             }
         }
     };
@@ -239,20 +248,20 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
     statements
 }
 
-/// Leaves out the target, because even its URL may be a secret.
-fn sink_words(change: &SinkChange) -> String {
+/// Omits the target, because even its URL may be secret.
+fn describe_sink_change(change: &SinkChange) -> String {
     match change {
         SinkChange::Add { db, .. } => format!("add a sink to {db}"),
         SinkChange::Remove { id } => format!("remove sink {id}"),
         SinkChange::Pause { id, is_paused } => format!("{} sink {id}", if *is_paused { "pause" } else { "resume" }),
         SinkChange::Report(reports) => match reports.first_key_value() {
-            Some((id, progress)) if reports.len() == 1 => format!("sink {id} goes on at slot {}", progress.next),
-            _ => format!("note how far {} sinks are", reports.len()),
+            Some((id, progress)) if reports.len() == 1 => format!("sink {id} resumes at slot {}", progress.next),
+            _ => format!("record the progress of {} sinks", reports.len()),
         },
     }
 }
 
-fn media_words(change: &MediaChange) -> String {
+fn describe_media_change(change: &MediaChange) -> String {
     match change {
         MediaChange::Upload { file_id, blob, .. } => {
             format!("upload media {}, {} bytes, sha256 {}", file_id, blob.size, blob.digest)
@@ -261,20 +270,20 @@ fn media_words(change: &MediaChange) -> String {
     }
 }
 
-fn catalogue_words(change: &CatalogueChange) -> String {
+fn describe_catalogue_change(change: &CatalogueChange) -> String {
     match change {
         CatalogueChange::Upload { blob, mode, .. } => {
-            let mut words = match mode {
+            let mut description = match mode {
                 InsertMode::Replace => "create or replace database".to_owned(),
                 InsertMode::CreateOnly => "create database".to_owned(),
             };
             match blob {
                 Some(blob) => {
-                    let _ = write!(words, " from a file of {} bytes, sha256 {}", blob.size, blob.digest);
+                    let _ = write!(description, " from a file of {} bytes, sha256 {}", blob.size, blob.digest);
                 }
-                None => words.push_str(", empty"),
+                None => description.push_str(", empty"),
             }
-            words
+            description
         }
         CatalogueChange::Delete { .. } => "drop database".to_owned(),
         CatalogueChange::RawUpload { file_id, blob, .. } => {
@@ -288,7 +297,7 @@ fn catalogue_words(change: &CatalogueChange) -> String {
     }
 }
 
-fn access_words(change: &AccessChange) -> String {
+fn describe_access_change(change: &AccessChange) -> String {
     match change {
         AccessChange::CreateAccount { name, rights, .. } => format!("create account {name}, {rights}"),
         AccessChange::ChangeAccount { name, password, rights, .. } => {
@@ -305,7 +314,7 @@ fn access_words(change: &AccessChange) -> String {
     }
 }
 
-/// Converts a divergence between two replicas for the API.
+/// Converts a divergence between two replicas to its API representation.
 #[must_use]
 pub fn divergence(divergence: &d3b_driver::Divergence) -> d3b::api::Divergence {
     d3b::api::Divergence {

@@ -1,4 +1,4 @@
-//! The requests that read the Paxos log.
+//! Read access to the Paxos log.
 
 pub(crate) mod describe;
 pub(crate) mod page;
@@ -7,7 +7,7 @@ use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, Slot};
 use d3b_driver::DriverStatus;
 
-use super::{Handle, place};
+use super::{Handle, acquire_permit};
 use crate::api::log::page::{LogQuery, LogView};
 use crate::tasks::blocking::blocking;
 
@@ -18,39 +18,42 @@ pub struct LogApi<'h> {
 }
 
 impl LogApi<'_> {
-    /// Returns entries of the Paxos log in the order of their slots. `select` chooses entries, and may change how they are shown.
+    /// Returns a page of log entries in slot order. `select` filters the entries and may modify them.
     ///
     /// # Errors
-    /// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
+    ///
+    /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
     pub async fn page(
         self,
         query: LogQuery,
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
     ) -> Result<LogPage, ApiError> {
-        let place = place(&self.handle.inner.limits.reads, None).await?;
+        let permit = acquire_permit(&self.handle.inner.limits.reads, None).await?;
         let view = self.view().await;
         blocking(move || {
-            let _place = place;
+            let _permit = permit;
             view.page(&query, &select)
         })
         .await?
     }
 
-    /// Returns one entry of the Paxos log.
+    /// Returns one log entry.
     ///
     /// # Errors
-    /// `not-found` above the last slot, `slot-compacted` below the log base.
+    ///
+    /// Returns `not-found` for a slot past the end of the log, or `slot-compacted` for one below the log base.
     pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, ApiError> {
-        let _place = place(&self.handle.inner.limits.reads, None).await?;
+        let _permit = acquire_permit(&self.handle.inner.limits.reads, None).await?;
         let view = self.view().await;
         let mut entry = blocking(move || view.entry(Slot(slot))).await??;
-        entry.steps = Some(self.handle.parts().steps.lock().expect("no panic while held").of(Slot(slot)));
+        entry.steps = Some(self.handle.parts().steps.lock().expect("mutex poisoned").of(Slot(slot)));
         Ok(entry)
     }
 
-    /// Returns what it takes to describe log entries. The driver publishes its status a little after entries are
-    /// applied, but a client that follows the log is woken when they are applied. So this raises the status to the
-    /// applied slot: the client sees the outcomes of the new entries.
+    /// Captures the state needed to describe log entries.
+    ///
+    /// A client that tails the log is woken as soon as entries are applied, slightly before the driver publishes its
+    /// status. The status is therefore advanced to the applied slot, so that the client sees the new entries' outcomes.
     async fn view(self) -> LogView {
         let parts = self.handle.parts();
         let mut status = DriverStatus::clone(&self.handle.status());

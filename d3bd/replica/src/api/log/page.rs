@@ -1,4 +1,4 @@
-//! Reads pages of the Paxos log for people. The size of a page and the work for it are bounded.
+//! Paginated browsing of the Paxos log. Both the page size and the work per page are bounded.
 
 use std::collections::HashMap;
 
@@ -11,46 +11,46 @@ use d3b_paxos::types::Record;
 use crate::api::log::describe::{EntryForm, describe_record};
 use crate::storage::log::{LogError, LogReader};
 
-/// How many bytes of records are read from the log at once.
+/// Number of bytes of records to read at a time.
 const READ_BYTES: usize = 4 << 20;
-/// How many records are read at once when the log is searched backwards, at most.
+/// Maximum number of records per read when searching backwards.
 const WINDOW_MAX: u64 = 256;
-/// How many bytes of records are searched for one page. The page may end there before it is full.
+/// Maximum number of record bytes scanned per page. A page that reaches this limit may be short.
 const SEARCHED_BYTES_MAX: usize = 64 << 20;
-/// Each record counts as at least this many bytes of the search.
+/// Minimum cost of a record against the scan limit, in bytes.
 const RECORD_BYTES_MIN: usize = 1 << 10;
-/// A script counts this many times, because it must be divided into its statements.
+/// Cost multiplier for scripts, which must be split into statements.
 const SCRIPT_WEIGHT: usize = 4;
-/// How many bytes of JSON the entries of a page have at most. The first entry always fits.
+/// Maximum JSON size of a page, in bytes. The first entry is always included.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Where a page of the log begins or ends.
+/// Where a log page starts or ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageAnchor {
-    /// The first entries from this slot on.
+    /// The first entries at or after this slot.
     From(Slot),
-    /// The same, as far as they are applied. The page always has a [`LogPage::next`].
+    /// Like `From`, but only applied entries. The page always has a [`LogPage::next`].
     AppliedFrom(Slot),
     /// The last entries before this slot.
     Before(Slot),
-    /// The last entries of the log.
+    /// The newest entries in the log.
     Newest,
 }
 
-/// Which entries a page of the log has.
+/// Selects the entries for a log page.
 #[derive(Debug, Clone)]
 pub struct LogQuery {
     pub range: PageAnchor,
-    /// The largest number of entries.
+    /// Maximum number of entries.
     pub limit: usize,
-    /// Entries with an earlier log time are left out, in milliseconds since 1970.
+    /// Omits entries whose log time is before this, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     pub form: EntryForm,
-    /// Whether the entries of a bulk load become one, see [`LogEntryInfo::join`].
+    /// Whether to merge the entries of a bulk load into one. See [`LogEntryInfo::join`].
     pub groups: bool,
 }
 
-/// The log of this replica, and what the replica knows about its entries.
+/// This replica's log, with the state needed to annotate its entries.
 pub(crate) struct LogView {
     pub log: LogReader,
     pub readers: Readers,
@@ -58,10 +58,11 @@ pub(crate) struct LogView {
 }
 
 impl LogView {
-    /// Returns entries in the order of their slots. `select` chooses entries, and may change how they are shown.
+    /// Returns a page of entries in slot order. `select` filters the entries and may modify them.
     ///
     /// # Errors
-    /// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
+    ///
+    /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
     pub fn page(&self, query: &LogQuery, select: &dyn Fn(&mut LogEntryInfo) -> bool) -> Result<LogPage, ApiError> {
         let base = self.log.base();
         let last = self.log.last();
@@ -83,18 +84,19 @@ impl LogView {
     /// Returns one entry in full.
     ///
     /// # Errors
-    /// `not-found` above the last slot, `slot-compacted` below the log base.
+    ///
+    /// Returns `not-found` for a slot past the end of the log, or `slot-compacted` for one below the log base.
     pub fn entry(&self, slot: Slot) -> Result<LogEntryInfo, ApiError> {
         if slot < self.log.base() {
             return Err(compacted(slot, self.log.base()));
         }
         let Some(mut entry) = self.read(slot, slot)?.first().map(describe_record) else {
-            let detail = format!("the log has no slot {slot} yet; its last one is {}", self.log.last());
+            let detail = format!("slot {slot} does not exist yet; the log ends at slot {}", self.log.last());
             return Err(ApiError::new(Code::NotFound, detail));
         };
         entry.gone = self.is_gone(&entry, &mut HashMap::new());
-        let keeper = keeper(&entry);
-        self.complete(&mut entry, keeper);
+        let outcome_database = outcome_database(&entry);
+        self.complete(&mut entry, outcome_database);
         Ok(entry)
     }
 
@@ -105,33 +107,36 @@ impl LogView {
         })
     }
 
-    /// Whether the database of an entry was dropped or replaced since. `created` caches the slots that created databases.
+    /// Returns whether the entry's database has since been dropped or replaced. `created` caches each database's
+    /// creation slot.
     fn is_gone(&self, entry: &LogEntryInfo, created: &mut HashMap<String, Option<Slot>>) -> bool {
         let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
         if !created.contains_key(db) {
-            // If the catalogue cannot be read, no client is shown what may belong to others.
+            // Fail closed: if the catalogue is unreadable, the entry may belong to another owner.
             created.insert(db.clone(), self.readers.describe().created(db).ok().flatten());
         }
         Slot(entry.slot) <= self.status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)
     }
 
-    /// Adds the state of an entry on this replica, and its outcome if this replica has applied it.
-    fn complete(&self, entry: &mut LogEntryInfo, keeper: Option<DatabaseName>) {
+    /// Adds the entry's local state, and its outcome if it has been applied.
+    fn complete(&self, entry: &mut LogEntryInfo, outcome_database: Option<DatabaseName>) {
         let slot = Slot(entry.slot);
         if slot > self.status.applied {
             entry.state = if slot <= self.status.commit { "chosen" } else { "accepted" }.to_owned();
             return;
         }
         entry.state = "applied".to_owned();
-        if let Some((code, fingerprint)) = keeper.and_then(|db| self.readers.describe().outcome_at(&db, slot).ok()?) {
+        if let Some((code, fingerprint)) =
+            outcome_database.and_then(|db| self.readers.describe().outcome_at(&db, slot).ok()?)
+        {
             entry.outcome = Some(code);
             entry.fingerprint = Some(fingerprint.to_string());
         }
     }
 }
 
-/// The database that keeps the outcome of an entry.
-fn keeper(entry: &LogEntryInfo) -> Option<DatabaseName> {
+/// Returns the database that stores the entry's outcome.
+fn outcome_database(entry: &LogEntryInfo) -> Option<DatabaseName> {
     if entry.kind == "catalogue" {
         Some(DatabaseName::catalogue())
     } else {
@@ -141,21 +146,21 @@ fn keeper(entry: &LogEntryInfo) -> Option<DatabaseName> {
 
 fn compacted(slot: Slot, base: Slot) -> ApiError {
     if slot == Slot::ZERO {
-        return ApiError::new(Code::BadRequest, "slots are counted from 1");
+        return ApiError::new(Code::BadRequest, "invalid slot 0: slots start at 1");
     }
-    ApiError::new(Code::SlotCompacted, format!("slot {slot} was cut; the log begins at slot {base}"))
+    ApiError::new(Code::SlotCompacted, format!("slot {slot} has been compacted; the log starts at slot {base}"))
 }
 
-/// The search for the entries of one page.
+/// State of the scan that fills one page.
 struct LogSearch<'a> {
     view: &'a LogView,
     query: &'a LogQuery,
     select: &'a dyn Fn(&mut LogEntryInfo) -> bool,
-    /// In the order in which they were found.
+    /// Entries in the order they were found.
     entries: Vec<LogEntryInfo>,
     page_bytes: usize,
     searched_bytes: usize,
-    /// The cache of [`LogView::is_gone`].
+    /// Cache for [`LogView::is_gone`].
     created: HashMap<String, Option<Slot>>,
 }
 
@@ -176,24 +181,25 @@ impl LogSearch<'_> {
         }
     }
 
-    /// Searches from a slot down. Returns the slot before which the next page searches; `None` if nothing is left.
+    /// Searches backwards from `end`. Returns the exclusive upper bound for the next page, or `None` if there are no
+    /// more entries.
     fn backwards(&mut self, mut end: Slot) -> Result<Option<Slot>, ApiError> {
         let mut window_length = 1;
         while end >= self.view.log.base() && end > Slot::ZERO {
             let start = Slot((end.0 + 1).saturating_sub(window_length).max(1)).max(self.view.log.base());
             let records = match self.view.read(start, end) {
-                // The log was cut in the meantime, so there are no older entries.
-                Err(problem) if problem.code == Code::SlotCompacted => break,
+                // The log was compacted concurrently, so there are no older entries.
+                Err(error) if error.code == Code::SlotCompacted => break,
                 read => read?,
             };
             let Some(read_to) = records.last().map(|record| record.slot) else { break };
             if read_to < end {
-                // The records of this window are too large to be read at once.
+                // The window does not fit in one read.
                 window_length = (window_length / 4).max(1);
                 continue;
             }
             for record in records.iter().rev() {
-                // Log time rises along the log.
+                // Log time is monotonic.
                 if record.entry.stamp.time_ms < self.query.since_ms {
                     return Ok(None);
                 }
@@ -209,7 +215,7 @@ impl LogSearch<'_> {
         Ok(None)
     }
 
-    /// Puts a record on the page if it is selected. Returns false if the page ends before this record.
+    /// Adds a record to the page if it is selected. Returns `false` if the page ends before this record.
     fn take(&mut self, record: &Record) -> bool {
         let LogQuery { limit, since_ms, groups, ref form, .. } = *self.query;
         let is_full = self.entries.len() >= limit;
@@ -225,12 +231,12 @@ impl LogSearch<'_> {
             self.searched_bytes += size * (SCRIPT_WEIGHT - 1);
         }
         entry.gone = self.view.is_gone(&entry, &mut self.created);
-        // The selection may hide the name of the database.
-        let keeper = keeper(&entry);
+        // `select` may redact the database name.
+        let outcome_database = outcome_database(&entry);
         if !(self.select)(&mut entry) {
             return true;
         }
-        self.view.complete(&mut entry, keeper);
+        self.view.complete(&mut entry, outcome_database);
         if groups && entry.join(&mut self.entries) {
             return true;
         }

@@ -1,4 +1,4 @@
-//! Prints the log in a data directory. The replica may run or not.
+//! Prints the log stored in a data directory. Works whether or not the replica is running.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,21 +9,25 @@ use d3b_paxos::{Storage, StorageError};
 use crate::api::log::describe;
 use crate::storage::log::{self, LogError};
 
-/// How many bytes of records are read at once.
+/// Number of bytes of records to read at a time.
 const READ_BYTES: usize = 4 << 20;
 
-/// Why the log could not be printed.
+/// An error from [`print_log`].
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    #[error("the log of this data directory cannot be opened: {0}")]
+    #[error("cannot open the log in this data directory: {0}")]
     Open(#[from] LogError),
-    #[error("the log cannot be read")]
+    #[error("cannot read the log")]
     Read(#[from] StorageError),
-    #[error("cannot write")]
+    #[error("cannot write the output")]
     Write(#[from] std::io::Error),
 }
 
-/// Writes at most `limit` entries from slot `from` on as JSON, one per line.
+/// Writes up to `limit` entries, starting at slot `from`, as newline-delimited JSON.
+///
+/// # Errors
+///
+/// Fails if the log cannot be opened or read, or if writing to `out` fails.
 pub fn print_log(data_dir: &Path, from: u64, limit: u64, out: &mut dyn Write) -> Result<(), OfflineError> {
     let log = log::open_offline(data_dir)?;
     let mut next = Slot(from.max(1));

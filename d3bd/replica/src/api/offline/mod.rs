@@ -1,7 +1,7 @@
-//! Commands that work directly on a data directory: print the log, and recover a lost cluster.
+//! Commands that operate directly on a data directory: printing the log and disaster recovery.
 
 mod log;
 mod recover;
 
 pub use log::{OfflineError, print_log};
-pub use recover::{Asking, RecoverError, recover};
+pub use recover::{Confirmation, RecoverError, recover};

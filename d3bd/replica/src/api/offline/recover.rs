@@ -1,5 +1,4 @@
-//! `d3bd recover`: turns one surviving replica into a new cluster, after the majority of its old cluster is lost for
-//! good.
+//! `d3bd recover`: turns a surviving replica into a new cluster after the permanent loss of a majority.
 
 use std::io::{BufRead, Write};
 use std::path::Path;
@@ -12,56 +11,59 @@ use crate::storage::log::{LogError, Survivor};
 use crate::storage::quarantine;
 use d3b::time::rfc3339;
 
-/// Why no new cluster was made.
+/// An error from [`recover`].
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
     Log(#[from] LogError),
-    #[error("the databases cannot be opened")]
+    #[error("cannot open the databases")]
     Engine(#[from] d3b_engine::Fatal),
-    /// A database has applied entries that the log does not have.
+    /// A database has applied entries that are missing from the log.
     #[error(
-        "a database here has applied slot {newest}, and the log ends at slot {last} (hint: take another survivor, or restore a backup)"
+        "a database has applied slot {newest}, but the log ends at slot {last} (hint: use another surviving \
+         replica, or restore a backup)"
     )]
     Ahead {
-        /// The last slot that a database has applied.
+        /// The highest slot applied by any database.
         newest: Slot,
-        /// The last slot of the log.
+        /// The last slot in the log.
         last: Slot,
     },
     /// The catalogue needs entries that the log no longer has.
-    #[error("this replica cannot be used: {0} (hint: use another survivor, or restore a backup)")]
+    #[error("cannot recover from this replica: {0} (hint: use another surviving replica, or restore a backup)")]
     Regressed(String),
-    /// There is no terminal to ask the operator.
+    /// Confirmation is required, but stdin is not a terminal.
     #[error(
-        "this gives up the data that only the lost replicas have, and no terminal can confirm that (hint: --yes does)"
+        "recovery discards data that only the lost replicas have, and stdin is not a terminal (hint: pass --yes \
+         to confirm)"
     )]
     NeedsYes,
-    /// The operator did not answer yes.
-    #[error("nothing was changed")]
+    /// The operator did not confirm.
+    #[error("recovery cancelled; nothing was changed")]
     Declined,
-    /// The terminal or the data directory failed.
-    #[error("cannot read or write")]
+    /// An I/O error on the terminal or in the data directory.
+    #[error("I/O error")]
     Io(#[from] std::io::Error),
-    #[error("the system refused random bytes: {0}")]
+    #[error("cannot generate random bytes: {0}")]
     Random(String),
 }
 
 /// How the operator confirms the recovery.
-pub struct Asking<'a> {
-    /// Whether the operator has already confirmed it on the command line.
+pub struct Confirmation<'a> {
+    /// Whether `--yes` was passed.
     pub yes: bool,
-    /// The operator's answers; `None` without a terminal.
-    pub answers: Option<&'a mut dyn BufRead>,
-    /// Receives facts and questions.
+    /// Terminal input, or `None` if there is no terminal.
+    pub input: Option<&'a mut dyn BufRead>,
+    /// Output for the summary and the prompt.
     pub out: &'a mut dyn Write,
 }
 
-/// Turns the replica of a data directory into a cluster of its own. The replica must not run.
+/// Turns the replica in `data_dir` into a new single-replica cluster. The replica must not be running.
 ///
 /// # Errors
-/// See [`RecoverError`].
-pub fn recover(data_dir: &Path, mut asking: Asking<'_>) -> Result<(), RecoverError> {
+///
+/// Fails if the data directory is unusable for recovery or the operator does not confirm. See [`RecoverError`].
+pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
     let mut survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
@@ -69,35 +71,36 @@ pub fn recover(data_dir: &Path, mut asking: Asking<'_>) -> Result<(), RecoverErr
         return Err(RecoverError::Regressed(reason));
     }
     let newest = engine.newest_slot()?;
-    // The new cluster will choose other entries for the slots that the log does not have. A database that is already
-    // beyond them would skip these entries.
+    // The new cluster will choose different entries for the slots past the end of the log. A database that is already
+    // beyond those slots would skip them.
     let newest = newest.max(survivor.snapshot_applied_max);
     if newest > survivor.last {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
     let quarantined = quarantine::read(data_dir)?;
     let reached = crash_marker::reached(data_dir)?;
-    tell(&survivor, applied, reached, quarantined.as_deref(), asking.out)?;
-    ask(&mut asking)?;
+    print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
+    confirm(&mut prompt)?;
     let mut cluster = [0; 16];
     getrandom::fill(&mut cluster).map_err(|error| RecoverError::Random(error.to_string()))?;
     let configuration = survivor.alone(ClusterId(cluster), applied)?;
     survivor.adopt(&configuration)?;
     engine.end_log_at(survivor.last)?;
     crash_marker::forget(data_dir)?;
-    // The replica was quarantined because it differs from the majority, and that majority no longer exists.
+    // The majority that this replica diverged from no longer exists.
     quarantine::remove(data_dir)?;
     crate::storage::removal::clear(data_dir)?;
     let change = if survivor.configuration.is_reader(survivor.replica) { ", but without --reader" } else { "" };
     writeln!(
-        asking.out,
-        "Replica {} is the cluster {} now. Start it as before{change}; add replicas with fresh directories and ids from {} up.",
+        prompt.out,
+        "Replica {} is now the only member of cluster {}. Start it as before{change}, then add replicas with \
+         empty data directories and IDs from {} up.",
         survivor.replica, configuration.cluster, configuration.next_id
     )?;
     Ok(())
 }
 
-fn tell(
+fn print_summary(
     survivor: &Survivor,
     applied: Slot,
     reached: Slot,
@@ -109,9 +112,9 @@ fn tell(
     let others = others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let others = if others.is_empty() { "none".to_owned() } else { others };
     let time =
-        survivor.last_time_ms()?.map_or_else(String::new, |time_ms| format!(", the last of {}", rfc3339(time_ms)));
+        survivor.last_time_ms()?.map_or_else(String::new, |time_ms| format!(", last written at {}", rfc3339(time_ms)));
     writeln!(out, "cluster   {} (epoch {})", configuration.cluster, configuration.epoch.0)?;
-    writeln!(out, "replica   {replica}; the others are {others}")?;
+    writeln!(out, "replica   {replica}; other replicas: {others}")?;
     writeln!(out, "log       slots {base} to {last}{time}")?;
     writeln!(out, "applied   durably up to slot {applied}")?;
     if let Some(reason) = quarantined {
@@ -120,18 +123,19 @@ fn tell(
     if reached > survivor.last {
         writeln!(
             out,
-            "\nTHE LOG HAS LOST ITS END: this replica had applied entries up to slot {reached}.\nIf another replica has survived, use that one."
+            "\nTHE LOG IS TRUNCATED: this replica had applied entries up to slot {reached}.\nIf another replica \
+             has survived, use that one."
         )?;
     }
     writeln!(
         out,
         "
-This makes a new cluster that consists of this replica alone. Use it only if a majority of the replicas is lost for
-good. If they can come back, wait for them: then nothing is lost.
+This creates a new cluster with this replica as its only member. Proceed only if a majority of the replicas is
+permanently lost. If they can be brought back, wait for them instead, and no data will be lost.
 
-What may be lost or differ:
+Consequences:
   * Acknowledged writes that did not reach this replica are lost. If several replicas have survived, use the one whose
-    log ends last.
+    log has the highest last slot.
   * Writes in this log that were never acknowledged will take effect. Only slots above {applied} can hold such writes.
   * Files that only the lost replicas have are lost.
 
@@ -141,14 +145,14 @@ they are never started again, and wipe their data directories before they join t
     Ok(())
 }
 
-fn ask(asking: &mut Asking<'_>) -> Result<(), RecoverError> {
-    if asking.yes {
+fn confirm(prompt: &mut Confirmation<'_>) -> Result<(), RecoverError> {
+    if prompt.yes {
         return Ok(());
     }
-    let Some(answers) = &mut asking.answers else { return Err(RecoverError::NeedsYes) };
-    write!(asking.out, "\nType yes to go on: ")?;
-    asking.out.flush()?;
-    let mut answer = String::new();
-    answers.read_line(&mut answer)?;
-    if answer.trim() == "yes" { Ok(()) } else { Err(RecoverError::Declined) }
+    let Some(input) = &mut prompt.input else { return Err(RecoverError::NeedsYes) };
+    write!(prompt.out, "\nType yes to continue: ")?;
+    prompt.out.flush()?;
+    let mut line = String::new();
+    input.read_line(&mut line)?;
+    if line.trim() == "yes" { Ok(()) } else { Err(RecoverError::Declined) }
 }

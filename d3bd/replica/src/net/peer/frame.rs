@@ -1,44 +1,43 @@
-//! Frames: a length, a version byte and a body. Reading never panics, whatever the bytes are, and takes no more memory
-//! than the given bound.
+//! Wire framing: a length, a version byte and a body. Reading never panics on malformed input and never allocates more
+//! than the given limit.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The first byte of a body.
+/// The first byte of a frame body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameVersion {
-    /// For handshakes, and for peers that know no other one.
+    /// No checksum. Used for handshakes and for older peers.
     Plain = 1,
-    /// The body ends with a checksum, as a record of the log does. That of TCP misses too many errors.
+    /// The body ends with a checksum, like a log record. TCP's checksum misses too many errors.
     Checked = 2,
 }
 
-/// The largest body of a message. It has room for several of the largest commands.
+/// Maximum message body size. Fits several maximum-size commands.
 pub(super) const BODY_MAX: usize = 64 << 20;
-/// The largest body of a handshake. The sender has not proved yet who it is.
+/// Maximum handshake body size. It is small because the sender is not yet authenticated.
 pub(super) const HANDSHAKE_MAX: usize = 4 << 10;
-/// A body is read in pieces of this many bytes, so that a peer cannot make us allocate memory by sending only a length.
-const PIECE: usize = 256 << 10;
+/// Bodies are read in chunks of this size, so that a length prefix alone cannot force a large allocation.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Why a frame cannot be read.
+/// An error reading a frame.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The connection failed, or ended within a frame.
+    /// The connection failed or closed mid-frame.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    #[error("a frame of {length} bytes is longer than {max}")]
+    #[error("frame length {length} exceeds the limit of {max} bytes")]
     TooLong { length: usize, max: usize },
-    /// Another build's encoding.
-    #[error("a frame has version {0}, and only 1 and 2 are known")]
+    /// The peer uses an unknown encoding.
+    #[error("unsupported frame version {0} (expected 1 or 2)")]
     Version(u8),
-    #[error("a frame has a wrong checksum: the network or the memory of a machine changes bytes")]
+    #[error("frame checksum mismatch: the network or a machine's memory is corrupting data")]
     Checksum,
-    #[error("a frame does not parse: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(postcard::Error),
-    /// Bytes are left after the message.
-    #[error("a frame ends with {0} stray bytes")]
+    #[error("frame has {0} trailing bytes")]
     Trailing(usize),
 }
 
@@ -53,7 +52,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T, version: FrameVersion) {
     let at = frames.len();
     frames.extend_from_slice(&[0, 0, 0, 0, version as u8]);
-    postcard::to_io(value, &mut *frames).expect("plain data can be written");
+    postcard::to_io(value, &mut *frames).expect("serialization cannot fail");
     if version == FrameVersion::Checked {
         frames.extend_from_slice(&xxh3_64(&frames[at + 5..]).to_le_bytes());
     }
@@ -61,7 +60,7 @@ pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T, version: 
     frames[at..at + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Decodes a frame without its length: the version byte and the message.
+/// Decodes a frame body: the version byte and the message.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> {
     let (&version, mut rest) = body.split_first().ok_or(FrameError::Version(0))?;
     if version == FrameVersion::Checked as u8 {
@@ -70,11 +69,11 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> 
     } else if version != FrameVersion::Plain as u8 {
         return Err(FrameError::Version(version));
     }
-    let (value, stray) = postcard::take_from_bytes(rest).map_err(FrameError::Malformed)?;
-    if stray.is_empty() { Ok(value) } else { Err(FrameError::Trailing(stray.len())) }
+    let (value, trailing) = postcard::take_from_bytes(rest).map_err(FrameError::Malformed)?;
+    if trailing.is_empty() { Ok(value) } else { Err(FrameError::Trailing(trailing.len())) }
 }
 
-/// Reads one frame. `body` is a buffer that the caller keeps for the next frame.
+/// Reads one frame. `body` is a buffer reused across calls.
 pub(super) async fn read<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     body_max: usize,
@@ -88,13 +87,13 @@ pub(super) async fn read<T: DeserializeOwned>(
     }
     body.clear();
     while body.len() < length {
-        let begin = body.len();
-        body.resize(length.min(begin + PIECE), 0);
-        stream.read_exact(&mut body[begin..]).await?;
+        let start = body.len();
+        body.resize(length.min(start + CHUNK_BYTES), 0);
+        stream.read_exact(&mut body[start..]).await?;
     }
     let value = decode(body);
-    // A single large frame must not keep its memory for the life of the connection.
-    if body.capacity() > 4 * PIECE {
+    // Do not hold on to a large buffer for the life of the connection.
+    if body.capacity() > 4 * CHUNK_BYTES {
         *body = Vec::new();
     }
     value
@@ -114,16 +113,16 @@ mod tests {
     }
 
     fn message() -> PeerMessage {
-        PeerMessage::BlobRefused { digest: Digest::of(b"cat"), reason: "no".to_owned() }
+        PeerMessage::BlobFetchFailed { digest: Digest::of(b"cat"), reason: "no".to_owned() }
     }
 
     #[test]
-    fn a_frame_survives_its_bytes() {
+    fn frame_round_trips() {
         assert_eq!(read_all(&encode(&message())).unwrap(), message());
     }
 
     #[test]
-    fn every_flipped_bit_of_a_checked_frame_is_found() {
+    fn checksum_detects_every_bit_flip() {
         let mut good = Vec::new();
         encode_to(&mut good, &message(), FrameVersion::Checked);
         assert_eq!(read_all(&good).unwrap(), message());
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_alone_takes_no_memory() {
+    fn length_prefix_alone_does_not_allocate() {
         let mut bytes = u32::MAX.to_le_bytes().to_vec();
         assert!(matches!(read_all(&bytes), Err(FrameError::TooLong { .. })));
         bytes = u32::try_from(BODY_MAX).unwrap().to_le_bytes().to_vec();
@@ -155,13 +154,13 @@ mod tests {
                 let index = usize::try_from(random >> 33).unwrap() % bytes.len();
                 bytes[index] = random.to_le_bytes()[3];
             }
-            // The result does not matter: a message or an error.
+            // Any result is fine as long as it does not panic.
             drop(decode::<PeerMessage>(&bytes[4..]));
         }
     }
 
     #[test]
-    fn another_version_and_stray_bytes_are_refused() {
+    fn rejects_unknown_version_and_trailing_bytes() {
         let mut bytes = encode(&message());
         bytes[4] = 9;
         assert!(matches!(decode::<PeerMessage>(&bytes[4..]), Err(FrameError::Version(9))));

@@ -1,8 +1,7 @@
-//! The handshake on a connection between replicas: each side says which replica it is and of which cluster, and the
-//! connecting side says what the connection is for.
+//! The peer handshake. Each side states its replica and cluster IDs, and the dialer states the connection's purpose.
 //!
-//! Each side proves that it knows the cluster's key before the other side believes it. The key itself is never sent.
-//! Both sides choose a fresh nonce, so that a recorded handshake cannot be used again.
+//! Both sides authenticate with an HMAC ([RFC 2104](https://www.rfc-editor.org/rfc/rfc2104)) keyed by the cluster key,
+//! which is never sent. Each side contributes a fresh nonce to prevent replay.
 
 use std::time::Duration;
 
@@ -15,79 +14,78 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use super::frame::{self, FrameError, HANDSHAKE_MAX};
 use super::key::ClusterKey;
 
-/// How long the accepting side waits for the whole handshake, and before it for that of TLS.
+/// The accepting side's timeout for the TLS handshake, and again for this one.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// The first bytes of every connection. The version of the protocol follows.
+/// The first bytes of every connection, followed by the protocol version.
 const MAGIC: [u8; 3] = *b"d3b";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ConnectionPurpose {
-    /// Messages from the connecting side.
+    /// Messages from the dialer.
     Messages,
-    /// HTTP requests for blobs from the connecting side.
+    /// HTTP requests from the dialer, such as blob fetches.
     Http,
-    /// HTTP requests of the connecting side's clients.
+    /// HTTP requests relayed for the dialer's clients.
     Relay,
 }
 
-/// What this replica says about itself, and the key that it proves to know.
+/// This replica's identity and cluster key.
 #[derive(Debug, Clone)]
-pub(super) struct Myself {
+pub(super) struct LocalIdentity {
     pub(super) replica: ReplicaId,
-    /// The newest version of the protocol that it speaks.
+    /// The highest supported protocol version.
     pub(super) version: u8,
     pub(super) cluster: Option<ClusterId>,
     pub(super) http: String,
     pub(super) key: ClusterKey,
 }
 
-/// A peer that has proved to know the key.
+/// An authenticated peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VerifiedPeer {
     pub(super) replica: ReplicaId,
     pub(super) http: String,
-    /// Whether the accepting side knows that the connecting side was removed from the cluster.
+    /// Whether the accepting side reports that the dialer was removed from the cluster.
     pub(super) dialer_removed: bool,
 }
 
-/// Why a handshake failed.
+/// A handshake failure.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error(transparent)]
     Frame(FrameError),
-    /// One side has refused the other's certificate, or does not speak TLS.
+    /// One side rejected the other's certificate, or does not use TLS.
     #[error("TLS: {}", d3b::tls::describe(.0))]
     Tls(rustls::Error),
-    /// Nothing at the peer's address answers, not even by refusing the connection.
-    #[error("nothing answers at its address")]
+    /// The connection attempt got no response, not even a refusal.
+    #[error("no response from the peer's address")]
     Silent,
-    #[error("the handshake took longer than {0:?}")]
+    #[error("handshake timed out after {0:?}")]
     TimedOut(Duration),
-    #[error("the other side is no replica of d3b")]
+    #[error("the peer is not a d3b replica")]
     Magic,
-    /// The side that connects speaks a version that the other side does not know.
-    #[error("the other side speaks version {theirs} of the protocol between replicas, and this one version {ours}")]
+    /// The dialer's protocol version is not supported by the accepting side.
+    #[error("protocol version mismatch: the peer uses version {theirs}, this replica uses version {ours}")]
     Version { theirs: u8, ours: u8 },
-    #[error("the other side does not know this cluster's key; give all replicas the same --cluster-key-file")]
+    #[error("the peer has a different cluster key; give all replicas the same --cluster-key-file")]
     Key,
-    #[error("the other side belongs to cluster {theirs}, and this replica to {ours}")]
+    #[error("the peer belongs to cluster {theirs}, but this replica belongs to {ours}")]
     Cluster { theirs: ClusterId, ours: ClusterId },
-    /// The peer is not the replica that was dialled, or not one that may connect here.
-    #[error("the other side is replica {0}, which is not expected here")]
+    /// The peer is not the replica that was dialed, or is not allowed to connect.
+    #[error("unexpected peer: replica {0}")]
     Unexpected(ReplicaId),
-    #[error("the other side refused: {0}")]
+    #[error("rejected by the peer: {0}")]
     Refused(String),
-    /// The accepting side closed the oldest unfinished handshake, because too many were open.
-    #[error("too many connections have not finished the handshake, so the oldest one was closed")]
-    GaveWay,
-    /// Too many connections from replicas are open.
-    #[error("too many connections between replicas are open")]
-    Crowded,
+    /// The accepting side closed this handshake because too many were pending.
+    #[error("too many pending handshakes; closed the oldest")]
+    Evicted,
+    #[error("too many open peer connections")]
+    TooManyConnections,
 }
 
 impl HandshakeError {
-    /// Whether the peer has sent nothing at all, as when the network is cut. That says nothing about the peer's
-    /// process.
+    /// Returns whether the peer sent nothing at all, as in a network partition. This does not imply that its process is
+    /// down.
     pub(super) fn is_silence(&self) -> bool {
         use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
         match self {
@@ -103,13 +101,13 @@ impl HandshakeError {
             | HandshakeError::Cluster { .. }
             | HandshakeError::Unexpected(_)
             | HandshakeError::Refused(_)
-            | HandshakeError::GaveWay
-            | HandshakeError::Crowded => false,
+            | HandshakeError::Evicted
+            | HandshakeError::TooManyConnections => false,
         }
     }
 
-    /// A name for the kind of error, without any text that the other side chose. Complaints are counted by it, and the
-    /// other side could make up any number of texts.
+    /// Returns a fixed label for rate-limiting warnings. It excludes peer-controlled text, which could take unboundedly
+    /// many values.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             HandshakeError::Frame(FrameError::Io(_)) => "io",
@@ -128,8 +126,8 @@ impl HandshakeError {
             HandshakeError::Cluster { .. } => "cluster",
             HandshakeError::Unexpected(_) => "unexpected",
             HandshakeError::Refused(_) => "refused",
-            HandshakeError::GaveWay => "gave way",
-            HandshakeError::Crowded => "crowded",
+            HandshakeError::Evicted => "evicted",
+            HandshakeError::TooManyConnections => "crowded",
         }
     }
 }
@@ -146,7 +144,7 @@ impl From<std::io::Error> for HandshakeError {
 impl From<FrameError> for HandshakeError {
     fn from(error: FrameError) -> HandshakeError {
         match error {
-            // With TLS 1.3, the other side's refusal arrives when this side already reads the first frame.
+            // In TLS 1.3, the peer's rejection arrives while this side is already reading the first frame.
             FrameError::Io(error) => error.into(),
             error => HandshakeError::Frame(error),
         }
@@ -165,7 +163,7 @@ struct HandshakeHello {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum HandshakeAnswer {
+enum HandshakeResponse {
     Hello {
         replica: ReplicaId,
         cluster: Option<ClusterId>,
@@ -176,7 +174,7 @@ enum HandshakeAnswer {
     Refused {
         reason: String,
     },
-    /// The version in the hello is not known. This is the newest one that is.
+    /// The requested version is unsupported. Carries the highest supported version.
     Newest(u8),
 }
 
@@ -195,7 +193,7 @@ enum HandshakeVerdict {
     WelcomeRemoved,
 }
 
-/// What both sides have said. The proofs are made over it.
+/// The handshake data that both proofs cover.
 struct Transcript<'a> {
     hello: &'a HandshakeHello,
     replica: ReplicaId,
@@ -205,11 +203,11 @@ struct Transcript<'a> {
 
 impl Transcript<'_> {
     fn mac(&self, key: &ClusterKey, side: &[u8]) -> Hmac<Sha256> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("a key of any length will do");
+        let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("HMAC accepts keys of any length");
         mac.update(b"d3b peer handshake v1\0");
         mac.update(side);
-        let said = (self.hello, self.replica, self.cluster, self.nonce);
-        mac.update(&postcard::to_allocvec(&said).expect("plain data can be written"));
+        let fields = (self.hello, self.replica, self.cluster, self.nonce);
+        mac.update(&postcard::to_allocvec(&fields).expect("serialization cannot fail"));
         mac
     }
 
@@ -238,29 +236,29 @@ pub(super) async fn within<T>(
 fn same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<(), HandshakeError> {
     match (ours, theirs) {
         (Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeError::Cluster { theirs, ours }),
-        // A replica that has no cluster yet may connect to every replica in its list.
+        // A replica without a cluster may connect to any replica in its list.
         _ => Ok(()),
     }
 }
 
-/// The connecting side's part of the handshake; `limit` bounds the whole of it.
+/// Performs the dialer's side of the handshake, with an overall timeout of `limit`.
 pub(super) async fn connect(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    myself: &Myself,
+    myself: &LocalIdentity,
     version: u8,
     purpose: ConnectionPurpose,
     expected: ReplicaId,
     limit: Duration,
 ) -> Result<VerifiedPeer, HandshakeError> {
     within(limit, async {
-        let Myself { replica, cluster, http, key, .. } = myself.clone();
+        let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
         let hello = HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: nonce()? };
         stream.write_all(&frame::encode(&hello)).await?;
         let mut body = Vec::new();
         let (replica, cluster, http, nonce, proof) = match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeAnswer::Hello { replica, cluster, http, nonce, proof } => (replica, cluster, http, nonce, proof),
-            HandshakeAnswer::Refused { reason } => return Err(HandshakeError::Refused(reason)),
-            HandshakeAnswer::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
+            HandshakeResponse::Hello { replica, cluster, http, nonce, proof } => (replica, cluster, http, nonce, proof),
+            HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
+            HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
         };
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
         transcript.check(&key, b"accepts", &proof)?;
@@ -279,17 +277,17 @@ pub(super) async fn connect(
     .await
 }
 
-/// The accepting side's part of the handshake. The other side is told the reason of a refusal.
+/// Performs the accepting side of the handshake. On rejection, the reason is sent to the dialer.
 pub(super) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    myself: &Myself,
+    myself: &LocalIdentity,
     expected: impl Fn(ReplicaId, Option<ClusterId>) -> bool,
     is_removed: impl Fn(ReplicaId) -> bool,
 ) -> Result<(VerifiedPeer, ConnectionPurpose), HandshakeError> {
     within(TIMEOUT, async {
         let mut body = Vec::new();
         let hello: HandshakeHello = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
-        let objection = if hello.magic != MAGIC {
+        let validation = if hello.magic != MAGIC {
             Err(HandshakeError::Magic)
         } else if hello.version > myself.version {
             Err(HandshakeError::Version { theirs: hello.version, ours: myself.version })
@@ -298,19 +296,19 @@ pub(super) async fn accept(
         } else {
             same_cluster(myself.cluster, hello.cluster)
         };
-        if let Err(error) = objection {
-            let answer = match error {
-                HandshakeError::Version { ours, .. } => HandshakeAnswer::Newest(ours),
-                _ => HandshakeAnswer::Refused { reason: error.to_string() },
+        if let Err(error) = validation {
+            let response = match error {
+                HandshakeError::Version { ours, .. } => HandshakeResponse::Newest(ours),
+                _ => HandshakeResponse::Refused { reason: error.to_string() },
             };
-            stream.write_all(&frame::encode(&answer)).await?;
+            stream.write_all(&frame::encode(&response)).await?;
             return Err(error);
         }
         let nonce = nonce()?;
-        let Myself { replica, cluster, http, key, .. } = myself.clone();
+        let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
         let proof = transcript.proof(&key, b"accepts");
-        stream.write_all(&frame::encode(&HandshakeAnswer::Hello { replica, cluster, http, nonce, proof })).await?;
+        stream.write_all(&frame::encode(&HandshakeResponse::Hello { replica, cluster, http, nonce, proof })).await?;
         let KeyProof { proof } = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
         if let Err(error) = transcript.check(&key, b"connects", &proof) {
             stream.write_all(&frame::encode(&HandshakeVerdict::Refused { reason: error.to_string() })).await?;
@@ -330,8 +328,8 @@ mod tests {
 
     use super::*;
 
-    fn myself(replica: u32, cluster: u8, key: &[u8]) -> Myself {
-        Myself {
+    fn myself(replica: u32, cluster: u8, key: &[u8]) -> LocalIdentity {
+        LocalIdentity {
             replica: ReplicaId(replica),
             version: 1,
             cluster: (cluster > 0).then_some(ClusterId([cluster; 16])),
@@ -340,9 +338,9 @@ mod tests {
         }
     }
 
-    async fn meet(
-        one: Myself,
-        other: Myself,
+    async fn handshake(
+        one: LocalIdentity,
+        other: LocalIdentity,
         expected: u32,
     ) -> (Result<VerifiedPeer, HandshakeError>, Result<(VerifiedPeer, ConnectionPurpose), HandshakeError>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -359,33 +357,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_of_one_cluster_meet() {
-        let (connected, accepted) = meet(myself(1, 7, b"key"), myself(2, 7, b"key"), 2).await;
+    async fn accepts_peer_in_same_cluster() {
+        let (connected, accepted) = handshake(myself(1, 7, b"key"), myself(2, 7, b"key"), 2).await;
         assert_eq!(connected.unwrap().http, "http://replica-2");
         assert_eq!(accepted.unwrap().0.replica, ReplicaId(1));
     }
 
     #[tokio::test]
-    async fn a_replica_without_a_cluster_meets_one_that_has_it() {
-        let (connected, accepted) = meet(myself(1, 0, b"key"), myself(2, 7, b"key"), 2).await;
+    async fn accepts_peer_without_cluster() {
+        let (connected, accepted) = handshake(myself(1, 0, b"key"), myself(2, 7, b"key"), 2).await;
         assert!(connected.is_ok() && accepted.is_ok());
     }
 
     #[tokio::test]
-    async fn another_key_another_cluster_and_unknown_replicas_are_refused() {
-        let (connected, accepted) = meet(myself(1, 7, b"key"), myself(2, 7, b"other"), 2).await;
+    async fn rejects_wrong_key_wrong_cluster_and_unknown_replica() {
+        let (connected, accepted) = handshake(myself(1, 7, b"key"), myself(2, 7, b"other"), 2).await;
         assert!(matches!(connected, Err(HandshakeError::Key)) && accepted.is_err());
-        let (connected, accepted) = meet(myself(1, 7, b"key"), myself(2, 8, b"key"), 2).await;
+        let (connected, accepted) = handshake(myself(1, 7, b"key"), myself(2, 8, b"key"), 2).await;
         assert!(matches!(connected, Err(HandshakeError::Refused(_))));
         assert!(matches!(accepted, Err(HandshakeError::Cluster { .. })));
-        let (_, accepted) = meet(myself(9, 7, b"key"), myself(2, 7, b"key"), 2).await;
+        let (_, accepted) = handshake(myself(9, 7, b"key"), myself(2, 7, b"key"), 2).await;
         assert!(matches!(accepted, Err(HandshakeError::Unexpected(ReplicaId(9)))));
-        let (connected, _) = meet(myself(1, 7, b"key"), myself(2, 7, b"key"), 3).await;
+        let (connected, _) = handshake(myself(1, 7, b"key"), myself(2, 7, b"key"), 3).await;
         assert!(matches!(connected, Err(HandshakeError::Unexpected(ReplicaId(2)))));
     }
 
     #[tokio::test]
-    async fn an_http_client_is_refused() {
+    async fn rejects_http_client() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let accepting = async {

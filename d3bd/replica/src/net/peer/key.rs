@@ -1,30 +1,31 @@
-//! The secret with which replicas authenticate each other.
+//! The shared secret that replicas use to authenticate each other.
 
 use crate::net::tls::Certificates;
 
 /// The minimum key length, in bytes.
 const BYTES_MIN: usize = 16;
 
-/// A cluster key. No constructor returns an empty one.
+/// A cluster key. Never empty.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey(Vec<u8>);
 
-/// A key is too short to be a secret.
+/// The key is too short to be secure.
 #[derive(Debug, thiserror::Error)]
-#[error("must hold at least {BYTES_MIN} bytes; `head -c 32 /dev/urandom | base64` makes a good one")]
+#[error("must contain at least {BYTES_MIN} bytes; generate one with `head -c 32 /dev/urandom | base64`")]
 pub struct KeyTooShort;
 
 impl ClusterKey {
     /// Parses the contents of a key file, ignoring surrounding whitespace.
     ///
     /// # Errors
-    /// The key has fewer than 16 bytes.
+    ///
+    /// Fails if the key is shorter than 16 bytes.
     pub fn parse(contents: &[u8]) -> Result<ClusterKey, KeyTooShort> {
         let key = contents.trim_ascii();
         if key.len() < BYTES_MIN { Err(KeyTooShort) } else { Ok(ClusterKey(key.to_vec())) }
     }
 
-    /// A key that no other process knows.
+    /// Generates a random key, which no other process shares.
     pub(crate) fn random() -> std::io::Result<ClusterKey> {
         let mut key = vec![0; 32];
         getrandom::fill(&mut key).map_err(|error| std::io::Error::other(error.to_string()))?;

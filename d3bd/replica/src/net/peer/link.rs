@@ -1,4 +1,4 @@
-//! The outgoing connection to one peer, which carries this replica's messages.
+//! The outgoing message connection to one peer.
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,21 +13,21 @@ use tokio::sync::mpsc;
 use tokio_util::either::Either;
 
 use super::handshake::{ConnectionPurpose, HandshakeError};
-use super::rejections::Who;
-use super::{FrameSink, LineEnd, NetworkState, PeerEvent, PeerStream};
+use super::rejections::Subject;
+use super::{FrameSink, NetworkState, PeerEvent, PeerStream, WriteMode};
 
-/// How many messages, and about how many bytes of them, are copied into one write. Much more may wait for a peer that
-/// was away, and must not be copied as a whole.
-const WRITTEN_AT_ONCE: usize = 1_024;
-const WRITTEN_BYTES: usize = 1 << 20;
-/// A peer that takes not a single byte for this long is disconnected.
+/// Maximum number of messages, and approximate number of bytes, per write. The backlog for a peer that was unreachable
+/// can be much larger and must not be copied all at once.
+const BATCH_MESSAGES_MAX: usize = 1_024;
+const BATCH_BYTES: usize = 1 << 20;
+/// A peer that accepts no data for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Back-off between attempts to connect: the first pause, and the longest. The longest is short, because nothing tells
-/// us when the peer is back, and an attempt costs only a few packets.
+/// Initial and maximum reconnect backoff. The maximum is short because there is no signal when the peer comes back, and
+/// an attempt costs only a few packets.
 const RECONNECT_MIN: Duration = Duration::from_millis(25);
 const RECONNECT_MAX: Duration = Duration::from_millis(250);
 
-/// The receiving end of the queue of one peer.
+/// The receiving end of a peer's send queue.
 pub(super) struct QueueReceiver {
     pub(super) waiting: mpsc::UnboundedReceiver<Vec<u8>>,
     pub(super) bytes: Arc<AtomicUsize>,
@@ -35,9 +35,9 @@ pub(super) struct QueueReceiver {
 }
 
 impl QueueReceiver {
-    /// Tells senders how to write to the new connection, or with `None` that there is none.
-    fn open(&self, connection: Option<LineEnd>) {
-        self.line.lock().expect("no panic while held").connection = connection;
+    /// Publishes the new connection to senders, or `None` when disconnected.
+    fn open(&self, connection: Option<WriteMode>) {
+        self.line.lock().expect("mutex poisoned").connection = connection;
     }
 
     fn drain(&mut self) {
@@ -47,14 +47,15 @@ impl QueueReceiver {
     }
 }
 
-/// Keeps a connection to one peer, and writes to it what is in the queue.
+/// Maintains a connection to one peer and writes queued frames to it.
 pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, address: String, mut end: QueueReceiver) {
     let mut pause = RECONNECT_MIN;
     loop {
         let connected = shared.connect(to, ConnectionPurpose::Messages).await;
-        // A new link may have taken the place of this one. And after a refused version, the next attempt tells more.
+        // Do not report if this link has been replaced, or after a version mismatch, where the next attempt is more
+        // informative.
         if !end.waiting.is_closed() && !matches!(connected, Err(HandshakeError::Version { .. })) {
-            // The other side may have chosen the text, which reaches terminals.
+            // The text may be peer-controlled and ends up on terminals.
             let failure = connected.as_ref().err().map(|error| error.to_string().replace(char::is_control, " "));
             (shared.events)(PeerEvent::Dialed { peer: to, address: address.clone(), failure });
         }
@@ -62,20 +63,20 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
             Ok(stream) => {
                 tracing::debug!(peer = %to, "connected");
                 pause = RECONNECT_MIN;
-                // Messages that waited for a connection are stale. The driver repeats what is still needed.
+                // Messages queued while disconnected are stale. The driver resends what is still needed.
                 end.drain();
                 if !write_all(stream, &mut end).await {
                     return;
                 }
                 tracing::debug!(peer = %to, "disconnected");
-                // The peer's process may be replaced by one of another version.
+                // The peer may restart with a different version.
                 shared.forget_version(to);
                 (shared.events)(PeerEvent::Reset { replica: to });
             }
             Err(error) => {
                 match &error {
                     HandshakeError::Frame(error) => tracing::debug!(peer = %to, %error, "cannot connect"),
-                    error => shared.complain(Who::Replica(to), None, error),
+                    error => shared.warn(Subject::Replica(to), None, error),
                 }
                 if !error.is_silence() {
                     (shared.events)(PeerEvent::Reset { replica: to });
@@ -94,36 +95,35 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
     }
 }
 
-/// A random time between half of the pause and all of it, so that replicas that lost a peer together do not all dial it
-/// at the same moment.
+/// Returns a random duration between `pause / 2` and `pause`, so that replicas do not all redial a lost peer at once.
 fn jittered(pause: Duration) -> Duration {
-    let mut chance = [0];
-    // Without randomness, the longest.
-    let part = getrandom::fill(&mut chance).map_or(u32::from(u8::MAX), |()| u32::from(chance[0]));
+    let mut random = [0];
+    // Fall back to the full pause.
+    let part = getrandom::fill(&mut random).map_or(u32::from(u8::MAX), |()| u32::from(random[0]));
     pause / 2 + pause / 2 * part / u32::from(u8::MAX)
 }
 
-/// Writes until the connection ends. False if the link was closed, so that there is nothing left to write.
+/// Writes until the connection ends. Returns `false` if the link itself was closed.
 async fn write_all(stream: PeerStream, end: &mut QueueReceiver) -> bool {
     let is_open = match stream {
         Either::Left(stream) => {
             let (incoming, outgoing) = stream.into_split();
             let outgoing = Arc::new(outgoing);
-            end.open(Some(LineEnd::Direct(Arc::clone(&outgoing))));
+            end.open(Some(WriteMode::Direct(Arc::clone(&outgoing))));
             let outgoing: Either<_, WriteHalf<TcpStream>> = Either::Left(outgoing);
-            write_what_waits(incoming, outgoing, end).await
+            write_queued(incoming, outgoing, end).await
         }
         Either::Right(stream) => {
             let (incoming, outgoing) = tokio::io::split(stream);
-            end.open(Some(LineEnd::Queue));
-            write_what_waits(incoming, Either::Right(outgoing), end).await
+            end.open(Some(WriteMode::Queue));
+            write_queued(incoming, Either::Right(outgoing), end).await
         }
     };
     end.open(None);
     is_open
 }
 
-async fn write_what_waits(
+async fn write_queued(
     mut incoming: impl AsyncRead + Unpin,
     mut outgoing: Either<Arc<OwnedWriteHalf>, impl AsyncWrite + Unpin>,
     end: &mut QueueReceiver,
@@ -133,19 +133,19 @@ async fn write_what_waits(
     loop {
         let mut nothing = [0; 1];
         tokio::select! {
-            count = end.waiting.recv_many(&mut frames, WRITTEN_AT_ONCE) => {
+            count = end.waiting.recv_many(&mut frames, BATCH_MESSAGES_MAX) => {
                 if count == 0 {
                     return false;
                 }
             }
-            // The peer never sends anything on this connection. A read ends as soon as its process dies.
+            // The peer never writes on this connection, so the read completes only when it disconnects.
             _ = incoming.read(&mut nothing) => return true,
         }
         let mut taken = frames.drain(..).peekable();
         while let Some(frame) = taken.next() {
             buffer.extend_from_slice(&frame);
             drop(frame);
-            if buffer.len() < WRITTEN_BYTES && taken.peek().is_some() {
+            if buffer.len() < BATCH_BYTES && taken.peek().is_some() {
                 continue;
             }
             let written = match &mut outgoing {
@@ -165,8 +165,8 @@ async fn write_what_waits(
     }
 }
 
-/// Writes everything, however long it takes, as long as the peer accepts some bytes within each [`WRITE_TIMEOUT`]. A
-/// bound for the whole would disconnect peers behind a slow network. False if the connection cannot be used any more.
+/// Writes all bytes, as long as the peer accepts some within each [`WRITE_TIMEOUT`]. An overall timeout would
+/// disconnect peers on slow networks. Returns `false` if the connection is no longer usable.
 async fn write_steadily(connection: &OwnedWriteHalf, mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         match tokio::time::timeout(WRITE_TIMEOUT, connection.writable()).await {
@@ -182,7 +182,7 @@ async fn write_steadily(connection: &OwnedWriteHalf, mut bytes: &[u8]) -> bool {
     true
 }
 
-/// The same for a connection with TLS.
+/// Like [`write_steadily`], for a TLS connection.
 async fn encrypt_steadily(connection: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         match tokio::time::timeout(WRITE_TIMEOUT, connection.write(bytes)).await {
@@ -190,7 +190,7 @@ async fn encrypt_steadily(connection: &mut (impl AsyncWrite + Unpin), mut bytes:
             Ok(_) | Err(_) => return false,
         }
     }
-    // What is encrypted and not sent yet is at most a few records.
+    // At most a few TLS records remain buffered.
     matches!(tokio::time::timeout(WRITE_TIMEOUT, connection.flush()).await, Ok(Ok(())))
 }
 
@@ -199,19 +199,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_peer_stays_connected_and_a_closed_connection_is_noticed() {
+    async fn tolerates_slow_peer_and_detects_closed_connection() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let here = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut there = listener.accept().await.unwrap().0;
-        // More than the buffers of the kernel hold.
+        // Larger than the kernel's socket buffers.
         let bytes = vec![7; 32 << 20];
         let length = bytes.len();
         let slow = async move {
-            let mut heard = 0;
-            let mut piece = vec![0; 100_000];
-            while heard < length {
+            let mut received = 0;
+            let mut chunk = vec![0; 100_000];
+            while received < length {
                 tokio::task::yield_now().await;
-                heard += there.read(&mut piece).await.unwrap();
+                received += there.read(&mut chunk).await.unwrap();
             }
             drop(there);
         };

@@ -1,8 +1,8 @@
-//! The transport between replicas: messages, which may be lost, and streams on which blobs are fetched.
+//! The peer transport: best-effort messages, and streams for fetching blobs.
 //!
-//! Each replica opens one connection to every other replica and sends its messages on it. It receives messages on the
-//! connections that the others open. A connection begins with a handshake in which both sides prove that they know the
-//! cluster's key. With certificates, TLS carries all of that.
+//! Each replica opens one connection to every other replica for sending messages, and receives on the connections that
+//! the others open. Every connection starts with a handshake that authenticates both sides with the cluster key. If
+//! certificates are configured, all traffic runs over TLS.
 
 mod frame;
 mod handshake;
@@ -32,109 +32,113 @@ use crate::net::handshakes::Handshakes;
 use crate::net::tls::Certificates;
 use crate::storage::log::Durable;
 use frame::FrameVersion;
-use handshake::{ConnectionPurpose, HandshakeError, Myself, VerifiedPeer};
+use handshake::{ConnectionPurpose, HandshakeError, LocalIdentity, VerifiedPeer};
 pub use key::{ClusterKey, KeyTooShort};
-use rejections::{RecentWarnings, Who};
+use rejections::{RecentWarnings, Subject};
 
-/// The newest version of the protocol between replicas. Two replicas speak the newest one that both know. Since
-/// version 2, messages have checksums.
+/// The highest supported peer protocol version. Two replicas use the highest version that both support. Version 2 added
+/// message checksums.
 pub(crate) const VERSION: u8 = 2;
-/// How many bytes may wait for one peer. Further messages are lost.
+/// Maximum number of bytes queued for one peer. Further messages are dropped.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// A connection is closed when sent bytes stay unacknowledged for this long; the kernel measures it. Outgoing
-/// connections for messages use [`Patience::silence`] instead.
+/// The kernel closes a connection whose sent data stays unacknowledged for this long. Outgoing message connections use
+/// [`Timeouts::silence`] instead.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(30);
 /// A larger buffer is freed after use.
-const LINE_BYTES_KEPT: usize = 1 << 20;
-/// How many connections from peers may be open beside those for messages.
+const BUFFER_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of incoming peer connections, excluding message connections.
 const ACCEPTED_MAX: usize = 1_024;
-/// How many connections may be open whose handshake is not finished.
+/// Maximum number of pending handshakes.
 const HANDSHAKES_MAX: usize = 64;
 
-/// Settings of the transport.
+/// Transport configuration.
 pub struct PeerConfig {
     pub replica: ReplicaId,
-    /// The newest version of the protocol that this replica speaks: [`VERSION`], except in tests of updates.
+    /// The highest protocol version to use. Always [`VERSION`], except in upgrade tests.
     pub version: u8,
-    /// The listener for peers; non-blocking.
+    /// A non-blocking listener for peer connections.
     pub listener: TcpListener,
-    /// The peer address of every replica of the cluster. The own one is ignored.
+    /// The peer address of every replica. This replica's own entry is ignored.
     pub peers: BTreeMap<ReplicaId, String>,
     /// The secret that all replicas of the cluster share.
     pub key: ClusterKey,
     /// `None` for plain TCP.
     pub tls: Option<Arc<Certificates>>,
-    /// The address at which this replica serves HTTP. The handshake tells it to the peers.
+    /// This replica's HTTP address, advertised to peers in the handshake.
     pub http_address: String,
-    /// The id of the cluster; `None` until this replica knows it.
+    /// The cluster ID, or `None` until it is known.
     pub cluster: watch::Receiver<Option<ClusterId>>,
-    pub patience: Patience,
+    pub timeouts: Timeouts,
     /// Serves the streams on which peers fetch blobs.
     pub on_stream: OnStream,
-    /// Takes the streams on which peers pass requests of their clients on.
+    /// Receives the streams on which peers relay client requests.
     pub relays: mpsc::Sender<PeerStream>,
 }
 
-/// How long a connection to a silent peer is kept before it is replaced.
+/// Timeouts after which a connection to an unresponsive peer is replaced.
 ///
-/// TCP doubles the time between retransmissions. After a network failure, an old connection would therefore stay silent
-/// for as long again as the failure lasted, and an attempt to connect for seconds. A new connection works at once.
+/// TCP retransmits with exponential backoff, so after a network outage an old connection can stay silent for as long
+/// again as the outage lasted, and a connection attempt for seconds. A new connection works immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
-    /// How long the peer's machine may take to accept a connection.
+pub struct Timeouts {
+    /// Connect timeout.
     pub dial: Duration,
-    /// How long the peer's machine may take to acknowledge a message.
+    /// Timeout for the peer's TCP stack to acknowledge sent data.
     pub silence: Duration,
 }
 
-impl Patience {
-    /// Values that suit an election timeout: a network that is slower than that cannot keep a leader anyway.
+impl Timeouts {
+    /// Derives timeouts from the election timeout. A network slower than that cannot sustain a leader anyway.
     #[must_use]
-    pub fn for_elections(timeout: Duration) -> Patience {
+    pub fn for_elections(timeout: Duration) -> Timeouts {
         let between = |least: u64, most: u64, duration: Duration| {
             duration.clamp(Duration::from_millis(least), Duration::from_millis(most))
         };
-        // The lower bounds allow for packets that get lost on a good network: TCP needs a moment to send them again.
-        Patience { dial: between(500, 3_000, timeout), silence: between(1_000, 30_000, timeout * 3) }
+        // The lower bounds leave time for TCP to retransmit the occasional lost packet.
+        Timeouts { dial: between(500, 3_000, timeout), silence: between(1_000, 30_000, timeout * 3) }
     }
 }
 
-/// What the transport tells the replica.
+/// An event from the transport.
 #[derive(Debug)]
 pub enum PeerEvent {
     Message {
         from: ReplicaId,
         message: PeerMessage,
     },
-    /// A connection from or to the peer ended or was refused, so the peer's process may be dead. Silence alone does not
-    /// cause this event: the driver has timeouts for that.
+    /// A connection to or from the peer was closed or refused, so its process may be down. Silence alone does not
+    /// trigger this event; the driver has its own timeouts.
     Reset {
         replica: ReplicaId,
     },
-    /// An attempt to open the connection for messages to the peer has ended.
+    /// An attempt to open the message connection to the peer has finished.
     Dialed {
         peer: ReplicaId,
         address: String,
-        /// Why it failed; `None` if it succeeded.
+        /// The error, or `None` on success.
         failure: Option<String>,
     },
     /// A peer reports that this replica was removed from the cluster.
     Removed,
 }
 
-/// A connection between replicas: plain TCP on the left, or TLS on the right.
+/// A peer connection: plain TCP (`Left`) or TLS (`Right`).
 pub type PeerStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// Serves a stream on which a peer fetches blobs, until the stream ends.
 pub type OnStream = Arc<dyn Fn(PeerStream) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// What takes the streams of peers that are not for messages.
-type Takers = (OnStream, mpsc::Sender<PeerStream>);
+/// Handlers for incoming streams that do not carry messages.
+#[derive(Clone)]
+struct StreamHandlers {
+    on_stream: OnStream,
+    relays: mpsc::Sender<PeerStream>,
+}
 
-/// Handles an event. It must not block.
+/// An event callback. Must not block.
 pub type OnEvent = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
-/// The handle to the transport; clones share it.
+/// A cloneable handle to the transport.
 #[derive(Clone)]
 pub struct PeerNetwork {
     shared: Arc<NetworkState>,
@@ -147,30 +151,29 @@ struct NetworkState {
     tls: Option<Arc<Certificates>>,
     http_address: String,
     cluster: watch::Receiver<Option<ClusterId>>,
-    patience: Patience,
-    /// The links to all other members, and to the replicas that were named at the start.
+    timeouts: Timeouts,
+    /// Links to all other members, and to the replicas configured at startup.
     outgoing: Mutex<BTreeMap<ReplicaId, Arc<Outgoing>>>,
     runtime: tokio::runtime::Handle,
     https: Mutex<BTreeMap<ReplicaId, String>>,
-    /// How many connections for messages each peer has opened. The peer uses only the latest one.
-    heard_on: Mutex<BTreeMap<ReplicaId, u64>>,
-    /// The newest chosen configuration that this replica knows.
+    /// Number of message connections that each peer has opened. A peer uses only its latest one.
+    incoming_counts: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// The latest known chosen configuration.
     configuration: watch::Sender<Option<Configuration>>,
-    complaints: Mutex<RecentWarnings>,
+    warnings: Mutex<RecentWarnings>,
     events: OnEvent,
 }
 
 /// The link to one peer.
 struct Outgoing {
     address: String,
-    /// The version of the protocol in which this replica speaks to the peer. What only newer versions know must not be sent.
+    /// The protocol version in use with this peer. Features of newer versions must not be sent.
     version: AtomicU8,
     queue: mpsc::UnboundedSender<Vec<u8>>,
-    /// The bytes that are in the queue, or were taken from it and are not written yet.
+    /// Number of bytes queued, or dequeued but not yet written.
     bytes: Arc<AtomicUsize>,
     line: Arc<Mutex<FrameSink>>,
-    /// Notified when the peer has connected to this replica. Attempts to connect to it then stop waiting, because it is
-    /// reachable.
+    /// Notified when the peer connects to this replica, which proves it reachable and cuts the reconnect backoff short.
     came: Notify,
 }
 
@@ -179,32 +182,32 @@ struct Outgoing {
 struct FrameSink {
     /// Frames that the next flush writes in one call.
     frames: Vec<u8>,
-    connection: Option<LineEnd>,
+    connection: Option<WriteMode>,
 }
 
-/// How frames get into a connection.
-enum LineEnd {
-    /// Senders write to it directly, which saves waking the link's task.
+/// How frames are written to a connection.
+enum WriteMode {
+    /// Senders write directly, which avoids waking the link's task.
     Direct(Arc<OwnedWriteHalf>),
-    /// The link's task writes everything, because only one task can encrypt.
+    /// All writes go through the link's task, which owns the TLS session.
     Queue,
 }
 
 impl FrameSink {
     fn direct(&self) -> Option<&OwnedWriteHalf> {
         match &self.connection {
-            Some(LineEnd::Direct(connection)) => Some(connection),
-            Some(LineEnd::Queue) | None => None,
+            Some(WriteMode::Direct(connection)) => Some(connection),
+            Some(WriteMode::Queue) | None => None,
         }
     }
 }
 
 impl Outgoing {
     fn line(&self) -> MutexGuard<'_, FrameSink> {
-        self.line.lock().expect("no panic while held")
+        self.line.lock().expect("mutex poisoned")
     }
 
-    /// Writes the collected frames as far as the connection accepts them now. The rest goes into the queue.
+    /// Writes as much of the buffered frames as possible without blocking, and queues the rest.
     fn flush(&self) {
         let mut line = self.line();
         if line.frames.is_empty() {
@@ -213,10 +216,10 @@ impl Outgoing {
         let mut frames = std::mem::take(&mut line.frames);
         // Frames in the queue were sent earlier, so they go first.
         let direct = line.direct().filter(|_| self.bytes.load(Ordering::Acquire) == 0);
-        // An error counts as nothing written. The link's task notices it too and replaces the connection.
+        // Treat an error as a zero-length write. The link's task will also see it and reconnect.
         let written = direct.and_then(|connection| connection.try_write(&frames).ok()).unwrap_or(0);
         if written == frames.len() {
-            if frames.capacity() <= LINE_BYTES_KEPT {
+            if frames.capacity() <= BUFFER_BYTES_MAX {
                 frames.clear();
                 line.frames = frames;
             }
@@ -231,9 +234,9 @@ impl Outgoing {
     }
 }
 
-/// Starts to accept connections and to connect to the peers.
+/// Starts accepting connections and dialing the peers.
 pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
-    let PeerConfig { replica, version, listener, peers, key, tls, http_address, cluster, patience, on_stream, relays } =
+    let PeerConfig { replica, version, listener, peers, key, tls, http_address, cluster, timeouts, on_stream, relays } =
         config;
     let shared = Arc::new(NetworkState {
         replica,
@@ -242,25 +245,25 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         tls,
         http_address,
         cluster,
-        patience,
+        timeouts,
         outgoing: Mutex::default(),
         runtime: runtime.clone(),
         https: Mutex::default(),
-        heard_on: Mutex::default(),
+        incoming_counts: Mutex::default(),
         configuration: watch::Sender::new(None),
-        complaints: Mutex::default(),
+        warnings: Mutex::default(),
         events,
     });
-    runtime.spawn(accept_all(Arc::clone(&shared), listener, (on_stream, relays)));
+    runtime.spawn(accept_all(Arc::clone(&shared), listener, StreamHandlers { on_stream, relays }));
     let transport = PeerNetwork { shared };
     transport.connect_with(&peers);
     transport
 }
 
 impl PeerNetwork {
-    /// Sets the other replicas of the cluster. Links to new ones are opened, and links to all others are closed.
+    /// Sets the list of peers, opening links to new ones and closing links to any not listed.
     pub fn connect_with(&self, peers: &BTreeMap<ReplicaId, String>) {
-        let mut outgoing = self.shared.outgoing.lock().expect("no panic while held");
+        let mut outgoing = self.shared.outgoing.lock().expect("mutex poisoned");
         // Dropping the queue ends the link's task.
         outgoing.retain(|id, link| peers.get(id) == Some(&link.address));
         for (id, address) in peers.iter().filter(|(id, _)| **id != self.shared.replica) {
@@ -288,7 +291,8 @@ impl PeerNetwork {
         self.shared.configuration.send_replace(Some(configuration));
     }
 
-    /// Sends a message with the next [`PeerNetwork::flush`]. The message is lost if the peer is not connected, or its queue is full.
+    /// Buffers a message until the next [`PeerNetwork::flush`]. The message is dropped if the peer is disconnected or
+    /// its queue is full.
     pub fn send(&self, to: ReplicaId, message: &PeerMessage) {
         let Some(outgoing) = self.shared.link(to) else { return };
         let mut line = outgoing.line();
@@ -306,7 +310,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends messages which say that something is on disk. The caller must have the proof of that.
+    /// Sends messages that depend on a durable log write. `_proof` shows that the write has completed.
     pub fn send_dependent(&self, _proof: &Durable, messages: Vec<(ReplicaId, PeerMessage)>) {
         for (to, message) in messages {
             self.send(to, &message);
@@ -315,29 +319,31 @@ impl PeerNetwork {
 
     /// Writes all messages that were sent since the last flush.
     pub fn flush(&self) {
-        for link in self.shared.outgoing.lock().expect("no panic while held").values() {
+        for link in self.shared.outgoing.lock().expect("mutex poisoned").values() {
             link.flush();
         }
     }
 
-    /// The address at which a peer serves HTTP, as it said in its latest handshake.
+    /// Returns the HTTP address that a peer advertised in its latest handshake.
     #[must_use]
     pub fn http_of(&self, replica: ReplicaId) -> Option<String> {
-        self.shared.https.lock().expect("no panic while held").get(&replica).cloned()
+        self.shared.https.lock().expect("mutex poisoned").get(&replica).cloned()
     }
 
-    /// Opens a stream on which the peer serves its blobs by HTTP.
+    /// Opens a stream on which the peer serves blobs over HTTP.
     ///
     /// # Errors
-    /// The peer cannot be reached, or the handshake fails.
+    ///
+    /// Fails if the peer is unreachable or the handshake fails.
     pub async fn open_stream(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
         self.shared.connect(to, ConnectionPurpose::Http).await.map_err(|error| std::io::Error::other(error.to_string()))
     }
 
-    /// Opens a stream on which the peer answers requests of this replica's clients.
+    /// Opens a stream for relaying client requests to the peer.
     ///
     /// # Errors
-    /// The peer cannot be reached, or the handshake fails.
+    ///
+    /// Fails if the peer is unreachable or the handshake fails.
     pub async fn open_relay(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
         self.shared
             .connect(to, ConnectionPurpose::Relay)
@@ -347,8 +353,8 @@ impl PeerNetwork {
 }
 
 impl NetworkState {
-    fn myself(&self) -> Myself {
-        Myself {
+    fn myself(&self) -> LocalIdentity {
+        LocalIdentity {
             replica: self.replica,
             version: self.version,
             cluster: *self.cluster.borrow(),
@@ -359,16 +365,16 @@ impl NetworkState {
 
     async fn connect(&self, to: ReplicaId, purpose: ConnectionPurpose) -> Result<PeerStream, HandshakeError> {
         let link = self.link(to).ok_or(HandshakeError::Unexpected(to))?;
-        let Patience { dial, silence } = self.patience;
+        let Timeouts { dial, silence } = self.timeouts;
         let stream = loop {
             tokio::select! {
-                // If both are ready, the new connection is used.
+                // If both are ready, prefer the established connection.
                 biased;
                 stream = tokio::time::timeout(dial, TcpStream::connect(&link.address)) => {
                     break stream.map_err(|_| HandshakeError::Silent)??;
                 }
-                // The peer has just connected to this replica, so it is reachable. The packets of this attempt were
-                // probably lost, and TCP would send them again only after a pause.
+                // The peer just connected to this replica, so it is reachable. This attempt's packets were probably
+                // lost; redial instead of waiting for TCP to retransmit.
                 () = self.came(to) => {}
             }
         };
@@ -384,35 +390,35 @@ impl NetworkState {
         };
         let version = link.version.load(Ordering::Relaxed);
         let myself = self.myself();
-        let met = handshake::connect(&mut stream, &myself, version, purpose, to, silence * 2).await;
-        if let Err(HandshakeError::Version { theirs, .. }) = &met {
-            // The next attempt uses a version that both know.
+        let result = handshake::connect(&mut stream, &myself, version, purpose, to, silence * 2).await;
+        if let Err(HandshakeError::Version { theirs, .. }) = &result {
+            // Use a mutually supported version for the next attempt.
             link.version.store(self.version.min(*theirs), Ordering::Relaxed);
         }
-        let peer = met?;
+        let peer = result?;
         // A replica without a cluster is joining, and may still change its ID.
         if peer.dialer_removed && myself.cluster.is_some() {
             (self.events)(PeerEvent::Removed);
         }
-        self.https.lock().expect("no panic while held").insert(peer.replica, peer.http);
+        self.https.lock().expect("mutex poisoned").insert(peer.replica, peer.http);
         Ok(stream)
     }
 
-    /// Notes the HTTP address of a replica that has connected to this one. Two new replicas may claim the same id for a
-    /// moment, so what this replica has found at the address of a member counts more.
+    /// Records the HTTP address advertised by an incoming connection. Two new replicas may briefly claim the same ID,
+    /// so an address learned by dialing a member takes precedence.
     fn note_claimed_address(&self, replica: ReplicaId, http: String) {
         let is_member = self.link(replica).is_some();
-        let mut addresses = self.https.lock().expect("no panic while held");
+        let mut addresses = self.https.lock().expect("mutex poisoned");
         if !is_member || !addresses.contains_key(&replica) {
             addresses.insert(replica, http);
         }
     }
 
     fn link(&self, to: ReplicaId) -> Option<Arc<Outgoing>> {
-        self.outgoing.lock().expect("no panic while held").get(&to).cloned()
+        self.outgoing.lock().expect("mutex poisoned").get(&to).cloned()
     }
 
-    /// The next connection to a peer begins with the newest version.
+    /// Resets the negotiated version, so that the next connection tries the highest one first.
     fn forget_version(&self, peer: ReplicaId) {
         if let Some(link) = self.link(peer) {
             link.version.store(self.version, Ordering::Relaxed);
@@ -427,33 +433,32 @@ impl NetworkState {
         }
     }
 
-    /// Counts a new connection for messages, and returns its number.
+    /// Registers a new incoming message connection and returns its sequence number.
     fn count_connection(&self, of: ReplicaId) -> u64 {
-        let mut counts = self.heard_on.lock().expect("no panic while held");
+        let mut counts = self.incoming_counts.lock().expect("mutex poisoned");
         let count = counts.entry(of).or_default();
         *count += 1;
         *count
     }
 
-    fn complain(&self, who: Who, address: Option<SocketAddr>, error: &HandshakeError) {
-        self.complaints.lock().expect("no panic while held").complain(who, address, error);
+    fn warn(&self, subject: Subject, address: Option<SocketAddr>, error: &HandshakeError) {
+        self.warnings.lock().expect("mutex poisoned").warn(subject, address, error);
     }
 }
 
-/// Sets up a socket so that messages leave at once, and the connection ends if the peer's machine is gone or accepts
-/// nothing.
+/// Disables Nagle's algorithm, and enables keepalives and timeouts to detect a dead or stuck peer.
 fn prepare(stream: &TcpStream, unacknowledged_max: Duration) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;
     sockopt::set_tcp_keepcnt(stream, 3)?;
-    give_up_after(stream, unacknowledged_max)
+    set_user_timeout(stream, unacknowledged_max)
 }
 
-/// Ends a connection when sent bytes stay unacknowledged for this long. Only Linux has this option. Elsewhere the
-/// connection ends when no more bytes can be written.
-fn give_up_after(stream: &TcpStream, unacknowledged: Duration) -> std::io::Result<()> {
+/// Sets `TCP_USER_TIMEOUT`, which closes a connection whose data stays unacknowledged. The option is Linux-only;
+/// elsewhere, the write timeout closes the connection.
+fn set_user_timeout(stream: &TcpStream, unacknowledged: Duration) -> std::io::Result<()> {
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, u32::try_from(unacknowledged.as_millis()).unwrap_or(u32::MAX))?;
     #[cfg(not(target_os = "linux"))]
@@ -461,44 +466,44 @@ fn give_up_after(stream: &TcpStream, unacknowledged: Duration) -> std::io::Resul
     Ok(())
 }
 
-async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, takers: Takers) {
+async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, handlers: StreamHandlers) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, "cannot listen for connections from peers"),
+        Err(error) => return tracing::error!(%error, "cannot listen for peer connections"),
     };
-    let places = Arc::new(Semaphore::new(ACCEPTED_MAX));
+    let permits = Arc::new(Semaphore::new(ACCEPTED_MAX));
     let mut handshakes = Handshakes::new(HANDSHAKES_MAX);
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                if let Some(gone) = handshakes.make_room() {
-                    shared.complain(Who::Stranger(gone.ip()), Some(gone), &HandshakeError::GaveWay);
+                if let Some(gone) = handshakes.evict_if_full() {
+                    shared.warn(Subject::Unauthenticated(gone.ip()), Some(gone), &HandshakeError::Evicted);
                 }
                 let shared = Arc::clone(&shared);
-                let takers = takers.clone();
-                let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&places), takers));
+                let handlers = handlers.clone();
+                let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&permits), handlers));
                 handshakes.add(address, accepting.abort_handle());
             }
             Err(error) => {
-                // Probably there are no file descriptors left, so that other connections must close first.
-                shared.complain(Who::Anybody, None, &error.into());
+                // Probably out of file descriptors. Wait for other connections to close.
+                shared.warn(Subject::Unknown, None, &error.into());
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
     }
 }
 
-/// Runs the handshake, and starts a task for the connection if the other side is a replica.
+/// Performs the handshake and, if it succeeds, spawns a task for the connection.
 async fn accept_one(
     shared: Arc<NetworkState>,
     stream: TcpStream,
     address: SocketAddr,
-    places: Arc<Semaphore>,
-    takers: Takers,
+    permits: Arc<Semaphore>,
+    handlers: StreamHandlers,
 ) {
-    let stranger = Who::Stranger(address.ip());
+    let remote = Subject::Unauthenticated(address.ip());
     if let Err(error) = prepare(&stream, UNACKNOWLEDGED_MAX) {
-        return shared.complain(stranger, Some(address), &error.into());
+        return shared.warn(remote, Some(address), &error.into());
     }
     let secured = match &shared.tls {
         None => Ok(Either::Left(stream)),
@@ -509,10 +514,10 @@ async fn accept_one(
     };
     let mut stream = match secured {
         Ok(stream) => stream,
-        Err(error) => return shared.complain(stranger, Some(address), &error),
+        Err(error) => return shared.warn(remote, Some(address), &error),
     };
-    // Members that this replica does not know yet may connect, and so may replicas that are joining and have no
-    // cluster. The driver decides what their messages may do.
+    // Admit members that this replica has not learned about yet, and joining replicas that have no cluster. The driver
+    // decides which of their messages to honor.
     let ours = *shared.cluster.borrow();
     let expected = |id: ReplicaId, theirs: Option<ClusterId>| {
         id != shared.replica
@@ -521,37 +526,37 @@ async fn accept_one(
     let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
     let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed).await {
         Ok(known) => known,
-        Err(error) => return shared.complain(stranger, Some(address), &error),
+        Err(error) => return shared.warn(remote, Some(address), &error),
     };
-    let who = Who::Replica(peer.replica);
-    let place = match purpose {
-        // What clients ask for must not keep replicas from agreeing.
+    let subject = Subject::Replica(peer.replica);
+    let permit = match purpose {
+        // Message connections are exempt from the limit, so that client load cannot block consensus.
         ConnectionPurpose::Messages => None,
-        ConnectionPurpose::Http | ConnectionPurpose::Relay => match places.try_acquire_owned() {
-            Ok(place) => Some(place),
-            Err(_) => return shared.complain(who, Some(address), &HandshakeError::Crowded),
+        ConnectionPurpose::Http | ConnectionPurpose::Relay => match permits.try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) => return shared.warn(subject, Some(address), &HandshakeError::TooManyConnections),
         },
     };
     tokio::spawn(async move {
-        if let Err(error) = serve_connection(&shared, stream, peer, purpose, &takers).await {
-            shared.complain(who, Some(address), &error);
+        if let Err(error) = serve_connection(&shared, stream, peer, purpose, &handlers).await {
+            shared.warn(subject, Some(address), &error);
         }
-        drop(place);
+        drop(permit);
     });
 }
 
-/// IDs are never reused, so an ID below `next_id` that is not a member's will never be one.
+/// IDs are never reused, so a non-member ID below `next_id` can never become a member.
 fn was_removed(configuration: Option<&Configuration>, id: ReplicaId) -> bool {
     configuration.is_some_and(|it| id < it.next_id && !it.members.contains_key(&id))
 }
 
-/// Receives a replica's messages, or serves it blobs, until the connection ends.
+/// Serves an authenticated connection until it closes.
 async fn serve_connection(
     shared: &NetworkState,
     stream: PeerStream,
     peer: VerifiedPeer,
     purpose: ConnectionPurpose,
-    (on_stream, relays): &Takers,
+    StreamHandlers { on_stream, relays }: &StreamHandlers,
 ) -> Result<(), HandshakeError> {
     shared.note_claimed_address(peer.replica, peer.http);
     match purpose {
@@ -559,7 +564,7 @@ async fn serve_connection(
             on_stream(stream).await;
             Ok(())
         }
-        // If too many wait, the peer finds this one closed, and asks another replica.
+        // If the queue is full, the stream is closed and the peer tries another replica.
         ConnectionPurpose::Relay => {
             let _ = relays.try_send(stream);
             Ok(())
@@ -580,12 +585,11 @@ async fn serve_connection(
             let result = tokio::select! {
                 biased;
                 result = receiving => result,
-                // The peer reconnects, and learns of its removal in the handshake.
+                // Close the connection, so that the peer reconnects and learns of its removal in the handshake.
                 _ = removed, if !peer.dialer_removed => Ok(()),
             };
-            // If the peer has a newer connection, it has replaced this one itself. The end of this one then says
-            // nothing about the peer.
-            if shared.heard_on.lock().expect("no panic while held").get(&peer.replica) == Some(&number) {
+            // If the peer has already opened a newer connection, the end of this one does not indicate a failure.
+            if shared.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
                 (shared.events)(PeerEvent::Reset { replica: peer.replica });
             }
             result
@@ -593,7 +597,7 @@ async fn serve_connection(
     }
 }
 
-/// Receives a peer's messages. The end of its connection is no error, but a malformed frame is.
+/// Receives a peer's messages. A closed connection is not an error, but a malformed frame is.
 async fn receive_messages(
     shared: &NetworkState,
     from: ReplicaId,

@@ -1,4 +1,4 @@
-//! The bucket that has the large media files, as one replica knows it. [`d3b_backup::media`] has the objects and their rules.
+//! A replica's view of the bucket for large media files. See [`d3b_backup::media`] for the object layout and rules.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -15,72 +15,73 @@ use super::BlobStore;
 use crate::error::io_error;
 use crate::settings::MediaSettings;
 
-/// Methods that return a [`ApiError`] wait for the store.
+/// The media bucket. Methods that can return an [`ApiError`] block on the store.
 #[derive(Debug)]
 pub(crate) struct MediaBucket {
     pub settings: MediaSettings,
-    /// The grace period of blobs. After this time a store is also trusted to have an object on its disks.
+    /// The blob grace period. An object of this age is also assumed to be durable in the store.
     pub grace: Duration,
     cluster: watch::Receiver<Option<ClusterId>>,
     known: Mutex<HashMap<Digest, KnownCopy>>,
-    /// Gets the result of the next sweep that begins.
+    /// Receives the result of the next sweep to start.
     census: Mutex<Option<mpsc::Sender<Census>>>,
-    /// How many bytes reads may still add to the cache.
-    pub cache_room: AtomicU64,
-    /// Held while a file is on its way into the cache.
+    /// Number of bytes that reads may still add to the cache.
+    pub cache_space: AtomicU64,
+    /// Held while a file is being downloaded into the cache.
     filling: Arc<tokio::sync::Mutex<()>>,
-    /// How many large files the bucket lacked at the end of the last round.
+    /// Number of large files missing from the bucket after the last round.
     pub absent: AtomicU64,
-    /// Why the last round has failed.
-    problem: Mutex<Option<String>>,
+    /// The error from the last round, if any.
+    last_error: Mutex<Option<String>>,
 }
 
-/// A copy that was seen in the bucket. No file is deleted on this knowledge alone.
+/// An object that has been seen in the bucket. This alone never justifies deleting a file.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownCopy {
     pub key: String,
     /// When this process first saw it.
     pub seen: Instant,
-    /// When a client last read the file here.
+    /// When a client last read the file through this replica.
     pub used: Option<SystemTime>,
 }
 
-/// What a sweep has found.
+/// The result of a sweep.
 #[derive(Debug)]
 pub(crate) struct Census {
-    /// The large files that rows name, with their sizes.
+    /// Large files referenced by rows, with their sizes.
     pub large: HashMap<Digest, u64>,
     /// The files of entries that a replica or a backup still needs.
     pub of_entries: HashSet<Digest>,
-    /// All files in use; `None` if a database could not be read.
+    /// All referenced files, or `None` if a database could not be read.
     pub referenced: Option<HashSet<Digest>>,
 }
 
 impl MediaBucket {
     pub fn new(settings: MediaSettings, grace: Duration, cluster: watch::Receiver<Option<ClusterId>>) -> MediaBucket {
-        let (known, census, cache_room, filling, absent, problem) = Default::default();
-        MediaBucket { settings, grace, cluster, known, census, cache_room, filling, absent, problem }
+        let (known, census, cache_space, filling, absent, last_error) = Default::default();
+        MediaBucket { settings, grace, cluster, known, census, cache_space, filling, absent, last_error }
     }
 
-    /// Whether a media file belongs into the bucket.
+    /// Returns whether a media file is large enough for the bucket.
     pub fn takes(&self, blob: &BlobReference) -> bool {
         blob.size >= self.settings.size_min
     }
 
     pub fn known(&self) -> MutexGuard<'_, HashMap<Digest, KnownCopy>> {
-        self.known.lock().expect("no panic while held")
+        self.known.lock().expect("mutex poisoned")
     }
 
-    pub fn problem(&self) -> MutexGuard<'_, Option<String>> {
-        self.problem.lock().expect("no panic while held")
+    pub fn last_error(&self) -> MutexGuard<'_, Option<String>> {
+        self.last_error.lock().expect("mutex poisoned")
     }
 
     pub fn census(&self) -> MutexGuard<'_, Option<mpsc::Sender<Census>>> {
-        self.census.lock().expect("no panic while held")
+        self.census.lock().expect("mutex poisoned")
     }
 
     pub fn folder(&self) -> Result<MediaFolder, ApiError> {
-        let cluster = self.cluster.borrow().ok_or_else(|| ApiError::new(Code::NotReady, "there is no cluster yet"))?;
+        let cluster =
+            self.cluster.borrow().ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not formed yet"))?;
         Ok(MediaFolder::new(self.settings.store.clone(), self.settings.cipher.clone(), &cluster.to_string()))
     }
 
@@ -90,25 +91,25 @@ impl MediaBucket {
         known.entry(blob.digest).or_insert(same.unwrap_or(KnownCopy { key, seen: Instant::now(), used: None })).clone()
     }
 
-    /// Asks the store for a whole copy without a tombstone.
-    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, ApiError> {
-        let found = self.folder()?.lasting(blob)?.map(|copy| self.note(blob, copy.key));
+    /// Looks for a complete copy without a tombstone.
+    pub fn live_copy(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, ApiError> {
+        let found = self.folder()?.live_copy(blob)?.map(|copy| self.note(blob, copy.key));
         if found.is_none() {
             self.known().remove(&blob.digest);
         }
         Ok(found)
     }
 
-    /// Whether the bucket has had a file for so long that this replica need not fetch it.
+    /// Returns whether the file has been in the bucket long enough that this replica need not fetch it.
     pub fn has_settled(&self, blob: &BlobReference) -> Result<bool, ApiError> {
         let before = now_ms().saturating_sub(self.grace.as_millis() as u64);
-        let copy = self.folder()?.lasting(blob)?.filter(|copy| copy.time_ms <= before);
+        let copy = self.folder()?.live_copy(blob)?.filter(|copy| copy.time_ms <= before);
         Ok(copy.map(|copy| self.note(blob, copy.key)).is_some())
     }
 
-    /// Makes sure that the bucket has a file of this disk.
+    /// Uploads a local file unless the bucket already has it.
     pub fn upload(&self, blob: &BlobReference, blobs: &BlobStore) -> Result<(), ApiError> {
-        if self.lasting(blob)?.is_none() {
+        if self.live_copy(blob)?.is_none() {
             self.folder()?.check_key()?;
             let mut file = blobs.open_file(&blob.digest).map_err(io_error)?;
             self.note(blob, self.folder()?.put(blob, &mut file, now_ms())?);
@@ -116,20 +117,21 @@ impl MediaBucket {
         Ok(())
     }
 
-    /// Begins to read a file from any copy; `None` if the store answers that it has none.
+    /// Opens a file from any of its copies. Returns `None` if the store reports that there is none.
     pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, ApiError> {
         let own = self.folder()?;
         let known = self.known().get(&blob.digest).cloned();
-        // Another replica may have replaced a damaged copy, which would only fail at its end.
+        // Skip the cached key for full reads: another replica may have replaced a corrupt copy, which would only fail
+        // at the end.
         let known = known.filter(|_| range != (0..blob.size));
         match known.map(|copy| own.open(&copy.key, blob, range.clone())) {
             Some(Err(ApiError { code: Code::NotFound | Code::DigestMismatch, .. })) | None => {}
             Some(opened) => return opened.map(Some),
         }
-        let mut copies = own.whole(&blob)?;
+        let mut copies = own.complete_copies(&blob)?;
         if copies.is_empty() {
             for other in own.others()? {
-                copies.extend(other.whole(&blob)?);
+                copies.extend(other.complete_copies(&blob)?);
             }
         }
         let mut opened = Ok(None);
@@ -142,10 +144,10 @@ impl MediaBucket {
         opened
     }
 
-    /// Copies a file to this disk. Returns false if the bucket does not have it.
+    /// Downloads a file to the local disk. Returns `false` if it is not in the bucket.
     pub fn download(&self, blob: BlobReference, blobs: &BlobStore) -> Result<bool, ApiError> {
         let Some(mut reader) = self.open(blob, 0..blob.size)? else { return Ok(false) };
-        let writer = blobs.room().and_then(|room| room.for_file(blob.size)).and_then(|()| blobs.writer(blob.size));
+        let writer = blobs.space().and_then(|space| space.for_file(blob.size)).and_then(|()| blobs.writer(blob.size));
         let mut writer = writer.map_err(io_error)?;
         while let Some(bytes) = Some(reader.next_bytes()?).filter(|bytes| !bytes.is_empty()) {
             writer.write(&bytes).map_err(io_error)?;
@@ -153,13 +155,13 @@ impl MediaBucket {
         writer.finish().map(|_| true).map_err(io_error)
     }
 
-    /// Copies a file to this disk in the background, if the cache has room and no other file is on its way.
+    /// Downloads a file in the background, if the cache has space and no other download is running.
     pub fn cache(self: Arc<Self>, blob: BlobReference, blobs: BlobStore) {
-        let take = |room: u64| room.checked_sub(blob.size);
-        if let Ok(place) = Arc::clone(&self.filling).try_lock_owned()
-            && self.cache_room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        let take = |space: u64| space.checked_sub(blob.size);
+        if let Ok(guard) = Arc::clone(&self.filling).try_lock_owned()
+            && self.cache_space.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
         {
-            drop(crate::tasks::blocking::on_own_thread(move || (self.download(blob, &blobs), place).0));
+            drop(crate::tasks::blocking::on_own_thread(move || (self.download(blob, &blobs), guard).0));
         }
     }
 }

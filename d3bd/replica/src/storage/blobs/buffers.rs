@@ -1,43 +1,40 @@
-//! A pool of buffers. Without it, every piece of a stream would need fresh memory to be mapped, faulted in and zeroed.
+//! A buffer pool. Without it, every chunk of a stream would need fresh memory to be mapped, faulted in and zeroed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-/// The buffers of one stream; clones share them. The pool grows to as many buffers as were ever in use at the same
-/// time.
+/// The buffer pool of one stream, shared by clones. It grows to the peak number of buffers in use.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Buffers {
     idle: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 impl Buffers {
-    /// Takes a buffer of this length. Its content is undefined.
+    /// Takes a buffer of `length` bytes with unspecified contents.
     pub(super) fn take(&self, length: usize) -> Buffer {
         let mut bytes = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
         if bytes.len() < length {
             bytes = vec![0; length];
         }
-        Buffer { bytes, length, home: self.clone() }
+        Buffer { bytes, length, pool: self.clone() }
     }
 }
 
-/// A buffer in use; it returns to the pool when it is dropped.
+/// A buffer that returns to its pool on drop.
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
     length: usize,
-    home: Buffers,
+    pool: Buffers,
 }
 
 impl Buffer {
-    /// The bytes to fill.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    pub(super) fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes[..self.length]
     }
 
-    /// The first `length` bytes, once they are filled. The buffer returns to the pool when the last clone of them is
-    /// dropped.
+    /// Converts the first `length` bytes into [`Bytes`]. The buffer returns to the pool when the last clone is dropped.
     pub(super) fn filled(mut self, length: usize) -> Bytes {
         self.length = length.min(self.length);
         Bytes::from_owner(self)
@@ -52,7 +49,7 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        self.home.idle.lock().unwrap_or_else(PoisonError::into_inner).push(std::mem::take(&mut self.bytes));
+        self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner).push(std::mem::take(&mut self.bytes));
     }
 }
 
@@ -61,18 +58,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_reused_when_its_last_clone_is_dropped() {
+    fn reuses_buffer_after_last_clone_is_dropped() {
         let buffers = Buffers::default();
         let mut buffer = buffers.take(3);
-        buffer.room().copy_from_slice(b"abc");
+        buffer.as_mut_slice().copy_from_slice(b"abc");
         let bytes = buffer.filled(2);
         let clone = bytes.clone();
-        let place = bytes.as_ptr();
+        let address = bytes.as_ptr();
         assert_eq!(bytes, b"ab"[..]);
         drop(bytes);
-        assert_ne!(buffers.take(3).as_ref().as_ptr(), place, "a clone still uses it");
+        assert_ne!(buffers.take(3).as_ref().as_ptr(), address, "a clone is still alive");
         assert_eq!(clone, b"ab"[..]);
         drop(clone);
-        assert_eq!(buffers.take(1).as_ref().as_ptr(), place);
+        assert_eq!(buffers.take(1).as_ref().as_ptr(), address);
     }
 }

@@ -1,5 +1,5 @@
-//! Checksums of the pieces of blobs. A digest can only verify a whole blob; these verify every piece before it is sent, also for a
-//! range. They are computed together with the digest, and cached in memory.
+//! Per-chunk checksums of blobs. A digest can only verify a whole blob, whereas these verify each chunk before it is
+//! sent, including for range requests. They are computed along with the digest and cached in memory.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -10,42 +10,41 @@ use d3b::{Digest, Hasher};
 use tokio::sync::OwnedMutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How many bytes are read and verified at once: enough to make the cost of system calls small, and few enough to stay in the CPU's
-/// caches.
-pub(super) const PIECE: usize = 256 << 10;
+/// Chunk size in bytes: large enough to amortize system calls, and small enough to stay in the CPU cache.
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The size of the cache in bytes, which covers up to 256 GiB of blobs.
 const CACHE_BYTES: usize = 8 << 20;
-/// About how many bytes a cache entry takes in addition to its checksums.
+/// Approximate overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// The checksum of each piece of a blob.
-pub(super) type PieceSums = Arc<[u64]>;
+/// The checksum of each chunk of a blob.
+pub(super) type ChunkSums = Arc<[u64]>;
 
-/// Computes the digest and the piece checksums of a blob.
+/// Computes a blob's digest and chunk checksums.
 #[derive(Debug, Default)]
-pub(super) struct PieceHasher {
+pub(super) struct ChunkHasher {
     hasher: Hasher,
     sums: Vec<u64>,
 }
 
-impl PieceHasher {
-    /// Hashes a whole file. `pace` is called with the number of bytes after each piece.
-    pub(super) fn of(file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<PieceHasher> {
-        let mut hasher = PieceHasher::default();
-        let mut piece = Vec::with_capacity(PIECE);
-        while file.take(PIECE as u64).read_to_end(&mut piece)? > 0 {
-            hasher.update(&piece);
-            pace(piece.len() as u64)?;
-            piece.clear();
+impl ChunkHasher {
+    /// Hashes a whole file, calling `pace` with the byte count after each chunk.
+    pub(super) fn of(file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<ChunkHasher> {
+        let mut hasher = ChunkHasher::default();
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        while file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
+            hasher.update(&chunk);
+            pace(chunk.len() as u64)?;
+            chunk.clear();
         }
         Ok(hasher)
     }
 
-    /// Only the last piece may be shorter than [`PIECE`].
-    pub(super) fn update(&mut self, piece: &[u8]) {
-        self.hasher.update(piece);
-        self.sums.push(xxh3_64(piece));
+    /// Only the last chunk may be shorter than [`CHUNK_BYTES`].
+    pub(super) fn update(&mut self, chunk: &[u8]) {
+        self.hasher.update(chunk);
+        self.sums.push(xxh3_64(chunk));
     }
 
     pub(super) fn length(&self) -> u64 {
@@ -53,16 +52,16 @@ impl PieceHasher {
     }
 }
 
-/// The piece checksums of recently verified blobs. They follow from the digest, so they never become stale.
+/// Chunk checksums of recently verified blobs. They are determined by the digest, so they never become stale.
 #[derive(Debug, Default)]
-pub(super) struct PieceCache {
+pub(super) struct ChunkCache {
     state: Mutex<CacheState>,
     hashing: [Arc<tokio::sync::Mutex<()>>; 32],
 }
 
 #[derive(Debug, Default)]
 struct CacheState {
-    sums: HashMap<Digest, PieceSums>,
+    sums: HashMap<Digest, ChunkSums>,
     oldest_first: VecDeque<Digest>,
     bytes: usize,
 }
@@ -71,21 +70,21 @@ fn entry_bytes(sums: &[u64]) -> usize {
     ENTRY_BYTES + size_of_val(sums)
 }
 
-impl PieceCache {
+impl ChunkCache {
     fn lock(&self) -> MutexGuard<'_, CacheState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn get(&self, digest: &Digest) -> Option<PieceSums> {
+    pub(super) fn get(&self, digest: &Digest) -> Option<ChunkSums> {
         self.lock().sums.get(digest).cloned()
     }
 
-    /// Caches and returns the checksums; `None` if the hashed bytes have another digest.
-    pub(super) fn verify(&self, digest: &Digest, hashed: PieceHasher) -> Option<PieceSums> {
+    /// Caches and returns the checksums, or returns `None` if the digest does not match.
+    pub(super) fn verify(&self, digest: &Digest, hashed: ChunkHasher) -> Option<ChunkSums> {
         if hashed.hasher.finish() != *digest {
             return None;
         }
-        let sums = PieceSums::from(hashed.sums);
+        let sums = ChunkSums::from(hashed.sums);
         let mut state = self.lock();
         if state.sums.insert(*digest, Arc::clone(&sums)).is_none() {
             state.oldest_first.push_back(*digest);
@@ -99,7 +98,7 @@ impl PieceCache {
         Some(sums)
     }
 
-    /// Held while a blob is hashed for a request, so that concurrent requests hash it once.
+    /// Returns a lock to hold while hashing a blob, so that concurrent requests hash it only once.
     pub(super) async fn lock_for_hashing(&self, digest: &Digest) -> OwnedMutexGuard<()> {
         Arc::clone(&self.hashing[usize::from(digest.0[0]) % self.hashing.len()]).lock_owned().await
     }
@@ -111,11 +110,11 @@ mod tests {
 
     #[test]
     fn memory_is_bounded() {
-        let cache = PieceCache::default();
+        let cache = ChunkCache::default();
         let digest = |n: usize| Digest::of(&n.to_le_bytes());
         let fitting = CACHE_BYTES / entry_bytes(&[0]);
         for n in 0..fitting + 10 {
-            let mut hasher = PieceHasher::default();
+            let mut hasher = ChunkHasher::default();
             hasher.update(&n.to_le_bytes());
             cache.verify(&digest(n), hasher).unwrap();
         }

@@ -22,7 +22,7 @@ pub(crate) use bucket::{Census, MediaBucket};
 pub use fetcher::{Connect, FetchError, Fetcher};
 pub use forward::Forwarder;
 pub use prefetch::Prefetcher;
-pub use server::{BlobBody, OnServed, answer, status};
+pub use server::{BlobBody, OnServed, handle_request, status};
 pub use store::{BlobPin, BlobStore, BlobWriter};
 pub use stream::{blob_stream, file_stream};
 

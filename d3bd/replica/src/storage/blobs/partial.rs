@@ -1,4 +1,4 @@
-//! A blob of which this replica has only the beginning: an upload, an upload that a peer forwards, or a fetch.
+//! An incomplete blob: an upload, a forwarded upload or a fetch in progress.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -10,17 +10,18 @@ use super::BlobStore;
 use super::writeback::Writeback;
 use crate::storage::disk::{hash_file, if_exists};
 
-/// The bytes of a blob that were received so far, by this process or an earlier one. After an error the file is gone.
+/// The prefix of a blob received so far, possibly by an earlier process. The file is deleted on error.
 #[derive(Debug)]
 pub(super) struct Partial {
-    /// Before `path`, so that the file is closed before it is deleted. Then another thread frees its blocks.
+    /// Declared before `path`, so that the file is closed before it is deleted and a background thread frees its
+    /// blocks.
     file: File,
     path: PartialPath,
     writeback: Writeback,
     hasher: Hasher,
 }
 
-/// Deletes the file when it is dropped, unless a later fetch can find the file by its digest.
+/// Deletes the file on drop, unless it is named after its digest so that a later fetch can resume it.
 #[derive(Debug)]
 struct PartialPath {
     path: PathBuf,
@@ -30,14 +31,14 @@ struct PartialPath {
 impl Drop for PartialPath {
     fn drop(&mut self) {
         if !self.is_named {
-            // A file that cannot be deleted now is deleted at the next start.
+            // On failure, the file is deleted at the next startup.
             let _ = d3b_engine::delete_file(&self.path, &self.path.with_extension("deleted"));
         }
     }
 }
 
 impl Partial {
-    /// Opens the partial file of a blob, and hashes what it holds. A file that is longer than the blob is emptied.
+    /// Opens a blob's partial file and hashes its contents. Truncates the file if it is longer than the blob.
     pub(super) fn open(store: &BlobStore, reference: &BlobReference) -> io::Result<Partial> {
         let path = store.partial_path(&reference.digest);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
@@ -48,19 +49,19 @@ impl Partial {
         Ok(Partial { file, writeback: Writeback::of(path.clone()), path: PartialPath { path, is_named: true }, hasher })
     }
 
-    /// Begins a file for a blob whose digest is not known yet.
+    /// Creates a file for a blob whose digest is not known yet.
     pub(super) fn unnamed(path: PathBuf) -> io::Result<Partial> {
         let file = File::create_new(&path)?;
         let writeback = Writeback::of(path.clone());
         Ok(Partial { file, writeback, path: PartialPath { path, is_named: false }, hasher: Hasher::new() })
     }
 
-    /// How many bytes were received.
+    /// Returns the number of bytes received.
     pub(super) fn length(&self) -> u64 {
         self.hasher.length()
     }
 
-    /// The blob that these bytes are.
+    /// Returns the digest and size of the bytes received so far.
     pub(super) fn reference(&self) -> BlobReference {
         BlobReference { digest: self.hasher.clone().finish(), size: self.length() }
     }
@@ -69,20 +70,19 @@ impl Partial {
         &self.path.path
     }
 
-    /// Appends bytes.
     pub(super) fn write(&mut self, bytes: &[u8], store: &BlobStore) -> io::Result<()> {
         self.hasher.update(bytes);
-        let room = store.room().and_then(|room| room.for_file(bytes.len() as u64));
-        let written = room.and_then(|()| self.file.write_all(bytes));
-        written.and_then(|()| self.writeback.written(bytes.len() as u64)).map_err(|error| self.throw_away(error))
+        let space = store.space().and_then(|space| space.for_file(bytes.len() as u64));
+        let written = space.and_then(|()| self.file.write_all(bytes));
+        written.and_then(|()| self.writeback.written(bytes.len() as u64)).map_err(|error| self.discard(error))
     }
 
-    /// Waits for a sync that is under way, because another attempt may go on with this file.
+    /// Waits for any background sync, because another attempt may resume this file.
     pub(super) fn settle(&mut self) -> io::Result<()> {
-        self.writeback.settle().map_err(|error| self.throw_away(error))
+        self.writeback.settle().map_err(|error| self.discard(error))
     }
 
-    /// Makes an unnamed file the partial file of a blob.
+    /// Renames an unnamed file to the partial file for `digest`.
     pub(super) fn name(mut self, store: &BlobStore, digest: &Digest) -> io::Result<Partial> {
         self.settle()?;
         let path = store.partial_path(digest);
@@ -93,21 +93,22 @@ impl Partial {
         Ok(self)
     }
 
-    /// Moves the file into its place, or removes it and returns false if the digest is wrong.
+    /// Installs the file in the store. If the digest does not match, deletes it and returns `false`.
     pub(super) fn finish(mut self, store: &BlobStore, wanted: &Digest) -> io::Result<bool> {
         self.settle()?;
         if self.reference().digest != *wanted {
             return std::fs::remove_file(self.path()).map(|()| false);
         }
-        store.install(&self.file, self.path(), wanted).map_err(|error| self.throw_away(error))?;
+        store.install(&self.file, self.path(), wanted).map_err(|error| self.discard(error))?;
         self.path.is_named = true;
         Ok(true)
     }
 
-    /// Removes a file that this disk failed to write, and returns the error. On a full disk the file would only waste
-    /// space. After a failed sync it must not be used again: the kernel reports such a failure once, and a later sync of
-    /// the same file would succeed although bytes were lost.
-    fn throw_away(&self, error: io::Error) -> io::Error {
+    /// Deletes the file after a write error, and returns the error.
+    ///
+    /// On a full disk the file would only waste space. After a failed sync it must not be reused: the kernel reports
+    /// the failure only once, so a later sync would succeed even though data was lost.
+    fn discard(&self, error: io::Error) -> io::Error {
         if_exists(std::fs::remove_file(self.path())).err().unwrap_or(error)
     }
 }

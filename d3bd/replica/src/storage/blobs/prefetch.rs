@@ -1,7 +1,6 @@
-//! Fetches, in the background, the files that this replica should hold but does not. Few are fetched at the same time,
-//! failed ones are retried with a back-off, and the number of waiting ones is bounded. If a file is dropped from the
-//! queue, [`Prefetcher::has_forgotten`] says so, so that the missing files are looked up again. Until a file is here,
-//! requests for it are answered with a stream from a peer.
+//! Fetches missing files in the background, with limited concurrency, retries with backoff and a bounded queue.
+//! [`Prefetcher::has_forgotten`] reports dropped files, so that the caller can rescan. Until a file is local, requests
+//! for it are streamed from a peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,26 +14,26 @@ use tokio::time::Instant;
 
 use super::{FetchError, Fetcher, Sources};
 
-/// How many files are fetched at once. Less than what a [`Fetcher`] allows, because fetches that a request waits for
-/// need a place too.
+/// Maximum number of concurrent prefetches. Below the [`Fetcher`]'s limit, to leave permits for fetches that requests
+/// are waiting on.
 const CONCURRENT_MAX: usize = 2;
-/// How many files may wait.
+/// Maximum number of queued files.
 const WAITING_MAX: usize = 16_384;
-/// The back-off after failures: the first pause, and the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// After how many attempts a file is given up, and after how many if the replicas that answer do not have it: then it
-/// was probably deleted.
+/// Initial and maximum retry backoff.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of attempts per file. The lower limit applies if the peers report the file as missing, since it was
+/// probably deleted.
 const ATTEMPTS_MAX: u32 = 60;
 const ATTEMPTS_IF_MISSING_MAX: u32 = 6;
-/// How long a file that was given up is not tried again.
-const GIVEN_UP: Duration = Duration::from_secs(600);
+/// How long an abandoned file is excluded from retries.
+const COOLDOWN: Duration = Duration::from_secs(600);
 
-/// The handle to the task that fetches. Dropping it ends the task.
+/// Handle to the prefetch task. Dropping it stops the task.
 #[derive(Debug)]
 pub struct Prefetcher {
     wanted: mpsc::Sender<BlobReference>,
-    /// How many files are in the inbox, wait, or are being fetched.
+    /// Number of files in the inbox, queued or being fetched.
     known: Arc<AtomicUsize>,
     /// Whether files were dropped from the queue that may still be missing.
     forgotten: Arc<AtomicBool>,
@@ -51,14 +50,14 @@ impl Prefetcher {
         Prefetcher { wanted, known, forgotten }
     }
 
-    /// How many files wait to be fetched, or are being fetched.
+    /// Returns the number of files queued or being fetched.
     #[must_use]
     pub fn waiting(&self) -> u64 {
         self.known.load(Ordering::SeqCst) as u64
     }
 
-    /// Whether files were dropped from the queue since the last call. If so, the caller must look up all missing files
-    /// again.
+    /// Returns whether files were dropped from the queue since the last call. If so, the caller must rescan for missing
+    /// files.
     #[must_use]
     pub fn has_forgotten(&self) -> bool {
         self.forgotten.swap(false, Ordering::SeqCst)
@@ -70,21 +69,21 @@ impl Prefetcher {
         if self.wanted.try_send(reference).is_err() {
             self.forgotten.store(true, Ordering::SeqCst);
             self.known.fetch_sub(1, Ordering::SeqCst);
-            tracing::debug!(digest = %reference.digest, "a file is not fetched ahead: too many are waiting");
+            tracing::debug!(digest = %reference.digest, "prefetch queue is full; skipping file");
         }
     }
 }
 
-/// The state of the task: which files are to be fetched, and when.
+/// State of the prefetch task.
 struct PrefetchQueue {
     fetcher: Fetcher,
     sources: Sources,
     due: BTreeMap<(Instant, Digest), (BlobReference, u32)>,
-    /// The files that wait or are being fetched.
+    /// Files that are queued or being fetched.
     known: BTreeSet<Digest>,
-    /// The number of those files and of those in the inbox; shared with the handle.
+    /// The size of `known` plus the inbox. Shared with the handle.
     count: Arc<AtomicUsize>,
-    /// When each file was given up. Holds at most [`WAITING_MAX`] files.
+    /// When each file was abandoned. Holds at most [`WAITING_MAX`] files.
     given_up: BTreeMap<Digest, Instant>,
     /// Shared with the handle.
     forgotten: Arc<AtomicBool>,
@@ -120,8 +119,7 @@ impl PrefetchQueue {
                     None => return,
                 },
                 Some(ended) = running.join_next() => {
-                    if let Ok(ended) = ended {
-                        self.ended(ended);
+                    if let Ok((reference, attempt, result)) = ended { self.finish(reference, attempt, result);
                     }
                 }
                 () = tokio::time::sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
@@ -132,7 +130,7 @@ impl PrefetchQueue {
     fn add(&mut self, reference: BlobReference) {
         let now = Instant::now();
         let digest = reference.digest;
-        let is_given_up = self.given_up.get(&digest).is_some_and(|at| now < *at + GIVEN_UP);
+        let is_given_up = self.given_up.get(&digest).is_some_and(|at| now < *at + COOLDOWN);
         let is_full = self.known.len() >= WAITING_MAX;
         if !is_given_up && !is_full && self.known.insert(digest) {
             self.given_up.remove(&digest);
@@ -153,7 +151,7 @@ impl PrefetchQueue {
 
     fn give_up(&mut self, digest: Digest) {
         let now = Instant::now();
-        self.given_up.retain(|_, at| now < *at + GIVEN_UP);
+        self.given_up.retain(|_, at| now < *at + COOLDOWN);
         if self.given_up.len() < WAITING_MAX {
             self.given_up.insert(digest, now);
         }
@@ -161,7 +159,7 @@ impl PrefetchQueue {
         self.forget(digest);
     }
 
-    fn ended(&mut self, (reference, attempt, result): EndedFetch) {
+    fn finish(&mut self, reference: BlobReference, attempt: u32, result: Result<(), FetchError>) {
         let Err(error) = result else {
             self.forget(reference.digest);
             return;
@@ -172,11 +170,11 @@ impl PrefetchQueue {
             tracing::warn!(
                 digest = %reference.digest,
                 %error,
-                "a media file could not be fetched; requests for it are answered from peers"
+                "failed to fetch a media file; requests for it will be served from peers"
             );
             return;
         }
-        let pause = PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(PAUSE_MAX);
+        let pause = BACKOFF_MIN.saturating_mul(1 << attempt.min(10)).min(BACKOFF_MAX);
         self.due.insert((Instant::now() + pause, reference.digest), (reference, attempt + 1));
     }
 }
@@ -205,7 +203,7 @@ mod tests {
         BlobReference { digest: Digest::of(&n.to_le_bytes()), size: 8 }
     }
 
-    /// Checks how often a file is tried if every attempt fails with the same error.
+    /// Checks the number of attempts when every one fails with `error`.
     #[track_caller]
     fn check_attempts(error: &FetchError, expected: u32) {
         let directory = tempfile::tempdir().unwrap();
@@ -214,17 +212,17 @@ mod tests {
         let mut attempts = 0;
         while let Some((_, (reference, attempt))) = waiting.due.pop_first() {
             attempts += 1;
-            waiting.ended((reference, attempt, Err(error.clone())));
+            waiting.finish(reference, attempt, Err(error.clone()));
         }
         assert_eq!(attempts, expected);
         assert!(waiting.known.is_empty());
-        assert!(waiting.forgotten.swap(false, Ordering::Relaxed), "the caller can see it");
+        assert!(waiting.forgotten.swap(false, Ordering::Relaxed), "dropped files are reported");
         waiting.add(reference(1));
-        assert!(waiting.due.is_empty(), "not so soon again");
+        assert!(waiting.due.is_empty(), "an abandoned file is not requeued immediately");
     }
 
     #[test]
-    fn failed_fetches_are_retried_and_given_up_in_the_end() {
+    fn retries_failed_fetches_up_to_the_limit() {
         check_attempts(&FetchError::NoSource, ATTEMPTS_MAX);
         check_attempts(&FetchError::Missing(ReplicaId(2)), ATTEMPTS_IF_MISSING_MAX);
     }
@@ -238,7 +236,7 @@ mod tests {
             waiting.add(reference(n));
         }
         assert_eq!((waiting.known.len(), waiting.due.len()), (WAITING_MAX, WAITING_MAX));
-        assert!(waiting.forgotten.load(Ordering::Relaxed), "the caller can see it");
+        assert!(waiting.forgotten.load(Ordering::Relaxed), "dropped files are reported");
         for n in 0..WAITING_MAX as u64 + 10 {
             waiting.give_up(reference(n).digest);
         }

@@ -1,5 +1,5 @@
-//! Serves blobs to peers: `GET /blobs/SHA256`, with `Range: bytes=FROM-` or `bytes=FROM-LAST`. Takes in the uploads that
-//! they forward: `POST /uploads/NUMBER`.
+//! The peer endpoints for blobs: `GET /blobs/SHA256`, optionally with `Range: bytes=FROM-` or `bytes=FROM-LAST`, and
+//! `POST /uploads/NUMBER` for forwarded uploads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +15,12 @@ use hyper::{Method, Request, Response, StatusCode};
 
 use super::{BlobStore, blob_stream, forward};
 use crate::tasks::blocking::blocking;
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 
 pub type BlobBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// Called for each blob that a peer requests, and for each piece of it that is sent. Returns the rate that bounds the
-/// transfer, if there is one.
-pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<Rate>> + Send + Sync>;
+/// Called when a peer requests a blob and for each chunk sent. Returns the rate limit for the transfer, if any.
+pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<RateLimiter>> + Send + Sync>;
 
 pub fn status(status: StatusCode) -> Response<BlobBody> {
     let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
@@ -30,8 +29,8 @@ pub fn status(status: StatusCode) -> Response<BlobBody> {
     response
 }
 
-/// Answers a request for a blob, or one that forwards an upload.
-pub async fn answer(
+/// Handles a blob request or a forwarded upload.
+pub async fn handle_request(
     request: Request<hyper::body::Incoming>,
     store: BlobStore,
     on_served: OnServed,
@@ -60,36 +59,36 @@ pub async fn answer(
     let Some((from, length)) = range(&request, size) else { return status(StatusCode::RANGE_NOT_SATISFIABLE) };
     let stream = match blob_stream(&store, file, BlobReference { digest, size }, from, length).await {
         Ok(stream) => stream,
-        // It was set aside just now.
+        // The blob was just found corrupt and set aside.
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return status(StatusCode::NOT_FOUND),
         Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
     };
-    let paced = stream.and_then(move |piece| {
-        let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(piece.len() as u64, Instant::now()));
+    let paced = stream.and_then(move |chunk| {
+        let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(chunk.len() as u64, Instant::now()));
         async move {
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
             }
-            Ok(Frame::data(piece))
+            Ok(Frame::data(chunk))
         }
     });
     let body = StreamBody::new(paced).boxed_unsync();
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_LENGTH, length.into());
-    if let Some(number) = store.travelling().number(&digest) {
+    if let Some(number) = store.forwarded_uploads().number(&digest) {
         response.headers_mut().insert(forward::NUMBER, number.into());
     }
     if length < size {
         let last = (from + length).saturating_sub(1);
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         let value = format!("bytes {from}-{last}/{size}");
-        response.headers_mut().insert(CONTENT_RANGE, value.try_into().expect("digits are a header's value"));
+        response.headers_mut().insert(CONTENT_RANGE, value.try_into().expect("digits are a valid header value"));
     }
     response
 }
 
-/// Offset and length of the requested range: `bytes=FROM-` or `bytes=FROM-LAST`, or all bytes if the request names
-/// none. `None` if the range cannot be satisfied.
+/// Returns the offset and length of the requested range, defaulting to the whole blob. Returns `None` if the range is
+/// not satisfiable.
 fn range(request: &Request<hyper::body::Incoming>, size: u64) -> Option<(u64, u64)> {
     let Some(value) = request.headers().get(RANGE) else { return Some((0, size)) };
     let (from, last) = value.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;

@@ -1,8 +1,8 @@
-//! The blobs on this replica's disk.
+//! The local blob store.
 //!
-//! `DATA/blobs/ab/abcd...` is a blob named by its SHA-256. It exists completely and durably, or not at all.
-//! `DATA/blobs/tmp` holds files that are being written. It is emptied at start, except for partial fetches, which can
-//! be resumed. The modification time of a blob is the beginning of its grace period.
+//! `DATA/blobs/ab/abcd...` is a blob named by its SHA-256. It exists completely and durably, or not at all. Its
+//! modification time is the start of its grace period. `DATA/blobs/tmp` holds files being written and is cleared at
+//! startup, except for resumable partial fetches.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -15,17 +15,17 @@ use std::time::{Duration, SystemTime};
 use d3b::{BlobReference, Digest, Hasher};
 
 use super::MediaBucket;
-use super::checksums::{PieceCache, PieceHasher};
-use super::forward::{self, Forwarder, Forwarding, Travelling};
+use super::checksums::{ChunkCache, ChunkHasher};
+use super::forward::{self, ForwardedUploads, Forwarder, Forwarding};
 use super::partial::Partial;
-use crate::storage::disk::{Room, hash_database, hash_file, if_exists, sync_directory};
+use crate::storage::disk::{DiskSpace, hash_database, hash_file, if_exists, sync_directory};
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = "tmp";
-/// The prefix of the names of partial fetches.
+/// File name prefix of partial fetches.
 const PARTIAL: &str = "fetch-";
 
-/// The blobs of one replica; clones share the state.
+/// A replica's blob store. Clones share state.
 #[derive(Debug, Clone)]
 pub struct BlobStore {
     shared: Arc<StoreState>,
@@ -36,43 +36,44 @@ struct StoreState {
     directory: PathBuf,
     temporary: PathBuf,
     next: AtomicU64,
-    /// How many [`Kept`] each blob has; such blobs are not collected. The lock is also held while a blob is removed,
-    /// moved into its place, or gets a new modification time. Otherwise a blob that looks old could be removed right
-    /// after an upload of it was acknowledged.
-    kept: Mutex<BTreeMap<Digest, usize>>,
-    pieces: PieceCache,
+    /// Pin count of each blob. Pinned blobs are not collected.
+    ///
+    /// The lock is also held while a blob is removed, installed or touched. Otherwise a blob that looks old could be
+    /// removed right after its upload was acknowledged.
+    pins: Mutex<BTreeMap<Digest, usize>>,
+    chunks: ChunkCache,
     has_set_aside: AtomicBool,
-    travelling: Travelling,
+    forwarded_uploads: ForwardedUploads,
     bucket: OnceLock<Arc<MediaBucket>>,
 }
 
-/// Protects a blob from being collected while this value lives.
+/// A guard that pins a blob against garbage collection.
 #[derive(Debug)]
-pub struct Kept {
+pub struct BlobPin {
     shared: Arc<StoreState>,
     digest: Digest,
 }
 
-impl Drop for Kept {
+impl Drop for BlobPin {
     fn drop(&mut self) {
-        let mut kept = self.shared.kept();
-        if let Some(count) = kept.get_mut(&self.digest) {
+        let mut pins = self.shared.pins();
+        if let Some(count) = pins.get_mut(&self.digest) {
             *count -= 1;
             if *count == 0 {
-                kept.remove(&self.digest);
+                pins.remove(&self.digest);
             }
         }
     }
 }
 
 impl StoreState {
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
-        // The worst that a panic can leave behind is a count that keeps a file too long.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pins(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
+        // At worst, a panic leaves a count that pins a file for too long.
+        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What one collection removed.
+/// Totals for one garbage collection run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Collected {
     pub count: u64,
@@ -80,7 +81,11 @@ pub struct Collected {
 }
 
 impl BlobStore {
-    /// Opens the store, creates its directory if needed, and removes the unfinished files of an earlier process.
+    /// Opens or creates the store, and removes unfinished files left by an earlier process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created, cleaned or synced.
     pub fn open(directory: &Path) -> io::Result<BlobStore> {
         let temporary = directory.join(TEMPORARY);
         std::fs::create_dir_all(&temporary)?;
@@ -99,17 +104,17 @@ impl BlobStore {
             directory: directory.to_owned(),
             temporary,
             next: AtomicU64::new(0),
-            kept: Mutex::default(),
-            pieces: PieceCache::default(),
+            pins: Mutex::default(),
+            chunks: ChunkCache::default(),
             has_set_aside: AtomicBool::new(false),
-            travelling: Travelling::default(),
+            forwarded_uploads: ForwardedUploads::default(),
             bucket: OnceLock::new(),
         };
         Ok(BlobStore { shared: Arc::new(shared) })
     }
 
     pub(crate) fn set_bucket(&self, bucket: MediaBucket) {
-        self.shared.bucket.set(Arc::new(bucket)).expect("a replica starts once");
+        self.shared.bucket.set(Arc::new(bucket)).expect("the bucket is set only once");
     }
 
     /// The bucket for large media files, if there is one.
@@ -117,15 +122,16 @@ impl BlobStore {
         self.shared.bucket.get().cloned()
     }
 
-    /// Whether a file was seen in the bucket, so that this disk need not have it.
+    /// Returns whether a file has been seen in the bucket, in which case no local copy is required.
     pub(crate) fn is_in_bucket(&self, digest: &Digest) -> bool {
         self.shared.bucket.get().is_some_and(|bucket| bucket.known().contains_key(digest))
     }
 
-    /// Removes a file that is safe in the bucket, unless it is kept or its grace period was not over at `now`.
+    /// Removes the local copy of a file that is safe in the bucket, unless it is pinned or still in its grace period at
+    /// `now`.
     pub(crate) fn evict(&self, digest: &Digest, grace: Duration, now: SystemTime) -> bool {
-        let kept = self.shared.kept();
-        !kept.contains_key(digest) && self.remove_if_old(&self.place(digest), grace, now).is_some()
+        let pins = self.shared.pins();
+        !pins.contains_key(digest) && self.remove_if_old(&self.location(digest), grace, now).is_some()
     }
 
     /// A directory for files that need not outlive this process.
@@ -134,25 +140,25 @@ impl BlobStore {
         &self.shared.temporary
     }
 
-    /// Protects a blob from being collected. The blob may also arrive later.
+    /// Pins a blob against garbage collection. The blob need not exist yet.
     #[must_use]
-    pub fn keep(&self, digest: &Digest) -> Kept {
-        *self.shared.kept().entry(*digest).or_default() += 1;
-        Kept { shared: Arc::clone(&self.shared), digest: *digest }
+    pub fn pin(&self, digest: &Digest) -> BlobPin {
+        *self.shared.pins().entry(*digest).or_default() += 1;
+        BlobPin { shared: Arc::clone(&self.shared), digest: *digest }
     }
 
-    /// Whether a blob is protected from being collected.
-    pub(super) fn is_kept(&self, digest: &Digest) -> bool {
-        self.shared.kept().contains_key(digest)
+    /// Returns whether a blob is pinned.
+    pub(super) fn is_pinned(&self, digest: &Digest) -> bool {
+        self.shared.pins().contains_key(digest)
     }
 
     /// The free space on the disk.
-    pub(crate) fn room(&self) -> io::Result<Room> {
-        Room::of(&self.shared.directory)
+    pub(crate) fn space(&self) -> io::Result<DiskSpace> {
+        DiskSpace::of(&self.shared.directory)
     }
 
-    pub(super) fn pieces(&self) -> &PieceCache {
-        &self.shared.pieces
+    pub(super) fn chunks(&self) -> &ChunkCache {
+        &self.shared.chunks
     }
 
     /// Whether a corrupt blob was set aside since the last call.
@@ -160,12 +166,12 @@ impl BlobStore {
         self.shared.has_set_aside.swap(false, Ordering::Relaxed)
     }
 
-    /// The uploads that travel between this replica and others.
-    pub(super) fn travelling(&self) -> &Travelling {
-        &self.shared.travelling
+    /// Returns the uploads being forwarded to or from this replica.
+    pub(super) fn forwarded_uploads(&self) -> &ForwardedUploads {
+        &self.shared.forwarded_uploads
     }
 
-    fn place(&self, digest: &Digest) -> PathBuf {
+    fn location(&self, digest: &Digest) -> PathBuf {
         let name = digest.to_string();
         self.shared.directory.join(&name[..2]).join(name)
     }
@@ -174,31 +180,35 @@ impl BlobStore {
         self.shared.temporary.join(format!("{PARTIAL}{digest}"))
     }
 
-    /// How many bytes of a partial fetch are here.
+    /// Returns the number of bytes that a partial fetch has received.
     #[must_use]
     pub fn partial_length(&self, digest: &Digest) -> u64 {
         std::fs::metadata(self.partial_path(digest)).map_or(0, |metadata| metadata.len())
     }
 
-    /// Starts to write a blob of at most `size_max` bytes. This and all methods of the writer block.
+    /// Starts writing a blob of at most `size_max` bytes. This method and all of the writer's methods block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the temporary file cannot be created.
     pub fn writer(&self, size_max: u64) -> io::Result<BlobWriter> {
         let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.temporary.join(format!("upload-{}-{number}", std::process::id()));
         Ok(BlobWriter { store: self.clone(), partial: Partial::unnamed(path)?, size_max, forward: Forward::Never })
     }
 
-    /// Stores a small blob. It is not collected while the returned [`Kept`] lives.
-    pub(crate) fn put(&self, bytes: &[u8]) -> io::Result<(BlobReference, Kept)> {
-        let kept = self.keep(&Digest::of(bytes));
+    /// Stores a small blob and pins it.
+    pub(crate) fn put(&self, bytes: &[u8]) -> io::Result<(BlobReference, BlobPin)> {
+        let pin = self.pin(&Digest::of(bytes));
         let mut writer = self.writer(bytes.len() as u64)?;
         writer.write(bytes)?;
-        Ok((writer.finish()?, kept))
+        Ok((writer.finish()?, pin))
     }
 
-    /// The path of a blob; `None` if it is not here.
+    /// Returns a blob's path, or `None` if it is not in the store.
     #[must_use]
     pub fn path(&self, digest: &Digest) -> Option<PathBuf> {
-        Some(self.place(digest)).filter(|path| path.exists())
+        Some(self.location(digest)).filter(|path| path.exists())
     }
 
     #[must_use]
@@ -209,25 +219,25 @@ impl BlobStore {
     /// Opens a blob for reading.
     ///
     /// # Errors
-    /// `NotFound` if it is not here.
+    ///
+    /// Returns `NotFound` if it is not in the store.
     pub fn open_file(&self, digest: &Digest) -> io::Result<File> {
-        File::open(self.place(digest))
+        File::open(self.location(digest))
     }
 
-    /// Renames a blob whose bytes do not match its name, so that it counts as missing. The damaged file stays beside it
-    /// for people to look at.
+    /// Renames a corrupt blob so that it is treated as missing. The file is kept for inspection.
     pub(crate) fn set_aside(&self, digest: &Digest) {
-        let place = self.place(digest);
-        let aside = place.with_extension("damaged");
+        let location = self.location(digest);
+        let aside = location.with_extension("damaged");
         let moved = {
-            let _kept = self.shared.kept();
-            std::fs::rename(&place, &aside)
+            let _guard = self.shared.pins();
+            std::fs::rename(&location, &aside)
         };
         self.shared.has_set_aside.store(true, Ordering::Relaxed);
-        tracing::error!(%digest, path = %aside.display(), ?moved, "a file on this disk is damaged and was set aside");
+        tracing::error!(%digest, path = %aside.display(), ?moved, "corrupt file detected and set aside");
     }
 
-    /// The blobs whose digest begins with this byte.
+    /// Lists the blobs whose digest starts with the byte `first`.
     pub(crate) fn list(&self, first: u8) -> io::Result<Vec<Digest>> {
         let directory = self.shared.directory.join(format!("{first:02x}"));
         let entries = if_exists(std::fs::read_dir(directory))?.into_iter().flatten();
@@ -235,24 +245,29 @@ impl BlobStore {
         names.filter_map(io::Result::transpose).collect()
     }
 
-    /// Reads a blob completely and checks its digest. `pace` is that of [`hash_file`]. Returns the blob's size, and whether
-    /// it is sound.
+    /// Reads a whole blob and verifies its digest. Returns its size and whether it is intact. `pace` is as in
+    /// [`hash_file`].
     ///
     /// # Errors
-    /// `NotFound` if the blob is not here, or any error of the disk or of `pace`.
+    ///
+    /// Returns `NotFound` if the blob is not in the store, or any error from the disk or `pace`.
     pub(crate) fn check(
         &self,
         digest: &Digest,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(u64, bool)> {
-        let hashed = PieceHasher::of(&self.open_file(digest)?, pace)?;
-        Ok((hashed.length(), self.pieces().verify(digest, hashed).is_some()))
+        let hashed = ChunkHasher::of(&self.open_file(digest)?, pace)?;
+        Ok((hashed.length(), self.chunks().verify(digest, hashed).is_some()))
     }
 
-    /// Restarts a blob's grace period, durably. False if the blob is not here.
+    /// Durably restarts a blob's grace period. Returns `false` if the blob is not in the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be touched or synced.
     pub fn renew(&self, digest: &Digest) -> io::Result<bool> {
         let file = {
-            let _kept = self.shared.kept();
+            let _guard = self.shared.pins();
             let Some(file) = if_exists(self.open_file(digest))? else { return Ok(false) };
             file.set_modified(SystemTime::now())?;
             file
@@ -261,10 +276,11 @@ impl BlobStore {
         Ok(true)
     }
 
-    /// Whether there is no file at all, not even a partial fetch.
+    /// Returns whether the store has no files, not even partial fetches.
     ///
     /// # Errors
-    /// A directory cannot be listed.
+    ///
+    /// Fails if a directory cannot be listed.
     pub fn is_empty(&self) -> io::Result<bool> {
         for entry in std::fs::read_dir(&self.shared.directory)? {
             let path = entry?.path();
@@ -275,10 +291,11 @@ impl BlobStore {
         Ok(true)
     }
 
-    /// Removes the blobs that nothing refers to and whose grace period is over, and old partial fetches.
+    /// Removes unreferenced blobs whose grace period has expired, and old partial fetches.
     ///
     /// # Errors
-    /// A directory cannot be listed. A file that cannot be removed is left for the next collection.
+    ///
+    /// Fails if a directory cannot be listed. A file that cannot be removed is left for the next run.
     pub fn collect(
         &self,
         referenced: &dyn Fn(&Digest) -> bool,
@@ -301,8 +318,8 @@ impl BlobStore {
                     (false, Ok(digest)) => referenced(digest),
                     (false, Err(_)) => true,
                 };
-                let kept = self.shared.kept();
-                let wanted = wanted || digest.is_ok_and(|digest| kept.contains_key(&digest));
+                let pins = self.shared.pins();
+                let wanted = wanted || digest.is_ok_and(|digest| pins.contains_key(&digest));
                 if !wanted && let Some(bytes) = self.remove_if_old(&entry.path(), grace, now) {
                     collected.count += 1;
                     collected.bytes += bytes;
@@ -323,68 +340,67 @@ impl BlobStore {
         Some(metadata.len())
     }
 
-    /// Moves a complete file, whose bytes were hashed, into its place, durably: first the file is synced, then its
-    /// directory.
+    /// Durably installs a complete, hashed file: syncs the file, renames it, then syncs its directory.
     pub(super) fn install(&self, file: &File, path: &Path, digest: &Digest) -> io::Result<()> {
         file.set_modified(SystemTime::now())?;
         file.sync_all()?;
-        let place = self.place(digest);
-        let parent = place.parent().expect("a blob lies in a directory");
+        let location = self.location(digest);
+        let parent = location.parent().expect("a blob path has a parent");
         if !parent.exists() {
             std::fs::create_dir_all(parent)?;
         }
-        // Another thread may have made the subdirectory and not synced it yet. If there is nothing to sync, this is
-        // cheap.
+        // Another thread may have created the subdirectory without syncing it yet. This is cheap if there is nothing to
+        // sync.
         sync_directory(&self.shared.directory)?;
         {
-            let _kept = self.shared.kept();
-            std::fs::rename(path, &place)?;
+            let _guard = self.shared.pins();
+            std::fs::rename(path, &location)?;
         }
         sync_directory(parent)
     }
 
-    /// Moves a complete and durable file of the same file system into the store. The blob is not collected while the
-    /// returned [`Kept`] lives. `pace` is called with the number of bytes after each read, and can end the import with
-    /// an error.
+    /// Moves a complete, durable file on the same file system into the store, and pins it. `pace` is called with the
+    /// byte count after each read, and can abort the import by returning an error.
     pub(crate) fn import(
         &self,
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(BlobReference, Kept)> {
+    ) -> io::Result<(BlobReference, BlobPin)> {
         self.import_hashed(path, hash_file(&File::open(path)?, pace)?)
     }
 
-    /// Like [`BlobStore::import`] for a copy of a database, whose page checksums are verified. Its checksum file stays.
+    /// Like [`BlobStore::import`], for a database copy. Verifies its page checksums and leaves the checksum file in
+    /// place.
     pub(crate) fn import_database(
         &self,
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(BlobReference, Kept)> {
+    ) -> io::Result<(BlobReference, BlobPin)> {
         self.import_hashed(path, hash_database(path, pace)?)
     }
 
-    fn import_hashed(&self, path: &Path, hasher: Hasher) -> io::Result<(BlobReference, Kept)> {
+    fn import_hashed(&self, path: &Path, hasher: Hasher) -> io::Result<(BlobReference, BlobPin)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let size = hasher.length();
         let digest = hasher.finish();
-        let kept = self.keep(&digest);
+        let pin = self.pin(&digest);
         self.install(&file, path, &digest)?;
-        Ok((BlobReference { digest, size }, kept))
+        Ok((BlobReference { digest, size }, pin))
     }
 
-    /// Moves a blob out of the store, durably. False if the blob is not here.
+    /// Durably moves a blob out of the store. Returns `false` if it is not in the store.
     pub(crate) fn take_out(&self, digest: &Digest, to: &Path) -> io::Result<bool> {
-        let place = self.place(digest);
+        let location = self.location(digest);
         {
-            let _kept = self.shared.kept();
-            match std::fs::rename(&place, to) {
+            let _guard = self.shared.pins();
+            match std::fs::rename(&location, to) {
                 Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !place.exists() => return Ok(false),
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !location.exists() => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
-        for path in [to, &place] {
-            sync_directory(path.parent().expect("a file lies in a directory"))?;
+        for path in [to, &location] {
+            sync_directory(path.parent().expect("a file path has a parent"))?;
         }
         Ok(true)
     }
@@ -400,7 +416,7 @@ impl d3b_engine::Blobs for BlobStore {
     }
 }
 
-/// A blob that is being written. If it is dropped before [`BlobWriter::finish`], its file is removed.
+/// A blob being written. Dropping it before [`BlobWriter::finish`] deletes the file.
 #[derive(Debug)]
 pub struct BlobWriter {
     store: BlobStore,
@@ -409,11 +425,11 @@ pub struct BlobWriter {
     forward: Forward,
 }
 
-/// Whether other replicas get the blob while it is written.
+/// Whether the blob is forwarded to peers while it is being written.
 #[derive(Debug)]
 enum Forward {
     Never,
-    /// Once it is large.
+    /// Start forwarding once the blob is large enough.
     Later(Forwarder),
     Now(Forwarding),
 }
@@ -422,11 +438,12 @@ impl BlobWriter {
     /// Appends bytes.
     ///
     /// # Errors
-    /// `FileTooLarge` if the blob exceeds its bound, `StorageFull` if the disk must keep its free space for the log, or
-    /// any error of the disk.
+    ///
+    /// Returns `FileTooLarge` if the blob exceeds its size limit, `StorageFull` if the remaining space is reserved for
+    /// the log, or any disk error.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.partial.length() + bytes.len() as u64 > self.size_max {
-            let text = format!("the file is larger than {} bytes, which is the most that is taken in", self.size_max);
+            let text = format!("the file exceeds the size limit of {} bytes", self.size_max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.partial.write(bytes, &self.store)?;
@@ -434,7 +451,7 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Sends the blob to the other replicas while it is written, if it becomes large.
+    /// Forwards the blob to peers while it is being written, if it grows large enough.
     #[must_use]
     pub fn forwarded_by(mut self, forwarder: Forwarder) -> BlobWriter {
         self.forward = Forward::Later(forwarder);
@@ -450,15 +467,19 @@ impl BlobWriter {
         if let Forward::Later(forwarder) = &self.forward
             && length >= forward::SIZE_MIN
         {
-            let begun = Forwarding::begin(forwarder, &self.store, self.partial.path());
-            self.forward = begun.map_or(Forward::Never, Forward::Now);
+            let forwarding = Forwarding::begin(forwarder, &self.store, self.partial.path());
+            self.forward = forwarding.map_or(Forward::Never, Forward::Now);
         }
         if let Forward::Now(forwarding) = &self.forward {
             forwarding.written(length);
         }
     }
 
-    /// Makes the blob durable and moves it into its place. After an error nothing is left behind.
+    /// Makes the blob durable and installs it in the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a disk error, leaving nothing behind.
     pub fn finish(self) -> io::Result<BlobReference> {
         let reference = self.partial.reference();
         if let Forward::Now(forwarding) = self.forward {
@@ -481,8 +502,8 @@ mod tests {
 
     fn put(store: &BlobStore, bytes: &[u8]) -> BlobReference {
         let mut writer = store.writer(1 << 20).unwrap();
-        for piece in bytes.chunks(2) {
-            writer.write(piece).unwrap();
+        for chunk in bytes.chunks(2) {
+            writer.write(chunk).unwrap();
         }
         writer.finish().unwrap()
     }
@@ -492,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_is_named_by_its_content_and_kept_once() {
+    fn deduplicates_blobs_by_content() {
         let (_directory, store) = store();
         let reference = put(&store, b"a cat");
         assert_eq!(reference, BlobReference { digest: Digest::of(b"a cat"), size: 5 });
@@ -516,23 +537,23 @@ mod tests {
     #[test]
     fn collection_respects_references_and_the_grace_period() {
         let (_directory, store) = store();
-        let kept = put(&store, b"kept");
+        let live = put(&store, b"kept");
         let dropped = put(&store, b"dropped");
         let grace = Duration::from_secs(60);
-        let referenced = |digest: &Digest| *digest == kept.digest;
+        let referenced = |digest: &Digest| *digest == live.digest;
         assert_eq!(store.collect(&referenced, grace, SystemTime::now()).unwrap(), Collected::default());
         let later = SystemTime::now() + grace;
         assert_eq!(store.collect(&referenced, grace, later).unwrap(), Collected { count: 1, bytes: 7 });
-        assert!(store.contains(&kept.digest) && !store.contains(&dropped.digest));
+        assert!(store.contains(&live.digest) && !store.contains(&dropped.digest));
     }
 
     #[test]
-    fn a_kept_blob_is_not_collected() {
+    fn pinned_blob_is_not_collected() {
         let (_directory, store) = store();
         let reference = put(&store, b"wanted");
         let later = SystemTime::now() + Duration::from_secs(100);
-        let one = store.keep(&reference.digest);
-        let other = store.keep(&reference.digest);
+        let one = store.pin(&reference.digest);
+        let other = store.pin(&reference.digest);
         drop(one);
         assert_eq!(store.collect(&|_| false, Duration::from_secs(60), later).unwrap().count, 0);
         drop(other);
@@ -540,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_begins_the_grace_period_anew() {
+    fn renew_restarts_grace_period() {
         let (_directory, store) = store();
         let reference = put(&store, b"old");
         let old = SystemTime::now() - Duration::from_secs(100);

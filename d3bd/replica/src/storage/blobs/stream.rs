@@ -1,5 +1,5 @@
-//! Streams files to sockets. Bytes that are in the page cache are read on the async thread itself. Everything else is
-//! read on blocking threads, one piece ahead of the socket.
+//! Streams files to sockets. Data in the page cache is read directly on the async thread. Anything else is read on
+//! blocking threads, one chunk ahead of the socket.
 
 use std::fs::File;
 use std::io;
@@ -13,29 +13,31 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::BlobStore;
 use super::buffers::Buffers;
-use super::checksums::{PIECE, PieceHasher, PieceSums};
+use super::checksums::{CHUNK_BYTES, ChunkHasher, ChunkSums};
 use crate::tasks::blocking::{BlockingTask, blocking};
 
-/// After this many pieces that were read without waiting, the task yields to others on its thread.
-const TURN: u32 = 4;
-/// A larger blob that is requested as a whole is hashed while it is sent, because the client could time out before the first byte.
+/// The task yields after this many consecutive chunks from the page cache.
+const YIELD_INTERVAL: u32 = 4;
+/// A full read of a larger blob is hashed while it is sent, because hashing first could make the client time out.
 const HASHED_FIRST_BYTES_MAX: u64 = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
-/// Streams `length` bytes of a file, beginning at `offset`. If the file is too short, the stream ends with an error.
-/// Takes a few pieces of 256 KiB of memory, whatever the length. A blocking thread is used only while a piece is read,
-/// never while the socket is full: their number is bounded, and slow clients would soon use them all.
+/// Streams `length` bytes of a file, starting at `offset`. Ends with an error if the file is too short.
+///
+/// Memory use is a few 256 KiB chunks, regardless of length. A blocking thread is used only during a read, never while
+/// waiting for the socket, so slow clients cannot exhaust the thread pool.
 pub fn file_stream(file: File, offset: u64, length: u64) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    stream(FileReading::new(Arc::new(file), offset, length, None))
+    stream(FileReader::new(Arc::new(file), offset, length, None))
 }
 
-/// Streams a part or all of a blob, like [`file_stream`], and verifies each piece before it is sent. If the piece checksums are not
-/// cached, the blob is hashed first. Above [`HASHED_FIRST_BYTES_MAX`], a whole blob is instead hashed on the way, and its last piece
-/// is only sent if the digest is right.
+/// Like [`file_stream`], for a blob. Verifies each chunk before it is sent.
 ///
-/// A corrupt blob ends the stream with an error. It is set aside, and so fetched from a peer again.
+/// If the chunk checksums are not cached, the blob is hashed first. A full read above [`HASHED_FIRST_BYTES_MAX`] is
+/// instead hashed on the fly, and its last chunk is sent only if the digest matches. A corrupt blob ends the stream
+/// with an error and is set aside, so that it is refetched from a peer.
 ///
 /// # Errors
-/// `InvalidData` if the blob is found to be corrupt before its first byte is sent; I/O errors.
+///
+/// Returns `InvalidData` if corruption is detected before the first byte is sent, or any I/O error.
 pub async fn blob_stream(
     store: &BlobStore,
     file: File,
@@ -44,28 +46,28 @@ pub async fn blob_stream(
     length: u64,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>> {
     let file = Arc::new(file);
-    let method = match store.pieces().get(&blob.digest) {
-        Some(sums) => Method::Pieces(sums),
+    let method = match store.chunks().get(&blob.digest) {
+        Some(sums) => Method::Chunks(sums),
         None if length == blob.size && length > HASHED_FIRST_BYTES_MAX => Method::Digest(Box::default()),
-        None => Method::Pieces(hash_first(store, &file, blob).await?),
+        None => Method::Chunks(hash_first(store, &file, blob).await?),
     };
-    let mut reading = FileReading::new(file, offset, length, Some(Check { store: store.clone(), blob, method }));
-    let first = reading.next().await.transpose()?;
-    Ok(futures_util::stream::iter(first.map(Ok)).chain(stream(reading)))
+    let mut reader = FileReader::new(file, offset, length, Some(Check { store: store.clone(), blob, method }));
+    let first = reader.next().await.transpose()?;
+    Ok(futures_util::stream::iter(first.map(Ok)).chain(stream(reader)))
 }
 
-async fn hash_first(store: &BlobStore, file: &Arc<File>, blob: BlobReference) -> io::Result<PieceSums> {
-    let guard = store.pieces().lock_for_hashing(&blob.digest).await;
-    if let Some(sums) = store.pieces().get(&blob.digest) {
+async fn hash_first(store: &BlobStore, file: &Arc<File>, blob: BlobReference) -> io::Result<ChunkSums> {
+    let guard = store.chunks().lock_for_hashing(&blob.digest).await;
+    if let Some(sums) = store.chunks().get(&blob.digest) {
         return Ok(sums);
     }
     let store = store.clone();
     let file = Arc::clone(file);
-    // This runs to its end even if the client gives up, so that a retry finds the result.
+    // This runs to completion even if the client disconnects, so that a retry finds the cached result.
     let hash = move || {
         let _guard = guard;
-        let hashed = PieceHasher::of(&file, &mut |_| Ok(()))?;
-        store.pieces().verify(&blob.digest, hashed).ok_or_else(|| corrupt(&store, blob))
+        let hashed = ChunkHasher::of(&file, &mut |_| Ok(()))?;
+        store.chunks().verify(&blob.digest, hashed).ok_or_else(|| corrupt(&store, blob))
     };
     blocking(hash).await?
 }
@@ -75,29 +77,29 @@ fn corrupt(store: &BlobStore, blob: BlobReference) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("blob {} is corrupt", blob.digest))
 }
 
-fn stream(reading: FileReading) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    futures_util::stream::unfold(reading, |mut reading| async move {
-        let piece = reading.next().await?;
-        Some((piece, reading))
+fn stream(reader: FileReader) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
+    futures_util::stream::unfold(reader, |mut reader| async move {
+        let chunk = reader.next().await?;
+        Some((chunk, reader))
     })
 }
 
 /// The state of a stream.
-struct FileReading {
+struct FileReader {
     file: Arc<File>,
     /// The offset of the next byte to send.
     at: u64,
     end: u64,
-    /// The read of the next piece, which runs while the socket takes the piece before it. It has the [`Check`] meanwhile.
+    /// The read-ahead of the next chunk. It owns the [`Check`] while it runs.
     ahead: Option<BlockingTask<(io::Result<Bytes>, Option<Check>)>>,
-    /// `None` if the file is no blob.
+    /// `None` if the file is not a blob.
     check: Option<Check>,
     buffers: Buffers,
-    /// How many pieces were read since the task last yielded.
-    turn: u32,
+    /// Number of chunks read since the task last yielded.
+    since_yield: u32,
 }
 
-/// Verifies the pieces of a blob.
+/// Verifies the chunks of a blob.
 struct Check {
     store: BlobStore,
     blob: BlobReference,
@@ -105,73 +107,76 @@ struct Check {
 }
 
 enum Method {
-    Pieces(PieceSums),
-    Digest(Box<PieceHasher>),
+    Chunks(ChunkSums),
+    Digest(Box<ChunkHasher>),
 }
 
 impl Check {
-    /// Passes on the piece at offset `start` if it is intact.
-    fn verify(&mut self, start: u64, piece: io::Result<Bytes>) -> io::Result<Bytes> {
-        let is_intact = match (&piece, &mut self.method) {
+    /// Returns the chunk at offset `start` if it is intact.
+    fn verify(&mut self, start: u64, chunk: io::Result<Bytes>) -> io::Result<Bytes> {
+        let is_intact = match (&chunk, &mut self.method) {
             (Err(error), _) => error.kind() != io::ErrorKind::UnexpectedEof,
-            (Ok(bytes), Method::Pieces(sums)) => sums.get((start / PIECE as u64) as usize) == Some(&xxh3_64(bytes)),
+            (Ok(bytes), Method::Chunks(sums)) => {
+                sums.get((start / CHUNK_BYTES as u64) as usize) == Some(&xxh3_64(bytes))
+            }
             (Ok(bytes), Method::Digest(hasher)) => {
                 hasher.update(bytes);
                 hasher.length() < self.blob.size
-                    || self.store.pieces().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
+                    || self.store.chunks().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
             }
         };
-        if is_intact { piece } else { Err(corrupt(&self.store, self.blob)) }
+        if is_intact { chunk } else { Err(corrupt(&self.store, self.blob)) }
     }
 }
 
-impl FileReading {
-    fn new(file: Arc<File>, offset: u64, length: u64, check: Option<Check>) -> FileReading {
+impl FileReader {
+    fn new(file: Arc<File>, offset: u64, length: u64, check: Option<Check>) -> FileReader {
         let end = offset.saturating_add(length);
-        FileReading { file, at: offset, end, ahead: None, check, buffers: Buffers::default(), turn: 0 }
+        FileReader { file, at: offset, end, ahead: None, check, buffers: Buffers::default(), since_yield: 0 }
     }
 
-    /// The offset and length of the next read. A blob is read in whole pieces, even if only a part is sent.
-    fn next_piece(&self) -> (u64, usize) {
+    /// Returns the offset and length of the next read. Blobs are read in whole chunks, even if only part of one is
+    /// sent.
+    fn next_chunk(&self) -> (u64, usize) {
         let (start, end) = match &self.check {
-            Some(check) => (self.at - self.at % PIECE as u64, check.blob.size.max(self.end)),
+            Some(check) => (self.at - self.at % CHUNK_BYTES as u64, check.blob.size.max(self.end)),
             None => (self.at, self.end),
         };
-        (start, (end - start).min(PIECE as u64) as usize)
+        (start, (end - start).min(CHUNK_BYTES as u64) as usize)
     }
 
-    /// The part to send of the piece at offset `start`.
-    fn wanted(start: u64, piece: &Bytes, at: u64, end: u64) -> Bytes {
-        piece.slice((at - start) as usize..(end - start).min(piece.len() as u64) as usize)
+    /// Trims the chunk at offset `start` to the requested range.
+    fn wanted(start: u64, chunk: &Bytes, at: u64, end: u64) -> Bytes {
+        chunk.slice((at - start) as usize..(end - start).min(chunk.len() as u64) as usize)
     }
 
-    /// Reads the next piece if it is in the page cache.
+    /// Reads the next chunk if it is in the page cache.
     fn cached(&mut self) -> Option<io::Result<Bytes>> {
-        let (start, length) = self.next_piece();
+        let (start, length) = self.next_chunk();
         let mut buffer = self.buffers.take(length);
-        // The blocking read that follows meets the same error or end of file, and reports it.
-        read_cached(&self.file, buffer.room(), start).ok().filter(|read| *read == length)?;
-        let mut piece = Ok(buffer.filled(length));
+        // On an error or EOF, fall back to the blocking read, which reports it.
+        read_cached(&self.file, buffer.as_mut_slice(), start).ok().filter(|read| *read == length)?;
+        let mut chunk = Ok(buffer.filled(length));
         if let Some(check) = &mut self.check {
-            piece = check.verify(start, piece);
+            chunk = check.verify(start, chunk);
         }
-        Some(piece.map(|piece| FileReading::wanted(start, &piece, self.at, self.end)))
+        Some(chunk.map(|chunk| FileReader::wanted(start, &chunk, self.at, self.end)))
     }
 
-    fn begin(&mut self) {
+    fn read_ahead(&mut self) {
         if self.ahead.is_none() && self.at < self.end {
-            let (start, length) = self.next_piece();
+            let (start, length) = self.next_chunk();
             let file = Arc::clone(&self.file);
             let at = self.at;
             let end = self.end;
             let mut buffer = self.buffers.take(length);
             let mut check = self.check.take();
             self.ahead = Some(blocking(move || {
-                let mut piece = file.read_exact_at(buffer.room(), start).map(|()| buffer.filled(length));
+                let mut chunk = file.read_exact_at(buffer.as_mut_slice(), start).map(|()| buffer.filled(length));
                 if let Some(check) = &mut check {
-                    piece = check.verify(start, piece);
+                    chunk = check.verify(start, chunk);
                 }
-                (piece.map(|piece| FileReading::wanted(start, &piece, at, end)), check)
+                (chunk.map(|chunk| FileReader::wanted(start, &chunk, at, end)), check)
             }));
         }
     }
@@ -182,36 +187,36 @@ impl FileReading {
         }
         // SHA-256 is too slow for an async thread.
         if self.ahead.is_none() && !matches!(self.check, Some(Check { method: Method::Digest(_), .. })) {
-            self.turn += 1;
-            if self.turn >= TURN {
-                self.turn = 0;
+            self.since_yield += 1;
+            if self.since_yield >= YIELD_INTERVAL {
+                self.since_yield = 0;
                 tokio::task::yield_now().await;
             }
-            if let Some(piece) = self.cached() {
-                self.advance(&piece);
-                return Some(piece);
+            if let Some(chunk) = self.cached() {
+                self.advance(&chunk);
+                return Some(chunk);
             }
         }
-        // From now on pieces are read ahead, on blocking threads.
-        self.begin();
+        // From here on, chunks are read ahead on blocking threads.
+        self.read_ahead();
         let read = self.ahead.take()?.await;
-        let piece;
-        (piece, self.check) = read.unwrap_or_else(|error| (Err(error.into()), None));
-        self.advance(&piece);
-        self.begin();
-        Some(piece)
+        let chunk;
+        (chunk, self.check) = read.unwrap_or_else(|error| (Err(error.into()), None));
+        self.advance(&chunk);
+        self.read_ahead();
+        Some(chunk)
     }
 
     /// An error ends the stream.
-    fn advance(&mut self, piece: &io::Result<Bytes>) {
-        self.at = piece.as_ref().map_or(self.end, |bytes| self.at + bytes.len() as u64);
+    fn advance(&mut self, chunk: &io::Result<Bytes>) {
+        self.at = chunk.as_ref().map_or(self.end, |bytes| self.at + bytes.len() as u64);
     }
 }
 
-/// Reads only what the page cache holds, and never waits for the disk.
+/// Reads from the page cache only, without waiting for the disk.
 #[cfg(target_os = "linux")]
-fn read_cached(file: &File, room: &mut [u8], at: u64) -> io::Result<usize> {
-    let slices = &mut [io::IoSliceMut::new(room)];
+fn read_cached(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    let slices = &mut [io::IoSliceMut::new(buffer)];
     Ok(rustix::io::preadv2(file, slices, at, rustix::io::ReadWriteFlags::NOWAIT)?)
 }
 
@@ -231,16 +236,16 @@ mod tests {
         file.write_all(bytes).unwrap();
         let mut stream = std::pin::pin!(file_stream(file, offset, length));
         let mut collected = Vec::new();
-        while let Some(piece) = stream.next().await {
-            let piece = piece?;
-            assert!(piece.len() <= PIECE);
-            collected.extend_from_slice(&piece);
+        while let Some(chunk) = stream.next().await {
+            let chunk = chunk?;
+            assert!(chunk.len() <= CHUNK_BYTES);
+            collected.extend_from_slice(&chunk);
         }
         Ok(collected)
     }
 
     #[tokio::test]
-    async fn ranges_of_a_file() {
+    async fn streams_file_ranges() {
         let bytes: Vec<u8> = (0..700_000_u32).map(|n| n.to_le_bytes()[0]).collect();
         assert_eq!(collect(&bytes, 0, 700_000).await.unwrap(), bytes);
         assert_eq!(collect(&bytes, 300_000, 262_144).await.unwrap(), &bytes[300_000..562_144]);
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_ends_early_is_an_error() {
+    async fn fails_on_truncated_file() {
         let error = collect(b"abc", 0, 10).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     }
@@ -266,14 +271,14 @@ mod tests {
         let file = store.open_file(&blob.digest)?;
         let mut stream = std::pin::pin!(blob_stream(store, file, blob, offset, length).await?);
         let mut collected = Vec::new();
-        while let Some(piece) = stream.next().await {
-            collected.extend_from_slice(&piece?);
+        while let Some(chunk) = stream.next().await {
+            collected.extend_from_slice(&chunk?);
         }
         Ok(collected)
     }
 
     #[tokio::test]
-    async fn no_byte_of_a_corrupt_piece_is_sent() {
+    async fn never_sends_bytes_of_corrupt_chunk() {
         let bytes: Vec<u8> = (0..600_000_u32).map(|n| n.to_le_bytes()[1]).collect();
         let mut flipped = bytes.clone();
         flipped[300_000] ^= 1;
@@ -288,9 +293,9 @@ mod tests {
                     std::fs::write(store.path(&blob.digest).unwrap(), wrong).unwrap();
                     let file = store.open_file(&blob.digest).unwrap();
                     if let Ok(stream) = blob_stream(&store, file, blob, offset as u64, length as u64).await {
-                        let mut pieces: Vec<_> = stream.collect().await;
-                        assert_eq!(pieces.pop().unwrap().unwrap_err().kind(), io::ErrorKind::InvalidData);
-                        let sent: Vec<u8> = pieces.into_iter().flat_map(Result::unwrap).collect();
+                        let mut chunks: Vec<_> = stream.collect().await;
+                        assert_eq!(chunks.pop().unwrap().unwrap_err().kind(), io::ErrorKind::InvalidData);
+                        let sent: Vec<u8> = chunks.into_iter().flat_map(Result::unwrap).collect();
                         assert!(bytes[offset..].starts_with(&sent));
                     }
                     assert!(!store.contains(&blob.digest) && store.take_has_set_aside());
@@ -301,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_corrupt_blob_is_not_sent_whole() {
-        let mut bytes = vec![7; 5 * PIECE + 1];
+        let mut bytes = vec![7; 5 * CHUNK_BYTES + 1];
         let (_directory, store, blob) = stored(&bytes);
         assert!(read(&store, blob, 0, blob.size).await.unwrap() == bytes);
         assert!(read(&store, blob, blob.size - 2, 2).await.unwrap() == [7, 7]);
@@ -320,18 +325,18 @@ mod tests {
             let mut waiting = Vec::new();
             for _ in 0..8 {
                 let mut file = tempfile::tempfile().unwrap();
-                file.write_all(&vec![7; 8 * PIECE]).unwrap();
-                let mut stream = Box::pin(file_stream(file, 0, 8 * PIECE as u64));
-                assert_eq!(stream.next().await.unwrap().unwrap().len(), PIECE);
+                file.write_all(&vec![7; 8 * CHUNK_BYTES]).unwrap();
+                let mut stream = Box::pin(file_stream(file, 0, 8 * CHUNK_BYTES as u64));
+                assert_eq!(stream.next().await.unwrap().unwrap().len(), CHUNK_BYTES);
                 waiting.push(stream);
             }
-            // Streams that are hashed on blocking threads do not hold them either.
-            let (_directory, store, blob) = stored(&vec![7; 8 * PIECE]);
+            // Nor do streams that are hashed on blocking threads.
+            let (_directory, store, blob) = stored(&vec![7; 8 * CHUNK_BYTES]);
             let mut hashed = Vec::new();
             for _ in 0..8 {
                 let file = store.open_file(&blob.digest).unwrap();
                 let mut stream = Box::pin(blob_stream(&store, file, blob, 0, blob.size).await.unwrap());
-                assert_eq!(stream.next().await.unwrap().unwrap().len(), PIECE);
+                assert_eq!(stream.next().await.unwrap().unwrap().len(), CHUNK_BYTES);
                 hashed.push(stream);
             }
             let work = tokio::task::spawn_blocking(|| 7);

@@ -1,55 +1,58 @@
-//! Syncs a file while it is still being written, so that the sync at its end has little left to do.
+//! Syncs a file in the background while it is being written, so that the final sync is fast.
 
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 
-/// The file is synced each time this many bytes were added. Each sync also writes the file system's journal, so syncing
-/// more often would cost more than it saves. Smaller files are synced only at their end.
-const PART: u64 = 32 << 20;
+/// Number of bytes between background syncs. Each sync also commits the file system journal, so more frequent ones cost
+/// more than they save.
+const SYNC_BYTES: u64 = 32 << 20;
 
-/// Syncs a growing file on another thread. These syncs save time only. To make the file durable, its writer must still
-/// sync the file and its directory at the end. But the kernel may report a failed sync only once, so the writer must
-/// not go on with the file after an error from here.
+/// Syncs a growing file on another thread.
+///
+/// This is only an optimization: the writer must still sync the file and its directory at the end. The kernel may
+/// report a failed sync only once, so the file must be discarded after any error from here.
 #[derive(Debug)]
 pub(super) struct Writeback {
     path: PathBuf,
-    /// Bytes that were written after the last sync began.
-    fresh: u64,
-    under_way: Option<JoinHandle<io::Result<()>>>,
+    /// Bytes written since the last sync started.
+    unsynced: u64,
+    in_flight: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl Writeback {
     pub(super) fn of(path: PathBuf) -> Writeback {
-        Writeback { path, fresh: 0, under_way: None }
+        Writeback { path, unsynced: 0, in_flight: None }
     }
 
-    /// Tells that this many bytes were written.
+    /// Records that `bytes` were written, and starts a sync if one is due.
     ///
     /// # Errors
-    /// An earlier sync has failed; the file must not be used any more.
+    ///
+    /// Fails if an earlier sync failed. The file must then be discarded.
     pub(super) fn written(&mut self, bytes: u64) -> io::Result<()> {
-        self.fresh += bytes;
-        if self.fresh < PART || self.under_way.as_ref().is_some_and(|sync| !sync.is_finished()) {
+        self.unsynced += bytes;
+        if self.unsynced < SYNC_BYTES || self.in_flight.as_ref().is_some_and(|sync| !sync.is_finished()) {
             return Ok(());
         }
         self.settle()?;
-        self.fresh = 0;
-        // Opened again, so that a failure is also reported to the writer's own sync at the end.
+        self.unsynced = 0;
+        // Use a separate descriptor, so that a failure is also reported to the writer's final sync.
         let file = File::open(&self.path)?;
         let thread = std::thread::Builder::new().name("d3bd-writeback".to_owned());
-        self.under_way = Some(thread.spawn(move || file.sync_data())?);
+        self.in_flight = Some(thread.spawn(move || file.sync_data())?);
         Ok(())
     }
 
-    /// Waits for the sync that is under way.
+    /// Waits for the sync in progress.
     ///
     /// # Errors
-    /// A sync has failed; the file must not be used any more.
+    ///
+    /// Fails if the sync failed. The file must then be discarded.
     pub(super) fn settle(&mut self) -> io::Result<()> {
-        let Some(sync) = self.under_way.take() else { return Ok(()) };
-        sync.join().unwrap_or_else(|_| Err(io::Error::other("the thread that synced a file has panicked")))
+        let Some(sync) = self.in_flight.take() else { return Ok(()) };
+        sync.join().unwrap_or_else(|_| Err(io::Error::other("the writeback thread panicked")))
     }
 }
 
@@ -58,26 +61,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_sync_is_reported_by_the_next_call() {
+    fn reports_failed_sync_on_next_call() {
         let failing = || {
-            let sync = std::thread::spawn(|| Err(io::Error::other("the disk")));
+            let sync = std::thread::spawn(|| Err(io::Error::other("disk error")));
             while !sync.is_finished() {
                 std::thread::yield_now();
             }
-            Writeback { path: PathBuf::new(), fresh: 0, under_way: Some(sync) }
+            Writeback { path: PathBuf::new(), unsynced: 0, in_flight: Some(sync) }
         };
-        assert_eq!(failing().written(PART).unwrap_err().to_string(), "the disk");
-        assert_eq!(failing().settle().unwrap_err().to_string(), "the disk");
+        assert_eq!(failing().written(SYNC_BYTES).unwrap_err().to_string(), "disk error");
+        assert_eq!(failing().settle().unwrap_err().to_string(), "disk error");
     }
 
     #[test]
-    fn only_large_files_are_synced_before_their_end() {
+    fn syncs_only_large_files_early() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut writeback = Writeback::of(file.path().to_owned());
-        writeback.written(PART - 1).unwrap();
-        assert!(writeback.under_way.is_none());
+        writeback.written(SYNC_BYTES - 1).unwrap();
+        assert!(writeback.in_flight.is_none());
         writeback.written(1).unwrap();
-        assert!(writeback.under_way.is_some());
+        assert!(writeback.in_flight.is_some());
         writeback.settle().unwrap();
     }
 }

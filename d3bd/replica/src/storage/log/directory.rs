@@ -1,4 +1,4 @@
-//! The lock on the data directory, held while the process lives, and the check that the directory is one of d3b.
+//! Locks the data directory for the life of the process, and checks that it belongs to d3b.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -11,7 +11,7 @@ use super::{LogError, io};
 /// A data directory that this process has locked.
 #[derive(Debug)]
 pub(super) struct Directory {
-    /// The kernel releases the lock when this file is closed, also when the process is killed.
+    /// The kernel releases the lock when this file is closed, even if the process is killed.
     _lock: File,
     fresh: bool,
 }
@@ -20,7 +20,7 @@ impl Directory {
     /// Locks a directory that is empty or holds a d3b log.
     pub(super) fn open(path: &Path) -> Result<Directory, LogError> {
         let failed = |doing| io(path, doing);
-        std::fs::create_dir_all(path).map_err(failed("making it"))?;
+        std::fs::create_dir_all(path).map_err(failed("creating the directory"))?;
         let holds_log = || path.join(super::store::FILE).exists();
         if !holds_log() {
             refuse_foreign(path)?;
@@ -31,17 +31,16 @@ impl Directory {
             .create(true)
             .truncate(false)
             .open(path.join("lock"))
-            .map_err(failed("opening its lock"))?;
+            .map_err(failed("opening the lock file"))?;
         if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             let mut pid = String::new();
             let known = lock.read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
             let holder = if known { format!("process {}", pid.trim()) } else { "another process".to_owned() };
             return Err(LogError::Locked { path: path.to_owned(), holder });
         }
-        // Only for people who look into the file, and for the error above: the kernel holds the lock.
-        // On a full disk it stays empty.
+        // The PID is informational, for operators and for the error above. On a full disk the file stays empty.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
-        // Checked only after locking: before that, another process may have formatted a log here and ended.
+        // Check after locking, because another process may have formatted a log here in the meantime.
         Ok(Directory { _lock: lock, fresh: !holds_log() })
     }
 
@@ -50,11 +49,11 @@ impl Directory {
     }
 }
 
-/// Refuses a directory that has no log but other files than those that an interrupted first start leaves behind.
+/// Rejects a directory without a log unless it contains only leftovers of an interrupted first start.
 fn refuse_foreign(path: &Path) -> Result<(), LogError> {
     const OURS: &[&str] =
         &["lock", "answered", "applying", "applying.new", "databases", "blobs", "spare", "lost+found"];
-    let failed = &io(path, "listing it");
+    let failed = &io(path, "listing the directory");
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         let temporary = name.starts_with(super::store::TEMPORARY) || name == format!("{}-sums", super::store::FILE);

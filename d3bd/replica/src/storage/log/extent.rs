@@ -1,23 +1,23 @@
-//! The size and age of the log, kept up to date in memory: they decide where the log is cut.
+//! Tracks the log's size and age in memory, to decide where to compact it.
 
 use std::collections::VecDeque;
 
 use d3b::Slot;
 use d3b_paxos::types::Record;
 
-/// A segment of the log ends after this many records or bytes, whichever comes first. The log is cut between segments.
+/// Maximum number of records and bytes per segment. The log is compacted at segment boundaries.
 const SEGMENT_RECORDS: u64 = 1_000;
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// What a row takes on disk in addition to its entry; an estimate.
+/// Estimated on-disk overhead of a row, in bytes.
 pub(super) const ROW_BYTES: u64 = 32;
 
 /// The size and age of one record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordSize {
     pub(super) slot: Slot,
-    /// Log time of the entry's stamp, in milliseconds since 1970.
+    /// The entry's log time, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
-    /// Bytes on disk; an estimate.
+    /// Estimated size on disk.
     pub(super) bytes: u64,
 }
 
@@ -32,19 +32,18 @@ impl RecordSize {
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     first: Slot,
-    /// Log time of the first record, in milliseconds since 1970.
+    /// Log time of the first record, in milliseconds since the Unix epoch.
     time_ms: u64,
     records: u64,
     bytes: u64,
 }
 
-/// The log as a list of segments. A record that is accepted again at a higher ballot keeps its first size and time
-/// here.
+/// The log as a list of segments. A record re-accepted at a higher ballot keeps its original size and time here.
 #[derive(Debug, Default)]
 pub(super) struct Extent {
     segments: VecDeque<Segment>,
     bytes: u64,
-    /// Whether the records that were there at the start have been added.
+    /// Whether the records that existed at startup have been added.
     complete: bool,
 }
 
@@ -67,7 +66,7 @@ impl Extent {
         self.bytes
     }
 
-    /// Adds the records that were there at the start, before those that have come since.
+    /// Prepends the records that existed at startup.
     pub(super) fn complete(&mut self, mut older: Extent) {
         self.bytes += older.bytes;
         older.segments.append(&mut self.segments);
@@ -75,29 +74,30 @@ impl Extent {
         self.complete = true;
     }
 
-    /// Removes the segments that lie completely below a slot.
+    /// Removes the segments that are entirely below `base`.
     pub(super) fn cut(&mut self, base: Slot) {
         while self.segments.get(1).is_some_and(|second| second.first <= base) {
             self.bytes -= self.segments.pop_front().map_or(0, |gone| gone.bytes);
         }
     }
 
-    /// The new log base that leaves at most `bytes_max` bytes and no segment that begins before `oldest_ms`. `None` if
-    /// the log need not be cut, or its size is not known yet. The last segment always stays.
+    /// Returns the log base that would leave at most `bytes_max` bytes and drop the segments that are entirely older
+    /// than `oldest_ms`. The last segment is always kept. Returns `None` if no compaction is needed or the size is not
+    /// known yet.
     pub(super) fn cut_due(&self, bytes_max: u64, oldest_ms: u64) -> Option<Slot> {
         if !self.complete {
             return None;
         }
         let mut left = self.bytes;
-        let mut begin = None;
+        let mut base = None;
         for (segment, next) in self.segments.iter().zip(self.segments.iter().skip(1)) {
             if left <= bytes_max && next.time_ms >= oldest_ms {
                 break;
             }
             left -= segment.bytes;
-            begin = Some(next.first);
+            base = Some(next.first);
         }
-        begin
+        base
     }
 }
 
@@ -119,15 +119,15 @@ mod tests {
     }
 
     #[test]
-    fn segments_that_are_too_much_or_too_old_are_cut() {
+    fn compacts_segments_over_size_or_age_limit() {
         let extent = complete(extent(1..=5_000, 100));
         assert_eq!(extent.cut_due(500_000, 0), None);
         assert_eq!(extent.cut_due(499_999, 0), Some(Slot(1_001)));
         assert_eq!(extent.cut_due(250_000, 0), Some(Slot(3_001)));
-        assert_eq!(extent.cut_due(u64::MAX, 1_001), None, "one of the second segment is young enough");
+        assert_eq!(extent.cut_due(u64::MAX, 1_001), None, "the second segment is recent enough");
         assert_eq!(extent.cut_due(u64::MAX, 1_002), Some(Slot(1_001)));
         assert_eq!(extent.cut_due(250_000, 4_500), Some(Slot(4_001)));
-        assert_eq!(extent.cut_due(0, u64::MAX), Some(Slot(4_001)), "the last segment stays");
+        assert_eq!(extent.cut_due(0, u64::MAX), Some(Slot(4_001)), "the last segment is kept");
     }
 
     #[test]
@@ -136,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_due_before_everything_is_known() {
+    fn no_compaction_before_size_is_known() {
         let mut later = extent(2_501..=4_000, 100);
         assert_eq!(later.cut_due(0, 0), None);
         later.complete(extent(1..=2_500, 100));
         assert_eq!(later.cut_due(399_999, 0), Some(Slot(1_001)));
         later.cut(Slot(1_500));
-        assert_eq!(later.cut_due(399_999, 0), None, "a segment is gone");
+        assert_eq!(later.cut_due(399_999, 0), None, "one segment was removed");
         assert_eq!(later.cut_due(250_000, 0), Some(Slot(2_001)));
         later.cut(Slot(9_999));
         assert_eq!(later.cut_due(0, 0), None);

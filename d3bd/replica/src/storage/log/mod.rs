@@ -1,12 +1,12 @@
-//! The durable Paxos log of a replica, and the lock on its data directory.
+//! The durable Paxos log, and the lock on the data directory.
 //!
-//! `DATA/log.sqlite3` is a SQLite database in WAL mode with `synchronous=FULL`. SQLite's behaviour after a crash is
-//! tested better than ours could be. One thread writes the log, in
-//! one transaction for each batch that the core hands out; what arrives during a write becomes the core's next batch.
-//! Another thread runs checkpoints off the commit path, so that SQLite starts the WAL over and reuses its blocks.
+//! `DATA/log.sqlite3` is a SQLite database in WAL mode with `synchronous=FULL`, because SQLite's crash recovery is
+//! better tested than a custom format could be. One thread writes each batch from the consensus core in a single
+//! transaction; whatever arrives during a write forms the next batch. Another thread runs WAL checkpoints off the
+//! commit path, so that SQLite can reset the WAL and reuse its blocks.
 //!
-//! A [`Durable`] proves that a batch is on disk. Only this module makes one, and sending a message that depends on the
-//! write requires one.
+//! A [`Durable`] is proof that a batch is on disk. Only this module can create one, and it is required to send any
+//! message that depends on the write.
 
 mod check;
 pub(crate) mod corruption;
@@ -30,8 +30,8 @@ use d3b_paxos::types::{Ballot, Configuration, PersistId};
 pub use check::LogCheck;
 pub use reader::LogReader;
 pub use recovery::Survivor;
-pub(crate) use reserve::Spare;
-pub use store::Beginning;
+pub(crate) use reserve::Reserve;
+pub use store::LogStart;
 pub use writer::Log;
 
 use directory::Directory;
@@ -50,15 +50,15 @@ impl DurabilityProof for Durable {
     }
 }
 
-/// Called on the log thread after each batch, in order. After an error it is not called again.
+/// Called on the log thread after each batch, in order. Not called again after an error.
 pub type OnDurable = Box<dyn Fn(Result<Durable, LogError>) + Send>;
 
-/// An open log, and the state of this replica that it holds.
+/// An open log and the replica state stored in it.
 #[derive(Debug)]
 pub struct OpenLog {
     pub log: Log,
     pub reader: LogReader,
-    /// The disk id, made when the directory was formatted.
+    /// The disk ID, generated when the directory was formatted.
     pub disk: DiskId,
     /// The cluster's configuration; `None` before the cluster is formed.
     pub configuration: Option<Configuration>,
@@ -66,95 +66,98 @@ pub struct OpenLog {
     pub commit_durable: Slot,
     /// The highest ballot that this replica has promised.
     pub promised: Ballot,
-    /// What this replica knows about starts of replicas, its own included.
+    /// The known starts of all replicas, including this one.
     pub starts: Starts,
     /// The log base: the first slot that the log holds, or will hold if it is empty.
     pub base: Slot,
-    /// The last slot that the log holds; 0 if it is empty.
+    /// The last slot in the log, or 0 if it is empty.
     pub last: Slot,
-    /// The last slot that a database may have applied although the log does not reach it yet. Such databases came with
-    /// a snapshot.
+    /// The highest slot that a database installed from a snapshot may have applied. It can be past the end of the log.
     pub snapshot_applied_max: Slot,
 }
 
-/// Why the log cannot be used.
+/// An error opening, reading or writing the log.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
     /// Another process holds the lock.
-    #[error("the data directory {} is in use by {holder} (hint: one directory serves one replica; stop that process first)", path.display())]
+    #[error("the data directory {} is in use by {holder} (hint: stop that process first, or use a different \
+         directory)", path.display())]
     Locked {
         path: PathBuf,
         /// For example "process 17", or "another process".
         holder: String,
     },
-    #[error("the data directory {} belongs to replica {found}, and this is replica {wanted} (hint: check --id and --data-dir)", path.display())]
+    #[error("the data directory {} belongs to replica {found}, but this is replica {wanted} (hint: check --id and \
+         --data-dir)", path.display())]
     ForeignReplica {
         path: PathBuf,
-        /// The replica that the log names as its owner.
+        /// The replica ID stored in the log.
         found: String,
-        /// This replica.
+        /// The configured replica ID.
         wanted: ReplicaId,
     },
-    #[error("the data directory {} has format version {found}, and this build knows version {known} (hint: use the version of d3bd that wrote it, or a newer one)", path.display())]
+    #[error("the data directory {} has format version {found}, but this build supports version {known} (hint: use \
+         the version of d3bd that wrote it, or a newer one)", path.display())]
     UnknownVersion {
         path: PathBuf,
         found: String,
         /// The only version that this build reads.
         known: u32,
     },
-    /// The directory has no log, but a file that d3bd did not make.
-    #[error("the data directory {} is not empty and holds no d3b log, but {entry:?} (hint: name an empty or new directory)", path.display())]
+    /// The directory has no log but contains a file that d3bd did not create.
+    #[error("the data directory {} is not empty: it contains {entry:?} but no d3b log (hint: use an empty or new \
+         directory)", path.display())]
     NotOurs {
         path: PathBuf,
         /// The name of that file.
         entry: String,
     },
-    #[error("there is no d3b log in {} (hint: name the directory that a replica was started with)", path.display())]
+    #[error("there is no d3b log in {} (hint: specify a replica's data directory)", path.display())]
     Missing { path: PathBuf },
-    /// The bytes on disk are not the bytes that were written.
-    #[error("the log is damaged {place}: {problem} (hint: this replica must not vote with it; replace the replica)")]
+    /// A record or metadata value on disk is corrupt.
+    #[error("the log is corrupt {location}: {reason} (hint: this replica must not vote again; replace it)")]
     InvalidRecord {
         /// For example "at slot 7".
-        place: String,
-        problem: String,
+        location: String,
+        reason: String,
     },
     #[error(
-        "the log is corrupt: {problem} (hint: this replica must never vote again; replace it with a new ID and an empty data \
+        "the log is corrupt: {reason} (hint: this replica must never vote again; replace it with a new ID and an empty data \
          directory, see d3b-recovery(7))"
     )]
-    Corrupt { problem: String },
-    #[error("the log failed while {doing}: {message}")]
+    Corrupt { reason: String },
+    #[error("SQLite error while {doing}: {message}")]
     Sqlite {
         doing: &'static str,
-        /// The text of SQLite's error.
+        /// SQLite's error message.
         message: String,
     },
-    /// Nothing was written. The same write succeeds when there is room.
-    #[error("the disk has no room for the log while {doing}")]
+    /// Nothing was written. The write can be retried once space is available.
+    #[error("out of disk space while {doing}")]
     Full { doing: &'static str },
-    #[error("the data directory {} failed while {doing}: {message}", path.display())]
+    #[error("I/O error on {} while {doing}: {message}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
         doing: &'static str,
-        /// The text of the system's error.
+        /// The operating system's error message.
         message: String,
     },
-    /// The slot was cut off the log.
-    #[error("slot {slot} is not held any more: the log begins at slot {base}")]
+    /// The slot has been compacted.
+    #[error("slot {slot} has been compacted; the log starts at slot {base}")]
     Compacted {
-        /// The slot that was asked for.
+        /// The requested slot.
         slot: Slot,
         /// The log base.
         base: Slot,
     },
 }
 
-/// Opens the log in a data directory. An empty directory is formatted for this replica.
+/// Opens the log in a data directory, formatting the directory if it is empty.
 ///
 /// # Errors
-/// The directory is locked, of another replica, of another version, not a d3b directory, damaged, or unreadable. In all
-/// these cases nothing in it was changed.
+///
+/// See [`lock`] and [`Locked::start`].
 #[cfg(test)]
 pub fn open(
     directory: &Path,
@@ -165,17 +168,20 @@ pub fn open(
     lock(directory, replica, fresh_disk)?.start(on_durable)
 }
 
-/// Like [`open`], but does not start the threads of the log yet: a snapshot may have to be installed first.
+/// Locks the data directory and opens the log, formatting the directory if it is empty. The log's threads are not
+/// started yet, because a snapshot may have to be installed first.
 ///
 /// # Errors
-/// Those of [`open`].
+///
+/// Fails if the directory is locked, belongs to another replica, has an unsupported version, is not a d3b directory, or
+/// is corrupt or unreadable. It is left unchanged in all these cases.
 pub fn lock(directory: &Path, replica: ReplicaId, fresh_disk: DiskId) -> Result<Locked, LogError> {
     let lock = Directory::open(directory)?;
     let store = Store::open(directory, replica, fresh_disk, lock.is_fresh())?;
     Ok(Locked { path: directory.to_owned(), lock, store })
 }
 
-/// A log that this process has locked, and that is not in use yet.
+/// A log that is locked by this process but not yet in use.
 #[derive(Debug)]
 pub struct Locked {
     path: PathBuf,
@@ -189,17 +195,21 @@ impl Locked {
         &self.path
     }
 
-    /// Makes the log begin where a snapshot ends, in one transaction. Doing it again changes nothing. The promise, and
-    /// the records that this replica has accepted above that slot, stay. Returns false, and changes nothing, if the log
-    /// base is higher already.
-    pub fn begin_at(&mut self, beginning: &Beginning) -> Result<bool, LogError> {
+    /// Atomically moves the log base to a snapshot's slot. Idempotent. The promise and any records accepted above that
+    /// slot are kept. Returns `false` and does nothing if the base is already higher.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read or written.
+    pub fn begin_at(&mut self, beginning: &LogStart) -> Result<bool, LogError> {
         self.store.begin_at(beginning)
     }
 
-    /// Starts the threads of the log.
+    /// Starts the log's threads.
     ///
     /// # Errors
-    /// The log is damaged or cannot be read.
+    ///
+    /// Fails if the log is corrupt or unreadable.
     pub fn start(self, on_durable: OnDurable) -> Result<OpenLog, LogError> {
         let Locked { path, lock, store } = self;
         let identity = store.identity()?;
@@ -207,7 +217,7 @@ impl Locked {
         let last = store.last()?;
         let snapshot_applied_max = store.snapshot_applied_max()?;
         if last < base && base > Slot(1) {
-            // A log that was cut always keeps the record at its base.
+            // A compacted log always keeps the record at its base.
             return Err(store::missing(base));
         }
         let cache = Arc::new(RecordCache::new(base, last));
@@ -230,10 +240,11 @@ impl Locked {
     }
 }
 
-/// The replica that the log in a directory belongs to; `None` if the directory has no log.
+/// Returns the ID of the replica that owns the log in `directory`, or `None` if there is no log.
 ///
 /// # Errors
-/// The log is of another version, or cannot be read.
+///
+/// Fails if the log has an unsupported version or cannot be read.
 pub fn replica_of(directory: &Path) -> Result<Option<ReplicaId>, LogError> {
     if !directory.join(store::FILE).exists() {
         return Ok(None);
@@ -245,37 +256,43 @@ pub fn replica_of(directory: &Path) -> Result<Option<ReplicaId>, LogError> {
     })
 }
 
-/// Removes the log, so that the data directory counts as new. Only for a replica that has never belonged to a cluster.
+/// Deletes the log, so that the data directory is treated as new. Only valid for a replica that has never belonged to a
+/// cluster.
+///
+/// # Errors
+///
+/// Fails if a file cannot be removed.
 pub fn forget(directory: &Path) -> Result<(), LogError> {
-    // A directory without a log may only contain its checksums.
+    // Remove the checksum file last: it is the only one allowed in a directory without a log.
     for suffix in ["-wal", "-shm", "", "-sums"] {
         let path = directory.join(format!("{}{suffix}", store::FILE));
-        crate::storage::disk::remove_file(&path).map_err(io(&path, "removing it"))?;
+        crate::storage::disk::remove_file(&path).map_err(io(&path, "removing the log"))?;
     }
     Ok(())
 }
 
-/// Opens the log of a data directory for reading only, whether or not its replica runs.
+/// Opens a log read-only, whether or not its replica is running.
 ///
 /// # Errors
-/// There is no log, it is of another version, or it cannot be read.
+///
+/// Fails if the log is missing, has an unsupported version or cannot be read.
 pub fn open_offline(directory: &Path) -> Result<LogReader, LogError> {
     let (base, last) = store::ends_offline(directory)?;
     LogReader::new(directory, Access::Unverified, Arc::new(RecordCache::new(base, last)))
 }
 
-/// Turns a SQLite error into a [`LogError`]; `doing` completes "the log failed while".
+/// Converts a SQLite error to a [`LogError`]. `doing` names the operation, such as "opening the log".
 fn sqlite(doing: &'static str) -> impl FnOnce(rusqlite::Error) -> LogError {
     move |error| match error.sqlite_error_code() {
         Some(rusqlite::ErrorCode::DiskFull) => LogError::Full { doing },
         _ if d3b_engine::is_checksum_mismatch(&error) => {
-            LogError::Corrupt { problem: format!("checksum mismatch while {doing}") }
+            LogError::Corrupt { reason: format!("checksum mismatch while {doing}") }
         }
         _ => LogError::Sqlite { doing, message: error.to_string() },
     }
 }
 
-/// The same for an error of the file system.
+/// Like [`sqlite`], for I/O errors.
 fn io(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> LogError {
     move |error| LogError::Io { path: path.to_owned(), doing, message: error.to_string() }
 }

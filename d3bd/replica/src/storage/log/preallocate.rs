@@ -1,25 +1,27 @@
-//! Preallocates the file of the WAL. A write that makes a file longer forces the next fsync to write the file's
-//! metadata too, one step after the other. On ext4 such an fsync waits for the disk four times; it waits only twice if
-//! the blocks exist and were written before.
+//! Preallocates the WAL file. A write that extends a file forces the next fsync to also write metadata. On ext4, that
+//! fsync waits for the disk four times, versus twice if the blocks have been written before.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::storage::disk::Room;
+use crate::storage::disk::DiskSpace;
 
-/// How many bytes one write call writes.
-const PIECE: usize = 1 << 20;
+/// Number of bytes per write call.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Makes a file at least this long by appending zeros, durably. Returns false, and leaves the length as it was, if that
-/// would take much of the disk's free space. SQLite reads a WAL only up to the first frame that does not continue the
-/// one before it, and zeros never do. Nothing else may write to the file at the same time.
+/// Durably extends a file with zeros to at least `bytes`. Returns `false` and leaves the length unchanged if disk space
+/// is too low.
+///
+/// This is safe for a WAL because SQLite stops reading at the first invalid frame, and zeros are never valid. Nothing
+/// else may write to the file concurrently.
 ///
 /// # Errors
-/// What the file system reports. It is then unknown which bytes of the file are on disk.
-pub(super) fn lay_out(path: &Path, bytes: u64) -> io::Result<bool> {
-    if !Room::of(path)?.is_ample_for(bytes) {
+///
+/// Returns any file system error, after which the file's on-disk contents are unknown.
+pub(super) fn extend_with_zeros(path: &Path, bytes: u64) -> io::Result<bool> {
+    if !DiskSpace::of(path)?.is_ample_for(bytes) {
         return Ok(false);
     }
     let file = OpenOptions::new().write(true).open(path)?;
@@ -35,12 +37,12 @@ pub(super) fn lay_out(path: &Path, bytes: u64) -> io::Result<bool> {
 }
 
 fn fill(file: &File, from: u64, to: u64) -> io::Result<()> {
-    let zeros = vec![0; PIECE];
+    let zeros = vec![0; CHUNK_BYTES];
     let mut at = from;
     while at < to {
-        let piece = usize::try_from(to - at).unwrap_or(PIECE).min(PIECE);
-        file.write_all_at(&zeros[..piece], at)?;
-        at += piece as u64;
+        let chunk = usize::try_from(to - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        file.write_all_at(&zeros[..chunk], at)?;
+        at += chunk as u64;
     }
     Ok(())
 }

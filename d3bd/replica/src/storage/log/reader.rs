@@ -1,4 +1,4 @@
-//! Reads durable records: the newest from memory, older ones from the file.
+//! Reads durable records: recent ones from memory, older ones from the file.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,7 +14,7 @@ use super::extent::{Extent, RecordSize};
 use super::store::Access;
 use super::{LogCheck, LogError, check, store};
 
-/// How many bytes of the newest records are kept in memory.
+/// Size of the in-memory cache of recent records, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// The newest durable records, shared by the writer and all readers.
@@ -23,7 +23,7 @@ pub(super) struct RecordCache {
     newest: Mutex<Newest>,
 }
 
-/// The end of the log: consecutive records up to the last one.
+/// The tail of the log: consecutive records up to the last one.
 #[derive(Debug)]
 struct Newest {
     records: VecDeque<Record>,
@@ -43,7 +43,7 @@ impl RecordCache {
     }
 
     fn newest(&self) -> MutexGuard<'_, Newest> {
-        self.newest.lock().expect("no panic while held")
+        self.newest.lock().expect("mutex poisoned")
     }
 
     pub(super) fn ends(&self) -> (Slot, Slot) {
@@ -63,7 +63,7 @@ impl RecordCache {
         }
     }
 
-    /// Takes over the sizes of the records that were there at the start.
+    /// Adds the sizes of the records that existed at startup.
     pub(super) fn complete(&self, older: Extent) {
         let mut newest = self.newest();
         let base = newest.base;
@@ -82,8 +82,7 @@ impl RecordCache {
         }
     }
 
-    /// The records of the slots `from..=upto`, if memory holds the first of them; `None` if they must be read from the
-    /// file.
+    /// Returns the records `from..=upto` from the cache, or `None` if they must be read from the file.
     fn read(&self, from: Slot, upto: Slot, bytes_max: usize) -> Option<Vec<Record>> {
         let newest = self.newest();
         if from > newest.last {
@@ -109,7 +108,7 @@ impl Newest {
         self.last = self.last.max(record.slot);
         let next = self.records.back().map(|last| last.slot.next());
         match next {
-            // Accepted again at a higher ballot: it replaces the old record.
+            // A record re-accepted at a higher ballot replaces the old one.
             Some(next) if record.slot < next => {
                 let first = self.records.front().map_or(record.slot, |first| first.slot);
                 let Some(index) = record.slot.0.checked_sub(first.0) else { return };
@@ -123,8 +122,7 @@ impl Newest {
                 self.records.clear();
                 self.bytes = 0;
             }
-            // An old record that was accepted again. Memory holds only the end of the log, so this one stays in the
-            // file.
+            // An older record was re-accepted. The cache holds only the tail, so skip it.
             None if record.slot < self.last => return,
             Some(_) | None => {}
         }
@@ -138,8 +136,7 @@ impl Newest {
     }
 }
 
-/// Reads durable records. Clones share the records in memory; each opens a connection of its own when it first needs
-/// the file.
+/// Reads durable records. Clones share the cache, and each lazily opens its own connection.
 pub struct LogReader {
     directory: PathBuf,
     access: Access,
@@ -153,7 +150,7 @@ impl LogReader {
         Ok(LogReader { directory: directory.to_owned(), access, cache, file: Mutex::new(Some(file)) })
     }
 
-    /// The last durable slot; 0 if the log is empty.
+    /// Returns the last durable slot, or 0 if the log is empty.
     #[must_use]
     pub fn last(&self) -> Slot {
         self.cache.ends().1
@@ -165,23 +162,25 @@ impl LogReader {
         self.cache.ends().0
     }
 
-    /// The size of the log in bytes; an estimate. It leaves out older records until they are added up after the start.
+    /// Returns the estimated log size in bytes. Excludes older records until they have been measured after startup.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.cache.newest().extent.bytes()
     }
 
-    /// The new log base that keeps about `bytes_max` bytes, and nothing much older than the log time `oldest_ms`, in
-    /// milliseconds since 1970. `None` if the log need not be cut, or its size is not known yet.
+    /// Returns the log base that would retain about `bytes_max` bytes and nothing much older than `oldest_ms` (log
+    /// time, in milliseconds since the Unix epoch). Returns `None` if no compaction is needed or the size is not known
+    /// yet.
     #[must_use]
     pub fn cut_due(&self, bytes_max: u64, oldest_ms: u64) -> Option<Slot> {
         self.cache.newest().extent.cut_due(bytes_max, oldest_ms)
     }
 
-    /// The records of the slots `from..=upto`: as many as fit into `bytes_max`, but at least one if there is any.
+    /// Returns as many of the records `from..=upto` as fit in `bytes_max`, but at least one if any exist.
     ///
     /// # Errors
-    /// [`LogError::Compacted`] below the log base; otherwise the log is damaged or cannot be read.
+    ///
+    /// Returns [`LogError::Compacted`] below the log base. Also fails if the log is corrupt or unreadable.
     pub fn records(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
         // The first slot is 1.
         let from = from.max(Slot(1));
@@ -191,7 +190,7 @@ impl LogReader {
         self.check_base(from)?;
         match self.cache.read(from, upto, bytes_max) {
             Some(records) => Ok(records),
-            // If the log was cut during the read, missing records are no damage.
+            // Records missing because of a concurrent compaction are not corruption.
             None => self.read_file(from, upto, bytes_max).map_err(|error| self.check_base(from).err().unwrap_or(error)),
         }
     }
@@ -201,7 +200,7 @@ impl LogReader {
         if slot < base { Err(LogError::Compacted { slot, base }) } else { Ok(()) }
     }
 
-    /// Reads records from the file, never from memory, and checks that they are what was written.
+    /// Verifies records in the file, bypassing the cache.
     #[must_use]
     pub fn check(&self, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
         let checked =
@@ -210,7 +209,7 @@ impl LogReader {
     }
 
     fn with_file<T>(&self, work: impl FnOnce(&Connection, DiskId) -> T) -> Result<T, LogError> {
-        let mut file = self.file.lock().expect("no panic while held");
+        let mut file = self.file.lock().expect("mutex poisoned");
         let (connection, disk) = match &mut *file {
             Some(open) => open,
             closed => closed.insert(store::open_reader(&self.directory, self.access)?),

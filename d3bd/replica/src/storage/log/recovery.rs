@@ -1,19 +1,19 @@
-//! The log of a replica that survives the permanent loss of its cluster's majority, and that shall go on alone.
+//! Disaster recovery for the log: lets a surviving replica continue alone after the permanent loss of a majority.
 
 use std::path::{Path, PathBuf};
 
 use d3b::{ClusterId, ReplicaId, Slot};
 use d3b_paxos::Storage as _;
-use d3b_paxos::types::{Configuration, CountingRelease, Epoch, Member, Payload};
+use d3b_paxos::types::{ActiveSqlite, Configuration, Epoch, Member, Payload};
 
 use super::directory::Directory;
 use super::store::{self, Store};
 use super::{LogError, LogReader, open_offline};
 
-/// How many bytes of records one read returns.
+/// Number of bytes of records to read at a time.
 const READ_BYTES: usize = 4 << 20;
 
-/// The log of a replica that does not run. The replica cannot be started while this value lives.
+/// The log of a stopped replica. Holds the directory lock, so the replica cannot start.
 #[derive(Debug)]
 pub struct Survivor {
     _directory: Directory,
@@ -21,14 +21,13 @@ pub struct Survivor {
     store: Store,
     reader: LogReader,
     pub replica: ReplicaId,
-    /// The last configuration that the log knows.
+    /// The latest configuration stored in the log.
     pub configuration: Configuration,
     /// The log base.
     pub base: Slot,
-    /// The last slot that the log holds.
+    /// The last slot in the log.
     pub last: Slot,
-    /// The last slot that a database may have applied although the log does not reach it. Such databases came with a
-    /// snapshot.
+    /// The highest slot that a database installed from a snapshot may have applied. It can be past the end of the log.
     pub snapshot_applied_max: Slot,
 }
 
@@ -36,7 +35,8 @@ impl Survivor {
     /// Opens the log in a data directory.
     ///
     /// # Errors
-    /// There is no log, another process uses it, it is damaged, or its replica belongs to no cluster.
+    ///
+    /// Fails if the log is missing, in use or corrupt, or if the replica belongs to no cluster.
     pub fn open(directory: &Path) -> Result<Survivor, LogError> {
         let missing = || LogError::Missing { path: directory.to_owned() };
         if !directory.join(store::FILE).exists() {
@@ -63,7 +63,11 @@ impl Survivor {
         })
     }
 
-    /// The log time of the last entry, in milliseconds since 1970; `None` if the log is empty.
+    /// Returns the last entry's log time in milliseconds since the Unix epoch, or `None` if the log is empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
     pub fn last_time_ms(&self) -> Result<Option<u64>, LogError> {
         if self.last < self.base {
             return Ok(None);
@@ -74,18 +78,21 @@ impl Survivor {
 
     fn read(&self, from: Slot, upto: Slot) -> Result<Vec<d3b_paxos::types::Record>, LogError> {
         let failed = |error: d3b_paxos::StorageError| LogError::InvalidRecord {
-            place: format!("between slots {from} and {upto}"),
-            problem: error.message,
+            location: format!("between slots {from} and {upto}"),
+            reason: error.message,
         };
         self.reader.read(from, upto, READ_BYTES).map_err(failed)
     }
 
-    /// The configuration of a new cluster whose only member is this replica.
+    /// Builds the configuration of a new cluster with this replica as its only member.
     ///
-    /// Once this replica leads alone, every entry above `applied` in its log will be chosen. Some of them may change
-    /// the old configuration. The new epoch is higher than theirs, so that they have no effect. Replica ids that they
-    /// use are not used again.
-    /// The log cannot be read.
+    /// Once this replica leads, every entry above `applied` in its log will be chosen, including any changes to the old
+    /// configuration. The new epoch is higher than theirs, so they have no effect, and the replica IDs they mention are
+    /// not reused.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
     pub fn alone(&self, cluster: ClusterId, applied: Slot) -> Result<Configuration, LogError> {
         let old = &self.configuration;
         let mut epoch = old.epoch;
@@ -110,9 +117,9 @@ impl Survivor {
         }
         let peer = old.members.get(&self.replica).map(|member| member.peer.clone()).unwrap_or_default();
         let members = [(self.replica, Member::voter(self.store.disk(), peer))].into();
-        // It governs every slot above `applied`, which this replica now decides alone. It does not claim that the log
-        // holds the chosen values below that.
-        let sqlite = CountingRelease { since: old.sqlite.since.min(applied), ..old.sqlite };
+        // The configuration governs every slot above `applied`. It does not claim that the log holds the chosen values
+        // below that.
+        let sqlite = ActiveSqlite { since: old.sqlite.since.min(applied), ..old.sqlite };
         Ok(Configuration {
             cluster,
             epoch: Epoch(epoch.0 + 1),
@@ -125,10 +132,14 @@ impl Survivor {
         })
     }
 
-    /// Makes a configuration this replica's own, durably. The promise and the records stay. A mark that the old members
-    /// put on this disk because it is outdated is removed: it has no meaning without them.
+    /// Durably adopts a configuration, keeping the promise and the records. Clears the flag with which the old members
+    /// may have marked this disk as outdated.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be opened or written.
     pub fn adopt(&mut self, configuration: &Configuration) -> Result<(), LogError> {
-        // The old identity is given up, so a log that has lost its end can be used again.
+        // The old identity is abandoned, so a truncated log is safe to use again.
         store::salvage(&self.path)?;
         self.store = Store::open(&self.path, self.replica, self.store.disk(), false)?;
         let mut starts = self.store.identity()?.starts;

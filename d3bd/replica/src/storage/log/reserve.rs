@@ -1,48 +1,50 @@
-//! `DATA/spare`: a file that keeps some room on the disk for the log. If the disk is full, because another program has taken what
-//! was left, the log empties this file and goes on. So this replica still votes. Databases leave that room free, and wait until there is
-//! more.
+//! `DATA/spare`, a file that reserves disk space for the log.
+//!
+//! If another program fills the disk, the log truncates this file and continues, so the replica can still vote.
+//! Databases leave the released space alone and wait for more.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::storage::disk::Room;
+use crate::storage::disk::DiskSpace;
 
 const NAME: &str = "spare";
-/// The size of the file, in bytes: room for thousands of small entries.
+/// Size of the reserve in bytes, enough for thousands of small entries.
 const BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
-pub(crate) struct Spare {
+pub(crate) struct Reserve {
     path: PathBuf,
 }
 
-impl Spare {
-    pub(crate) fn of(directory: &Path) -> Spare {
-        Spare { path: directory.join(NAME) }
+impl Reserve {
+    pub(crate) fn of(directory: &Path) -> Reserve {
+        Reserve { path: directory.join(NAME) }
     }
 
-    /// The length of the file; `None` if there is none, because the disk never had ample room.
+    /// Returns the file's length, or `None` if there was never enough space to create it.
     fn length(&self) -> Option<u64> {
         std::fs::metadata(&self.path).ok().map(|file| file.len())
     }
 
-    /// Fills the file, if it is missing or empty and there is ample room.
+    /// Allocates the reserve if it is missing or empty and there is plenty of space.
     pub(super) fn keep(&self) {
-        let is_kept = self.length().is_some_and(|length| length > 0);
-        if is_kept || !self.path.parent().is_some_and(|path| Room::of(path).is_ok_and(|room| room.is_ample_for(BYTES)))
+        let is_allocated = self.length().is_some_and(|length| length > 0);
+        if is_allocated
+            || !self.path.parent().is_some_and(|path| DiskSpace::of(path).is_ok_and(|space| space.is_ample_for(BYTES)))
         {
             return;
         }
         let filled = File::create(&self.path).and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, BYTES)?));
         if let Err(error) = filled {
-            tracing::debug!(%error, "no room is kept for the log");
+            tracing::debug!(%error, "failed to reserve disk space for the log");
             self.release();
         }
     }
 
-    /// Gives the room to the log. Returns false if that was done before.
+    /// Releases the reserved space to the log. Returns `false` if it was already released.
     pub(crate) fn release(&self) -> bool {
         let emptied = OpenOptions::new().write(true).open(&self.path).and_then(|file| {
             let length = file.metadata()?.len();
@@ -51,7 +53,7 @@ impl Spare {
         emptied.unwrap_or(false)
     }
 
-    /// How many free bytes belong to the log alone, because the file was emptied.
+    /// Returns the number of free bytes that only the log may use because the reserve was released.
     pub(crate) fn released(&self) -> u64 {
         if self.length() == Some(0) { 2 * BYTES } else { 0 }
     }

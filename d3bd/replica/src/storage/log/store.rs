@@ -1,15 +1,15 @@
-//! The tables of `log.sqlite3`.
+//! The schema of `log.sqlite3`.
 //!
-//! `meta` holds the identity (format version, replica and disk) and the state: configuration, promise, starts, base,
-//! and the last slot that databases from a snapshot have applied. Each value of the state ends with a checksum, because
-//! a wrong promise is as bad as a wrong record. Once the log was cut, `base` is the first slot that counts; rows below
-//! it are being removed.
+//! `meta` stores the identity (format version, replica ID and disk ID) and the state: configuration, promise, starts,
+//! base, and the highest slot applied by snapshot databases. Each state value has a checksum, because a corrupt promise
+//! is as dangerous as a corrupt record. After compaction, `base` is the first valid slot and rows below it are pending
+//! deletion.
 //!
-//! `records` holds one row for each slot: the ballot at which the entry was accepted, the bytes of the entry (a version
-//! byte, then postcard), and a checksum. The checksum also covers the slot and the disk id, so that a row of another
-//! slot or disk is found as surely as a flipped bit.
+//! `records` has one row per slot: the ballot at which the entry was accepted, the encoded entry (a version byte, then
+//! postcard) and a checksum. The checksum also covers the slot and the disk ID, so a row from another slot or disk is
+//! detected just like a bit flip.
 //!
-//! Page checksums ([`d3b_engine::checksum`]) cover the rest: the identity, the keys, the B-trees and the length of the WAL.
+//! Page checksums ([`d3b_engine::checksum`]) cover the rest: the identity, the keys, the B-trees and the WAL length.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -32,14 +32,14 @@ use super::{LogError, io, preallocate, sqlite};
 pub(super) const FILE: &str = vfs::LOG_FILE;
 /// The name of the log's file while it is being formatted.
 pub(super) const TEMPORARY: &str = "log.sqlite3.new";
-/// The version of the data directory's format.
+/// The data directory format version.
 const VERSION: u32 = 1;
-/// The version byte before an entry and before most values of `meta`.
+/// The version byte that precedes each entry and most `meta` values.
 const ENTRY_VERSION: u8 = 1;
 
 pub(super) const MISSING: &str = "the record is missing";
 
-/// The identity and state that `meta` holds.
+/// The identity and state stored in `meta`.
 #[derive(Debug, Clone)]
 pub(super) struct LogMeta {
     pub(super) disk: DiskId,
@@ -53,12 +53,12 @@ pub(super) struct LogMeta {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Adopted {
     pub(super) configuration: Configuration,
-    /// True if it was adopted when its entry was chosen. Then the log holds the chosen value of every slot up to
-    /// that one.
+    /// Whether it was adopted when its entry was chosen, in which case the log holds the chosen value of every slot up
+    /// to that entry.
     pub(super) covered_by_log: bool,
 }
 
-/// The connection through which the log thread writes.
+/// The log thread's write connection.
 #[derive(Debug)]
 pub(super) struct Store {
     path: PathBuf,
@@ -67,8 +67,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens the log. A new one is formatted under another name and then renamed, so that a log exists completely or
-    /// not at all.
+    /// Opens the log. A new log is formatted under a temporary name and then renamed, so that creation is atomic.
     pub(super) fn open(
         directory: &Path,
         replica: ReplicaId,
@@ -79,7 +78,7 @@ impl Store {
             format(directory, replica, fresh_disk)?;
         }
         let path = directory.join(FILE);
-        let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening it"))?;
+        let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening the log"))?;
         check_version(directory, &connection)?;
         check_replica(directory, &connection, replica)?;
         set_up(&connection)?;
@@ -87,7 +86,7 @@ impl Store {
         Ok(Store { path, connection, disk })
     }
 
-    /// Opens the log for reading only, see [`Access::Unverified`].
+    /// Opens the log read-only. See [`Access::Unverified`].
     pub(super) fn inspect(directory: &Path) -> Result<Store, LogError> {
         let (connection, disk) = open_reader(directory, Access::Unverified)?;
         Ok(Store { path: directory.join(FILE), connection, disk })
@@ -97,7 +96,7 @@ impl Store {
         read_identity(&self.connection)
     }
 
-    /// The disk id, made when the directory was formatted.
+    /// Returns the disk ID, generated when the directory was formatted.
     pub(super) fn disk(&self) -> DiskId {
         self.disk
     }
@@ -107,14 +106,13 @@ impl Store {
         self.path.clone()
     }
 
-    /// Preallocates this many bytes for the WAL. False, and nothing is done, if the disk is too small or too full for
-    /// that.
-    pub(super) fn lay_out_wal(&self, bytes: u64) -> Result<bool, LogError> {
+    /// Preallocates `bytes` for the WAL. Returns `false` and does nothing if the disk is too small or too full.
+    pub(super) fn preallocate_wal(&self, bytes: u64) -> Result<bool, LogError> {
         let path = self.path.with_file_name(format!("{FILE}-wal"));
-        preallocate::lay_out(&path, bytes).map_err(io(&path, "making room for its WAL"))
+        preallocate::extend_with_zeros(&path, bytes).map_err(io(&path, "preallocating the WAL"))
     }
 
-    /// The last slot that the log holds; 0 if it is empty.
+    /// Returns the last slot in the log, or 0 if it is empty.
     pub(super) fn last(&self) -> Result<Slot, LogError> {
         last(&self.connection)
     }
@@ -124,21 +122,20 @@ impl Store {
         base(&self.connection, self.disk)
     }
 
-    /// The last slot that a database may have applied although the log does not reach it yet. Such databases came with
-    /// a snapshot.
+    /// Returns the highest slot that a database installed from a snapshot may have applied.
     pub(super) fn snapshot_applied_max(&self) -> Result<Slot, LogError> {
         Ok(get_sealed(&self.connection, self.disk, "ahead")?.unwrap_or(Slot::ZERO))
     }
 
-    /// Sets the log base, durably. The rows below it are removed later.
+    /// Durably sets the log base. The rows below it are deleted later.
     pub(super) fn set_base(&mut self, base: Slot) -> Result<(), LogError> {
-        put_sealed(&self.connection, self.disk, "base", &base).map_err(sqlite("cutting it"))
+        put_sealed(&self.connection, self.disk, "base", &base).map_err(sqlite("compacting the log"))
     }
 
-    /// Removes the oldest rows below a slot: at most `rows_max`, and no more once `bytes_max` is reached. Returns about
-    /// how many bytes they had, or `None` if there was nothing to remove or the disk is too full to remove it.
+    /// Deletes the oldest rows below `base`, stopping at `rows_max` rows or `bytes_max` bytes. Returns their
+    /// approximate size, or `None` if there was nothing to delete or the disk is too full to do so.
     pub(super) fn remove_below(&mut self, base: Slot, rows_max: u32, bytes_max: u64) -> Result<Option<u64>, LogError> {
-        let cutting = || sqlite("cutting it");
+        let cutting = || sqlite("compacting the log");
         let mut bytes = 0;
         let mut upto = None;
         {
@@ -155,7 +152,7 @@ impl Store {
             }
         }
         let Some(upto) = upto else { return Ok(None) };
-        // No fsync: if a power cut brings these rows back, they are still below the base, and are removed again.
+        // No fsync: rows that reappear after a power failure are still below the base and get deleted again.
         let removed = self
             .connection
             .execute_batch("PRAGMA synchronous = NORMAL")
@@ -171,19 +168,19 @@ impl Store {
     }
 
     /// See [`super::Locked::begin_at`].
-    pub(super) fn begin_at(&mut self, beginning: &Beginning) -> Result<bool, LogError> {
-        let Beginning { record, configuration, snapshot_applied_max } = beginning;
+    pub(super) fn begin_at(&mut self, beginning: &LogStart) -> Result<bool, LogError> {
+        let LogStart { record, configuration, snapshot_applied_max } = beginning;
         if self.base()? > record.slot {
             return Ok(false);
         }
         let adopted = read_identity(&self.connection)?.configuration;
         let newer = adopted.is_none_or(|adopted| configuration.epoch > adopted.configuration.epoch);
         let disk = self.disk;
-        let transaction = self.connection.transaction().map_err(sqlite("moving its beginning to a snapshot"))?;
+        let transaction = self.connection.transaction().map_err(sqlite("moving the log base to a snapshot"))?;
         let write = || -> rusqlite::Result<()> {
             let slot = slot_to_sql(record.slot);
             transaction.execute("DELETE FROM records WHERE slot < ?", [slot])?;
-            // A record there at a higher ballot has the same value, and this replica has accepted it at that ballot.
+            // An existing record with a higher ballot has the same value, and must keep its ballot.
             let found = transaction
                 .query_row("SELECT round, replica FROM records WHERE slot = ?", [slot], ballot_of)
                 .optional()?;
@@ -193,26 +190,26 @@ impl Store {
             put_sealed(&transaction, disk, "base", &record.slot)?;
             put_sealed(&transaction, disk, "ahead", snapshot_applied_max)?;
             if newer {
-                // The log does not hold the chosen values up to a configuration that came after the snapshot's slot.
+                // The log does not cover a configuration that is newer than the snapshot's slot.
                 let covered_by_log = configuration.slot <= record.slot;
                 let adopted = Adopted { configuration: configuration.clone(), covered_by_log };
                 put_sealed(&transaction, disk, "configuration", &adopted)?;
             }
             Ok(())
         };
-        write().map_err(sqlite("moving its beginning to a snapshot"))?;
-        transaction.commit().map_err(sqlite("moving its beginning to a snapshot"))?;
+        write().map_err(sqlite("moving the log base to a snapshot"))?;
+        transaction.commit().map_err(sqlite("moving the log base to a snapshot"))?;
         Ok(true)
     }
 
-    /// Writes a batch in one transaction. When this returns, the batch is on disk.
+    /// Durably writes a batch in one transaction.
     pub(super) fn persist(&mut self, batch: &PersistBatch) -> Result<(), LogError> {
-        // `Connection::transaction` would parse these statements for each batch.
+        // `Connection::transaction` would reparse these statements for every batch.
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]).map(drop);
-        run("BEGIN").map_err(sqlite("beginning a batch"))?;
-        let written = self.write(batch).and_then(|()| run("COMMIT").map_err(sqlite("committing a batch")));
+        run("BEGIN").map_err(sqlite("starting a log batch"))?;
+        let written = self.write(batch).and_then(|()| run("COMMIT").map_err(sqlite("committing a log batch")));
         if written.is_err() {
-            // SQLite may have rolled back by itself.
+            // SQLite may have rolled back automatically.
             let _ = run("ROLLBACK");
         }
         written
@@ -227,26 +224,26 @@ impl Store {
             let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
             put_sealed(connection, *disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))?;
         }
-        insert(connection, *disk, &batch.records).map_err(sqlite("writing records"))
+        insert(connection, *disk, &batch.records).map_err(sqlite("writing log records"))
     }
 
-    /// Writes what this replica knows about starts. When this returns, it is on disk.
+    /// Durably writes the known replica starts.
     pub(super) fn persist_starts(&mut self, starts: &Starts) -> Result<(), LogError> {
-        put_sealed(&self.connection, self.disk, "starts", starts).map_err(sqlite("writing starts"))
+        put_sealed(&self.connection, self.disk, "starts", starts).map_err(sqlite("writing the start IDs"))
     }
 
-    /// Moves the rest of the WAL into the database, so that the next batch starts the WAL over. False if a reader or
-    /// the checkpointer prevented that.
+    /// Checkpoints the rest of the WAL, so that the next batch resets it. Returns `false` if a reader or the
+    /// checkpointer prevented that.
     pub(super) fn finish_checkpoint(&self) -> Result<bool, LogError> {
         checkpoint(&self.connection)
     }
 
-    /// Writes a configuration that this replica learned from a peer, if it is newer. When this returns, it is on disk.
+    /// Durably writes a configuration learned from a peer, if it is newer.
     pub(super) fn persist_configuration(&mut self, configuration: &Configuration) -> Result<(), LogError> {
         let known = read_identity(&self.connection)?.configuration;
         let same_cluster = known.filter(|known| known.configuration.cluster == configuration.cluster);
         if same_cluster.is_some_and(|known| known.configuration.epoch >= configuration.epoch) {
-            // The log itself has brought a configuration that is as new, or newer.
+            // The log has already delivered a configuration that is at least as new.
             return Ok(());
         }
         let adopted = Adopted { configuration: configuration.clone(), covered_by_log: false };
@@ -254,14 +251,14 @@ impl Store {
     }
 }
 
-/// Where a log begins that was made from a snapshot.
+/// The start of a log that is initialized from a snapshot.
 #[derive(Debug, Clone)]
-pub struct Beginning {
+pub struct LogStart {
     /// The record at the snapshot's slot. It becomes the first record of the log.
     pub record: Record,
     /// The configuration in effect at that slot.
     pub configuration: Configuration,
-    /// The last slot that any database of the snapshot has applied.
+    /// The highest slot applied by any database in the snapshot.
     pub snapshot_applied_max: Slot,
 }
 
@@ -284,8 +281,8 @@ fn ballot_of(row: &rusqlite::Row<'_>) -> rusqlite::Result<Ballot> {
     Ok(Ballot { round: row.get::<_, i64>(0)?.cast_unsigned(), replica: ReplicaId(row.get(1)?) })
 }
 
-/// Moves as many frames of the WAL into the database as active readers allow. True if all were moved. A full disk is no
-/// error: everything is still safe in the WAL.
+/// Checkpoints as many WAL frames as active readers allow, and returns whether that was all of them. A full disk is not
+/// an error, because the data is still safe in the WAL.
 pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
     let moved: rusqlite::Result<(bool, i64, i64)> =
         connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)));
@@ -294,11 +291,11 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
         Err(error) if matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy)) => {
             Ok(false)
         }
-        Err(error) => Err(sqlite("moving its WAL into the database")(error)),
+        Err(error) => Err(sqlite("checkpointing the log's WAL")(error)),
     }
 }
 
-/// Formats a log for a replica, durably.
+/// Durably creates an empty log for a replica.
 fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogError> {
     let failed = |doing| io(directory, doing);
     let temporary = directory.join(TEMPORARY);
@@ -306,11 +303,11 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
     let leftovers = ["", "-journal", "-wal"].map(|suffix| format!("{TEMPORARY}{suffix}"));
     for leftover in leftovers.into_iter().chain([format!("{FILE}-wal")]).map(|name| directory.join(name)) {
         if leftover.exists() {
-            std::fs::remove_file(leftover).map_err(failed("removing a half-made log"))?;
+            std::fs::remove_file(leftover).map_err(failed("removing a partially created log"))?;
         }
     }
     let connection = connect(&temporary, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE)
-        .map_err(sqlite("making it"))?;
+        .map_err(sqlite("creating the log"))?;
     connection
         .execute_batch(
             "PRAGMA synchronous = FULL;
@@ -318,38 +315,41 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
              CREATE TABLE records(slot INTEGER PRIMARY KEY, round INTEGER NOT NULL, replica INTEGER NOT NULL,
                                   entry BLOB NOT NULL, checksum INTEGER NOT NULL);",
         )
-        .map_err(sqlite("making its tables"))?;
+        .map_err(sqlite("creating the log's tables"))?;
     for (key, value) in [
         ("format", VERSION.to_string().into_bytes()),
         ("replica", replica.to_string().into_bytes()),
         ("disk", disk.to_string().into_bytes()),
         ("promised", seal(disk, "promised", encode(&Ballot::ZERO))),
     ] {
-        put(&connection, key, &value).map_err(sqlite("writing its identity"))?;
+        put(&connection, key, &value).map_err(sqlite("writing the log's identity"))?;
     }
     set_up(&connection)?;
-    connection.close().map_err(|(_, error)| sqlite("closing it")(error))?;
+    connection.close().map_err(|(_, error)| sqlite("closing the log")(error))?;
     std::fs::File::open(&temporary).and_then(|file| file.sync_all()).map_err(failed("syncing the log"))?;
     checksum::rename(&temporary, &directory.join(FILE)).map_err(failed("moving the log into place"))?;
-    std::fs::File::open(directory).and_then(|file| file.sync_all()).map_err(failed("syncing it"))
+    std::fs::File::open(directory).and_then(|file| file.sync_all()).map_err(failed("syncing the directory"))
 }
 
-/// Sets WAL mode and an fsync for every commit; the checkpointer's thread runs the checkpoints.
+/// Enables WAL mode with an fsync per commit. Automatic checkpoints are off, because the checkpointer thread runs them.
 fn set_up(connection: &Connection) -> Result<(), LogError> {
     let mode: String = connection
         .query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))
-        .map_err(sqlite("switching it to WAL"))?;
+        .map_err(sqlite("switching the log to WAL mode"))?;
     if mode != "wal" {
-        return Err(LogError::Sqlite { doing: "switching it to WAL", message: format!("the journal mode is {mode}") });
+        return Err(LogError::Sqlite {
+            doing: "switching the log to WAL mode",
+            message: format!("the journal mode is {mode}"),
+        });
     }
     connection
         .execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -4096;")
-        .map_err(sqlite("setting it up"))?;
-    connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("setting it up"))
+        .map_err(sqlite("configuring the log"))?;
+    connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("configuring the log"))
 }
 
 fn check_version(directory: &Path, connection: &Connection) -> Result<(), LogError> {
-    let found = get_text(connection, "format").map_err(sqlite("reading its version"))?;
+    let found = get_text(connection, "format").map_err(sqlite("reading the log's format version"))?;
     if found.as_deref() == Some(&VERSION.to_string()) {
         return Ok(());
     }
@@ -358,7 +358,7 @@ fn check_version(directory: &Path, connection: &Connection) -> Result<(), LogErr
 }
 
 fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -> Result<(), LogError> {
-    let found = get_text(connection, "replica").map_err(sqlite("reading its identity"))?.unwrap_or_default();
+    let found = get_text(connection, "replica").map_err(sqlite("reading the log's identity"))?.unwrap_or_default();
     if found == wanted.to_string() {
         return Ok(());
     }
@@ -366,26 +366,26 @@ fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -
 }
 
 fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
-    let disk = get_text(connection, "disk").map_err(sqlite("reading its identity"))?;
-    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk id"))?;
+    let disk = get_text(connection, "disk").map_err(sqlite("reading the log's identity"))?;
+    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk ID"))?;
     let promised = get_sealed(connection, disk, "promised")?.ok_or_else(|| corrupt_value("promised"))?;
     let configuration = get_sealed(connection, disk, "configuration")?;
     let starts = get_sealed(connection, disk, "starts")?.unwrap_or_default();
     Ok(LogMeta { disk, configuration, promised, starts })
 }
 
-/// The replica that a log belongs to, whether or not that replica runs.
+/// Returns the ID of the replica that owns a log. Works while that replica is running.
 pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
     let (connection, _) = open_reader(directory, Access::Unverified)?;
-    let found = get_text(&connection, "replica").map_err(sqlite("reading its identity"))?.unwrap_or_default();
+    let found = get_text(&connection, "replica").map_err(sqlite("reading the log's identity"))?.unwrap_or_default();
     found.parse().map_err(|_| LogError::InvalidRecord {
-        place: "in its replica id".to_owned(),
-        problem: format!("{found:?} is no replica id"),
+        location: "in its replica ID".to_owned(),
+        reason: format!("invalid replica ID {found:?}"),
     })
 }
 
-/// Opens a connection that verifies page checksums. It locks other processes out, and keeps the WAL index in memory, where the disk
-/// cannot corrupt it.
+/// Opens a connection that verifies page checksums. It locks out other processes and keeps the WAL index in memory,
+/// where the disk cannot corrupt it.
 pub(super) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     vfs::register();
     Connection::open_with_flags_and_vfs(path, flags | OpenFlags::SQLITE_OPEN_EXRESCODE, vfs::VFS)
@@ -395,36 +395,41 @@ pub(super) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connect
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Verified,
-    /// Without locks and page checksums, so it works while the replica runs or if the log is corrupt. Records and state still have
-    /// their own checksums. It sees the log as of its first read, and may fail after a checkpoint of a running replica.
+    /// No locks and no page checksums, so it works while the replica is running or if the log is corrupt. Records and
+    /// state are still protected by their own checksums. The connection sees the log as of its first read, and may fail
+    /// after a running replica checkpoints.
     Unverified,
 }
 
 fn connect_unverified(path: &Path) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags_and_vfs(path, OpenFlags::SQLITE_OPEN_READ_ONLY, c"unix-none")?;
-    // Without locks it would take itself for the last connection, and delete the WAL.
+    // Without locks, SQLite would assume that this is the last connection and delete the WAL on close.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
     Ok(connection)
 }
 
-/// Accepts what SQLite can still read of a closed log as its content, if the structure is intact, and computes new page checksums.
+/// Accepts whatever SQLite can still read from a closed log, provided that its structure is intact, and recomputes the
+/// page checksums.
 pub(super) fn salvage(directory: &Path) -> Result<(), LogError> {
     let path = directory.join(FILE);
-    let connection = Connection::open(&path).map_err(sqlite("salvaging it"))?;
-    let problem: String =
-        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sqlite("salvaging it"))?;
-    if problem != "ok" {
-        return Err(LogError::Corrupt { problem });
+    let connection = Connection::open(&path).map_err(sqlite("salvaging the log"))?;
+    let reason: String =
+        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sqlite("salvaging the log"))?;
+    if reason != "ok" {
+        return Err(LogError::Corrupt { reason });
     }
     if !checkpoint(&connection)? {
-        return Err(LogError::Sqlite { doing: "salvaging it", message: "the WAL checkpoint is incomplete".to_owned() });
+        return Err(LogError::Sqlite {
+            doing: "salvaging the log",
+            message: "the WAL checkpoint is incomplete".to_owned(),
+        });
     }
     drop(connection);
-    checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, "salvaging it"))
+    checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, "salvaging the log"))
 }
 
-/// Opens a connection for reading, and reads the disk id, which is part of every checksum.
+/// Opens a read-only connection and reads the disk ID, which is an input to every checksum.
 pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connection, DiskId), LogError> {
     let path = directory.join(FILE);
     if !path.exists() {
@@ -434,33 +439,33 @@ pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connectio
         Access::Verified => connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY),
         Access::Unverified => connect_unverified(&path),
     };
-    let connection = connection.map_err(sqlite("opening it for reading"))?;
-    connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening it for reading"))?;
+    let connection = connection.map_err(sqlite("opening the log for reading"))?;
+    connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening the log for reading"))?;
     check_version(directory, &connection)?;
     let disk = read_identity(&connection)?.disk;
     Ok((connection, disk))
 }
 
-/// The first and the last slot of a log, whether or not its replica runs.
+/// Returns a log's first and last slot. Works while its replica is running.
 pub(super) fn ends_offline(directory: &Path) -> Result<(Slot, Slot), LogError> {
     let (connection, disk) = open_reader(directory, Access::Unverified)?;
     Ok((base(&connection, disk)?, last(&connection)?))
 }
 
 fn base(connection: &Connection, disk: DiskId) -> Result<Slot, LogError> {
-    // A log that was never cut begins at slot 1. If that record is missing, it was lost.
+    // A log that was never compacted starts at slot 1, so a missing first record has been lost.
     Ok(get_sealed(connection, disk, "base")?.unwrap_or(Slot(1)))
 }
 
-/// Sizes and log times of the records `from..=upto`, in the order of their slots; at most `rows_max`.
+/// Returns the sizes and log times of up to `rows_max` of the records `from..=upto`, in slot order.
 pub(super) fn sizes(
     connection: &Connection,
     from: Slot,
     upto: Slot,
     rows_max: u32,
 ) -> Result<Vec<RecordSize>, LogError> {
-    let reading = || sqlite("reading the sizes of records");
-    // The stamp is at the beginning of an entry, so the rest of a large entry is not read.
+    let reading = || sqlite("reading log record sizes");
+    // The timestamp is at the start of an entry, so the rest need not be read.
     let sql = "SELECT slot, length(entry), substr(entry, 1, 11) FROM records WHERE slot BETWEEN ? AND ? \
                ORDER BY slot LIMIT ?";
     let mut select = connection.prepare_cached(sql).map_err(reading())?;
@@ -477,13 +482,14 @@ pub(super) fn sizes(
 }
 
 pub(super) fn last(connection: &Connection) -> Result<Slot, LogError> {
-    let last: Option<i64> =
-        connection.query_row("SELECT max(slot) FROM records", [], |row| row.get(0)).map_err(sqlite("reading it"))?;
+    let last: Option<i64> = connection
+        .query_row("SELECT max(slot) FROM records", [], |row| row.get(0))
+        .map_err(sqlite("reading the log"))?;
     Ok(last.map_or(Slot::ZERO, slot_from_sql))
 }
 
-/// Reads records in the order of their slots, and checks their checksums. A gap is an error. Returns as many as fit
-/// into `bytes_max`, but at least one if there is any.
+/// Reads and verifies records in slot order. A gap is an error. Returns as many as fit in `bytes_max`, but at least one
+/// if any exist.
 pub(super) fn read(
     connection: &Connection,
     disk: DiskId,
@@ -494,27 +500,27 @@ pub(super) fn read(
     let mut records = Vec::new();
     let mut bytes = 0;
     let mut unparsed = None;
-    let damage = walk(connection, disk, from..=upto, |slot, ballot, entry| {
+    let invalid = walk(connection, disk, from..=upto, |slot, ballot, entry| {
         bytes += entry.len();
         if bytes > bytes_max && !records.is_empty() {
             return false;
         }
         match decode::<Entry>(entry) {
             Some(entry) => records.push(Record { slot, ballot, entry }),
-            None => unparsed = Some((slot, "the entry does not parse")),
+            None => unparsed = Some((slot, "malformed entry")),
         }
         unparsed.is_none()
     });
-    match damage.map_err(sqlite("reading records"))?.or(unparsed) {
-        Some((slot, problem)) => {
-            Err(LogError::InvalidRecord { place: format!("at slot {slot}"), problem: problem.to_owned() })
+    match invalid.map_err(sqlite("reading log records"))?.or(unparsed) {
+        Some((slot, reason)) => {
+            Err(LogError::InvalidRecord { location: format!("at slot {slot}"), reason: reason.to_owned() })
         }
         None => Ok(records),
     }
 }
 
-/// Shows the sound records of some slots to `visit`, in order, as long as it returns true. Returns the first slot that is
-/// missing before a later one or has a wrong checksum, and what is wrong with it.
+/// Passes intact records to `visit` in order, until it returns `false`. Returns the first slot that is a gap or fails
+/// its checksum, with the reason.
 pub(super) fn walk(
     connection: &Connection,
     disk: DiskId,
@@ -532,7 +538,7 @@ pub(super) fn walk(
         let ballot = ballot_of(row)?;
         let entry = row.get_ref(3)?.as_bytes().unwrap_or_default();
         if checksum(disk, slot, ballot, entry) != row.get::<_, i64>(4)?.cast_unsigned() {
-            return Ok(Some((slot, "the checksum is wrong")));
+            return Ok(Some((slot, "checksum mismatch")));
         }
         if !visit(slot, ballot, entry) {
             break;
@@ -542,19 +548,19 @@ pub(super) fn walk(
     Ok(None)
 }
 
-/// The error for a row that should exist: a log has no gaps.
+/// Returns the error for a missing row. A valid log has no gaps.
 pub(super) fn missing(slot: Slot) -> LogError {
-    LogError::InvalidRecord { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
+    LogError::InvalidRecord { location: format!("at slot {slot}"), reason: MISSING.to_owned() }
 }
 
-/// Appends a checksum over the disk id, the key and the value.
+/// Appends a checksum of the disk ID, the key and the value.
 fn seal(disk: DiskId, key: &str, mut value: Vec<u8>) -> Vec<u8> {
     let checksum = seal_checksum(disk, key, &value);
     value.extend_from_slice(&checksum.to_le_bytes());
     value
 }
 
-/// The value without its checksum; `None` if the checksum is wrong.
+/// Verifies and strips the checksum. Returns `None` on a mismatch.
 fn unseal<'a>(disk: DiskId, key: &str, sealed: &'a [u8]) -> Option<&'a [u8]> {
     let (value, checksum) = sealed.split_last_chunk()?;
     (u64::from_le_bytes(*checksum) == seal_checksum(disk, key, value)).then_some(value)
@@ -586,7 +592,7 @@ fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 fn encode_to<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     bytes.push(ENTRY_VERSION);
-    postcard::to_io(value, bytes).expect("plain data can be written");
+    postcard::to_io(value, bytes).expect("serialization cannot fail");
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
@@ -597,7 +603,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(body).ok()
 }
 
-/// SQLite's integers are signed, but no slot comes near their end.
+/// SQLite integers are signed, but slots never get near the limit.
 fn slot_to_sql(slot: Slot) -> i64 {
     i64::try_from(slot.0).unwrap_or(i64::MAX)
 }
@@ -620,17 +626,17 @@ fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<Vec<u8>>> 
     connection.query_row(select, [key], |row| row.get(0)).optional()
 }
 
-/// Reads a value from `meta` and checks its checksum.
+/// Reads a value from `meta` and verifies its checksum.
 fn get_sealed<T: DeserializeOwned>(connection: &Connection, disk: DiskId, key: &str) -> Result<Option<T>, LogError> {
-    let sealed = get(connection, key).map_err(sqlite("reading its state"))?;
+    let sealed = get(connection, key).map_err(sqlite("reading the log's state"))?;
     sealed.map(|sealed| unseal(disk, key, &sealed).and_then(decode).ok_or_else(|| corrupt_value(key))).transpose()
 }
 
 fn corrupt_value(key: &str) -> LogError {
     let name = if key == "promised" { "promise" } else { key };
     LogError::InvalidRecord {
-        place: format!("in its {name}"),
-        problem: "it does not parse, or its checksum is wrong".to_owned(),
+        location: format!("in its {name}"),
+        reason: "malformed value or checksum mismatch".to_owned(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the log keeps through clean ends, kills and damage, and which directories it refuses.
+//! Tests of log durability, corruption detection, compaction and directory checks.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, channel};
@@ -57,7 +57,7 @@ fn copy(from: &Path) -> tempfile::TempDir {
 }
 
 #[test]
-fn what_was_durable_is_there_after_a_clean_end() {
+fn durable_records_survive_clean_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     assert_eq!((opened.base, opened.last, opened.promised), (Slot(1), Slot(0), Ballot::ZERO));
@@ -76,13 +76,13 @@ fn what_was_durable_is_there_after_a_clean_end() {
 }
 
 #[test]
-fn what_was_durable_is_there_after_a_kill() {
+fn durable_records_survive_kill() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     for slot in 1..=50 {
         write(&opened, &durable, batch(slot, None, vec![record(slot, 1, 1_000)]));
         if slot % 10 == 0 {
-            // A copy of the files as a kill at this moment would leave them.
+            // Copy the files as a kill at this point would leave them.
             let killed = copy(directory.path());
             let (again, _) = open_at(killed.path());
             assert_eq!(again.last, Slot(slot));
@@ -93,7 +93,7 @@ fn what_was_durable_is_there_after_a_kill() {
 }
 
 #[test]
-fn memory_and_file_hold_the_same_records() {
+fn cache_and_file_return_same_records() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=20).map(|slot| record(slot, 1, 100)).collect()));
@@ -112,7 +112,7 @@ fn memory_and_file_hold_the_same_records() {
 }
 
 #[test]
-fn a_flipped_bit_is_damage_and_never_an_empty_slot() {
+fn modified_record_is_corrupt_not_empty() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, vec![record(1, 1, 10), record(2, 1, 10)]));
@@ -126,14 +126,15 @@ fn a_flipped_bit_is_damage_and_never_an_empty_slot() {
         connection.execute(change, []).unwrap();
         let (opened, _) = open_at(directory.path());
         let error = opened.reader.read(Slot(1), Slot(2), usize::MAX).unwrap_err();
-        assert!(error.message.contains("damaged at slot 2"), "{}", error.message);
+        assert!(error.message.contains("corrupt at slot 2"), "{}", error.message);
         opened.log.close();
     }
 }
 
-/// SQLite takes a corrupt frame for the end of the WAL, and no database has applied anything that would show the loss.
+/// SQLite treats a corrupt frame as the end of the WAL, and no database has applied anything that would reveal the
+/// loss.
 #[test]
-fn a_flip_in_the_wal_cannot_take_back_a_promise() {
+fn bit_flip_in_wal_cannot_roll_back_promise() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, Some(4), Vec::new()));
@@ -145,12 +146,12 @@ fn a_flip_in_the_wal_cannot_take_back_a_promise() {
         let mut bytes = std::fs::read(&wal).unwrap();
         bytes[at] ^= 4;
         std::fs::write(&wal, bytes).unwrap();
-        assert!(fails(killed.path(), 1).contains("the log is corrupt"), "byte {at}");
+        assert!(fails(killed.path(), 1).contains("the log is corrupt:"), "byte {at}");
     }
 }
 
 #[test]
-fn a_flip_in_a_key_or_in_the_identity_is_corruption() {
+fn detects_bit_flip_in_key_or_identity() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=3).map(|slot| record(slot, 1, 10)).collect()));
@@ -164,12 +165,12 @@ fn a_flip_in_a_key_or_in_the_identity_is_corruption() {
         let mut bytes = intact.clone();
         bytes[intact.windows(text.len()).rposition(|window| window == text.as_bytes()).unwrap() + text.len() - 1] ^= 2;
         std::fs::write(&path, bytes).unwrap();
-        assert!(fails(directory.path(), 1).contains("the log is corrupt"), "{text}");
+        assert!(fails(directory.path(), 1).contains("the log is corrupt:"), "{text}");
     }
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn rejects_directory_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, _) = open_at(directory.path());
     assert!(fails(directory.path(), 1).contains(&format!("in use by process {}", std::process::id())));
@@ -178,14 +179,14 @@ fn a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn a_directory_of_another_replica_version_or_program_is_refused() {
+fn rejects_directory_of_other_replica_version_or_program() {
     let directory = tempfile::tempdir().unwrap();
     open_at(directory.path()).0.log.close();
-    assert!(fails(directory.path(), 2).contains("belongs to replica 1, and this is replica 2"));
+    assert!(fails(directory.path(), 2).contains("belongs to replica 1, but this is replica 2"));
     let connection = connect(directory.path());
     connection.execute("UPDATE meta SET value = '7' WHERE key = 'format'", []).unwrap();
     drop(connection);
-    assert!(fails(directory.path(), 1).contains("format version 7, and this build knows version 1"));
+    assert!(fails(directory.path(), 1).contains("format version 7, but this build supports version 1"));
     let foreign = tempfile::tempdir().unwrap();
     std::fs::write(foreign.path().join("thesis.txt"), "years of work").unwrap();
     assert!(fails(foreign.path(), 1).contains("thesis.txt"));
@@ -193,7 +194,7 @@ fn a_directory_of_another_replica_version_or_program_is_refused() {
 }
 
 #[test]
-fn a_start_that_was_cut_short_is_begun_anew() {
+fn reformats_after_interrupted_first_start() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join(store::TEMPORARY), "half a database").unwrap();
     let (opened, _) = open_at(directory.path());
@@ -201,7 +202,7 @@ fn a_start_that_was_cut_short_is_begun_anew() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_written_any_more() {
+fn stops_writing_after_failed_write() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     let connection = connect(directory.path());
@@ -209,11 +210,11 @@ fn after_a_failed_write_nothing_is_written_any_more() {
     opened.log.persist(batch(1, None, vec![record(1, 1, 1)]));
     assert!(durable.recv().unwrap().is_err());
     opened.log.persist(batch(2, Some(9), Vec::new()));
-    assert!(durable.recv().is_err(), "the writer is gone");
+    assert!(durable.recv().is_err(), "the writer has exited");
 }
 
 #[test]
-fn the_wal_stays_bounded_under_load() {
+fn wal_stays_bounded_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     let wal = directory.path().join("log.sqlite3-wal");
@@ -230,34 +231,34 @@ fn small_batches_fit_into_the_preallocated_wal() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     let length = |file: &str| std::fs::metadata(directory.path().join(file)).unwrap().len();
-    let begun = length("log.sqlite3-wal");
-    if begun == 0 {
-        println!("skipped: room for the WAL: needs a disk with plenty of it");
+    let preallocated = length("log.sqlite3-wal");
+    if preallocated == 0 {
+        println!("skipped: not enough disk space to preallocate the WAL");
         return;
     }
-    // Each batch writes at least one page. When two thirds of the WAL are full, the checkpointer moves the bulk into
-    // the database, and the writer moves the rest.
-    let pages = begun / 4096;
+    // Each batch writes at least one page. When the WAL is two thirds full, the checkpointer copies most of it and the
+    // writer copies the rest.
+    let pages = preallocated / 4096;
     let write_some = |slots: std::ops::RangeInclusive<u64>| {
         slots.for_each(|slot| write(&opened, &durable, batch(slot, None, vec![record(slot, 1, 100)])));
     };
     write_some(1..=pages * 2 / 3);
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     while length("log.sqlite3") < pages / 3 * 100 {
-        assert!(began.elapsed().as_secs() < 60, "nothing is moved into the database");
+        assert!(started_at.elapsed().as_secs() < 60, "no checkpoint ran");
         std::thread::yield_now();
     }
     let last = pages * 4 / 3;
     write_some(pages * 2 / 3 + 1..=last);
-    assert_eq!(length("log.sqlite3-wal"), begun);
-    // A crash leaves new frames, frames from before the WAL was started over, and zeros.
+    assert_eq!(length("log.sqlite3-wal"), preallocated);
+    // A crash leaves a mix of new frames, frames from before the WAL reset, and zeros.
     let copied = copy(directory.path());
     let (reopened, _) = open_at(copied.path());
     assert_eq!(reopened.last, Slot(last));
 }
 
 #[test]
-fn a_record_that_is_missing_is_damage() {
+fn detects_missing_record() {
     for (lost, from) in [(1, 1), (2, 1), (2, 2), (3, 1), (3, 3)] {
         let directory = tempfile::tempdir().unwrap();
         let (opened, durable) = open_at(directory.path());
@@ -267,13 +268,13 @@ fn a_record_that_is_missing_is_damage() {
         connection.execute("DELETE FROM records WHERE slot = ?", [lost]).unwrap();
         let (opened, _) = open_at(directory.path());
         let error = opened.reader.read(Slot(from), Slot(4), usize::MAX).unwrap_err().to_string();
-        assert!(error.contains(&format!("damaged at slot {lost}: the record is missing")), "{error}");
+        assert!(error.contains(&format!("corrupt at slot {lost}: the record is missing")), "{error}");
         assert!(opened.reader.read(Slot(5), Slot(9), usize::MAX).unwrap().is_empty());
     }
 }
 
 #[test]
-fn a_promise_that_is_read_wrong_is_damage() {
+fn detects_corrupt_promise() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, Some(4), Vec::new()));
@@ -287,24 +288,24 @@ fn a_promise_that_is_read_wrong_is_damage() {
         let mut flipped = promised.clone();
         flipped[index] ^= 4;
         put(&flipped);
-        assert!(fails(directory.path(), 1).contains("damaged in its promise"), "byte {index}");
+        assert!(fails(directory.path(), 1).contains("corrupt in its promise"), "byte {index}");
     }
     put(&promised);
     assert_eq!(open_at(directory.path()).0.promised, ballot(9));
 }
 
-fn beginning(slot: u64, round: u64, snapshot_applied_max: u64, epoch: u64) -> Beginning {
+fn beginning(slot: u64, round: u64, snapshot_applied_max: u64, epoch: u64) -> LogStart {
     let members = BTreeMap::from([(ReplicaId(1), Member::voter(DISK, "127.0.0.1:1".to_owned()))]);
     let founding = Configuration::founding(ClusterId([9; 16]), members);
     let configuration = Configuration { epoch: Epoch(epoch), slot: Slot(epoch), ..founding };
-    Beginning { record: record(slot, round, 10), configuration, snapshot_applied_max: Slot(snapshot_applied_max) }
+    LogStart { record: record(slot, round, 10), configuration, snapshot_applied_max: Slot(snapshot_applied_max) }
 }
 
-fn begin_at(path: &Path, beginning: &Beginning) -> bool {
+fn begin_at(path: &Path, beginning: &LogStart) -> bool {
     lock(path, ReplicaId(1), DISK).unwrap().begin_at(beginning).unwrap()
 }
 
-/// The slots of all rows in the file, also of those below the base.
+/// Returns the slots of all rows in the file, including those below the base.
 fn rows(path: &Path) -> Vec<u64> {
     let connection = connect(path);
     let mut select = connection.prepare("SELECT slot FROM records ORDER BY slot").unwrap();
@@ -312,13 +313,13 @@ fn rows(path: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn a_cut_takes_away_what_is_below_and_nothing_else() {
+fn compaction_removes_only_records_below_base() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=5_000).map(|slot| record(slot, 1, 10)).collect()));
     opened.log.cut(Slot(3_500));
     opened.log.cut(Slot(2_000));
-    // Writes do not wait for the cut.
+    // Writes do not wait for compaction.
     for slot in 5_001..=5_100 {
         write(&opened, &durable, batch(slot, Some(slot), vec![record(slot, 1, 10)]));
     }
@@ -329,10 +330,10 @@ fn a_cut_takes_away_what_is_below_and_nothing_else() {
     }
     assert_eq!(opened.reader.records(Slot(3_500), Slot(5_000), 0).unwrap(), [record(3_500, 1, 10)]);
     opened.log.close();
-    // A start continues an unfinished cut, and readers do not see the rows that are still there.
+    // Reopening resumes an unfinished compaction, and readers do not see the leftover rows.
     let (opened, _) = open_at(directory.path());
     assert_eq!((opened.base, opened.last, opened.promised), (Slot(3_500), Slot(5_100), ballot(5_100)));
-    assert!(opened.reader.read(Slot(3_499), Slot(3_600), 0).unwrap_err().message.contains("begins at slot 3500"));
+    assert!(opened.reader.read(Slot(3_499), Slot(3_600), 0).unwrap_err().message.contains("starts at slot 3500"));
     while rows(directory.path()).first() != Some(&3_500) {
         std::thread::yield_now();
     }
@@ -342,7 +343,7 @@ fn a_cut_takes_away_what_is_below_and_nothing_else() {
 }
 
 #[test]
-fn a_log_that_was_cut_and_has_lost_its_first_record_is_damaged() {
+fn detects_missing_first_record_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=10).map(|slot| record(slot, 1, 10)).collect()));
@@ -350,18 +351,18 @@ fn a_log_that_was_cut_and_has_lost_its_first_record_is_damaged() {
     opened.log.close();
     let connection = connect(directory.path());
     connection.execute("DELETE FROM records WHERE slot = 10", []).unwrap();
-    assert!(fails(directory.path(), 1).contains("damaged at slot 10: the record is missing"));
+    assert!(fails(directory.path(), 1).contains("corrupt at slot 10: the record is missing"));
     connection.execute("UPDATE meta SET value = substr(value, 2) WHERE key = 'base'", []).unwrap();
-    assert!(fails(directory.path(), 1).contains("damaged in its base"));
+    assert!(fails(directory.path(), 1).contains("corrupt in its base"));
 }
 
 #[test]
-fn a_snapshot_begins_the_log_anew_and_takes_back_no_promise() {
+fn snapshot_moves_base_and_keeps_promise() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, Some(9), (1..=10).map(|slot| record(slot, 2, 10)).collect()));
     opened.log.close();
-    // Doing it again changes nothing.
+    // The operation is idempotent.
     for _ in 0..2 {
         assert!(begin_at(directory.path(), &beginning(6, 3, 8, 4)));
     }
@@ -384,7 +385,7 @@ fn a_snapshot_begins_the_log_anew_and_takes_back_no_promise() {
 }
 
 #[test]
-fn a_snapshot_may_lie_beyond_the_end_of_the_log() {
+fn accepts_snapshot_past_end_of_log() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=10).map(|slot| record(slot, 2, 10)).collect()));
@@ -397,19 +398,19 @@ fn a_snapshot_may_lie_beyond_the_end_of_the_log() {
 }
 
 #[test]
-fn old_records_are_measured_after_a_start() {
+fn measures_existing_records_after_open() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (1..=3_000).map(|slot| record(slot, 1, 68)).collect()));
     opened.log.close();
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, (3_001..=4_500).map(|slot| record(slot, 1, 68)).collect()));
-    // The sizes are added up on a thread of their own.
+    // The sizes are measured on a background thread.
     while opened.reader.cut_due(0, 0).is_none() {
         std::thread::yield_now();
     }
     assert_eq!(opened.reader.cut_due(u64::MAX, 0), None);
-    assert_eq!(opened.reader.cut_due(u64::MAX, 2_500), Some(Slot(2_001)), "stamps were read");
+    assert_eq!(opened.reader.cut_due(u64::MAX, 2_500), Some(Slot(2_001)), "timestamps were read");
     let due = opened.reader.cut_due(350_000, 0).unwrap();
     assert!((Slot(1_001)..=Slot(3_001)).contains(&due), "{due}");
     opened.log.cut(Slot(2_001));
@@ -418,12 +419,12 @@ fn old_records_are_measured_after_a_start() {
 }
 
 #[test]
-fn starts_are_kept_and_recovery_clears_the_outdated_mark() {
+fn starts_persist_and_recovery_clears_outdated_flag() {
     use d3b_paxos::starts::StartId;
 
     let directory = tempfile::tempdir().unwrap();
     let (opened, _durable) = open_at(directory.path());
-    assert_eq!(opened.starts, Starts::default(), "as in a log of before there were any");
+    assert_eq!(opened.starts, Starts::default(), "a new log has no starts");
     let mut starts = Starts::default();
     starts.outdated = Some("it is old".to_owned());
     starts.own.begin(StartId(7));

@@ -1,5 +1,4 @@
-//! The threads of the log. One writes, one runs the bulk of each checkpoint, and one adds up, once after the start, the
-//! size and age of the records that it found.
+//! The log's threads: the writer, the checkpointer, and a one-time scan that measures the records present at startup.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,46 +16,48 @@ use rusqlite::OpenFlags;
 use super::directory::Directory;
 use super::extent::Extent;
 use super::reader::RecordCache;
-use super::reserve::Spare;
+use super::reserve::Reserve;
 use super::store::{Store, connect};
 use super::{Durable, LogError, OnDurable, io, sqlite};
 use crate::metrics;
 
-/// How often the checkpointer looks at the size of the WAL.
+/// How often the checkpointer checks the WAL size.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(100);
-/// A checkpoint starts when the WAL has this many bytes: for a WAL whose file was preallocated, and for any other.
+/// WAL size that triggers a checkpoint, with and without preallocation.
 const PREALLOCATED_CHECKPOINT_BYTES: u64 = 12 << 20;
 const CHECKPOINT_BYTES: u64 = 4 << 20;
-/// Size to which the WAL file is preallocated: room for the bytes of one checkpoint, and for what is written during it.
+/// Preallocated WAL size: the checkpoint threshold plus headroom for writes during a checkpoint.
 const WAL_BYTES: u64 = 16 << 20;
 /// Size of a database page, and of the frame that holds a page in the WAL.
 const PAGE_BYTES: u64 = 4096;
 const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
-/// How many records, and about how many bytes of them, are removed between two batches.
+/// Maximum number of records, and approximate number of bytes, deleted per compaction step.
 const CUT_RECORDS: u32 = 1_000;
 const CUT_BYTES: u64 = 1 << 20;
-/// Under load, some records are removed after this many batches.
+/// Under load, one compaction step runs after this many batches.
 const BATCHES_PER_CUT: u32 = 8;
-/// How often a write is repeated for which the disk has no room.
-const ROOM_INTERVAL: Duration = Duration::from_millis(100);
-/// How many records one query reads when their sizes are added up.
+/// Retry interval for a write that hit a full disk.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of records per query when measuring the log.
 const SIZES: u32 = 10_000;
 
-/// How the checkpointer and the writer share a checkpoint. The checkpointer moves the bulk of the WAL into the database
-/// while the writer goes on. SQLite can only start the WAL over when every frame was moved, and under load new frames
-/// always arrive. So the writer moves the few remaining frames itself, between two batches.
+/// Coordinates checkpoints between the checkpointer and the writer.
+///
+/// The checkpointer copies most of the WAL while the writer continues. SQLite can reset the WAL only once every frame
+/// has been copied, and under load new frames keep arriving, so the writer copies the last few itself between two
+/// batches.
 #[derive(Debug, Default)]
 struct Wal {
-    /// Bytes written since the WAL was started over; an estimate.
+    /// Estimated bytes written since the last WAL reset.
     bytes: AtomicU64,
-    /// The checkpointer has moved the bulk, and the writer shall move the rest.
+    /// Set when the writer should finish the checkpoint.
     finish: AtomicBool,
-    /// Why the checkpointer gave up. The log then closes: a disk that fails a checkpoint is not trusted with later
+    /// The checkpointer's error, if any. It closes the log: a disk that fails a checkpoint is not trusted with further
     /// writes.
     failure: Mutex<Option<LogError>>,
 }
 
-/// Called on the log thread when the write is on disk. If it fails, [`OnDurable`] gets the error.
+/// Called on the log thread once the write is durable. Errors go to [`OnDurable`] instead.
 type Then<T> = Box<dyn FnOnce(T) + Send>;
 
 enum LogRequest {
@@ -66,13 +67,13 @@ enum LogRequest {
     Cut(Slot),
 }
 
-/// The handle to the threads of the log. Dropping it ends them.
+/// Handle to the log's threads. Dropping it stops them.
 #[derive(Debug)]
 pub struct Log {
     requests: Sender<LogRequest>,
-    /// Whether a write waits for room on the disk.
+    /// Whether a write is waiting for disk space.
     waits: Arc<AtomicBool>,
-    /// Ends such a wait.
+    /// Aborts that wait.
     closing: Arc<AtomicBool>,
     writer: JoinHandle<()>,
     checkpointer: JoinHandle<()>,
@@ -86,24 +87,24 @@ impl Log {
         cache: Arc<RecordCache>,
         on_durable: OnDurable,
     ) -> Result<Log, LogError> {
-        // Unbounded, because a callback on the log thread may send a request too, and must not wait for its own thread.
-        // The core has only one batch under way at a time.
+        // Unbounded, because a callback on the log thread may send a request and must not block on itself. The core has
+        // only one batch in flight.
         let (requests, inbox) = channel();
         let (stop, stopped) = sync_channel::<()>(0);
         let wal = Arc::new(Wal::default());
         let path = store.path();
-        // Frames that a crash left in the WAL are moved into the database first, durably. Then the first batch starts
-        // the WAL over.
+        // Durably checkpoint any frames left by a crash, so that the first batch resets the WAL.
         store.finish_checkpoint()?;
-        let bytes_max = if store.lay_out_wal(WAL_BYTES)? { PREALLOCATED_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
+        let bytes_max =
+            if store.preallocate_wal(WAL_BYTES)? { PREALLOCATED_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "starting a thread"))
+            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "spawning a thread"))
         };
         let checkpointed = path.clone();
         let shared = Arc::clone(&wal);
         let work = move || {
             let failure = checkpoint(&checkpointed, bytes_max, &shared, &stopped).err();
-            *shared.failure.lock().expect("no panic while held") = failure;
+            *shared.failure.lock().expect("mutex poisoned") = failure;
         };
         let checkpointer = spawn("d3bd-wal", Box::new(work))?;
         let closed = Arc::new(AtomicBool::new(false));
@@ -113,16 +114,16 @@ impl Log {
         let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, &known, &ended)))?;
         let waits = Arc::default();
         let closing = Arc::default();
-        let room = WriteRetry {
-            spare: Spare::of(path.parent().unwrap_or(&path)),
+        let retry = WriteRetry {
+            spare: Reserve::of(path.parent().unwrap_or(&path)),
             waits: Arc::clone(&waits),
             closing: Arc::clone(&closing),
         };
         let work = move || {
-            let writer = LogThread { store, cache, wal, cutting: None, room };
+            let writer = LogThread { store, cache, wal, cutting: None, retry };
             writer.run(&inbox, &on_durable);
             closed.store(true, Ordering::Relaxed);
-            // The lock is released last, when nothing is written any more.
+            // Release the lock last, after all writes.
             drop(stop);
             drop(directory);
         };
@@ -132,12 +133,12 @@ impl Log {
 
     /// Writes a batch. The [`OnDurable`] callback is called when it is durable.
     pub fn persist(&self, batch: PersistBatch) {
-        // If the writer has ended after a failed write, the callback has reported that already.
+        // If the writer has exited after a failed write, the callback has already reported it.
         drop(self.requests.send(LogRequest::Persist(batch)));
     }
 
-    /// Writes a configuration that this replica learned from a peer. Returns at once; `then` is called on the log
-    /// thread when the configuration is on disk.
+    /// Asynchronously writes a configuration learned from a peer. `then` is called on the log thread once it is
+    /// durable.
     pub fn persist_configuration(
         &self,
         configuration: Configuration,
@@ -146,29 +147,29 @@ impl Log {
         drop(self.requests.send(LogRequest::Configuration(Box::new(configuration), Box::new(then))));
     }
 
-    /// Writes what this replica knows about starts. `then` is called as for a configuration.
+    /// Asynchronously writes the known replica starts. `then` is called on the log thread once they are durable.
     pub fn persist_starts(&self, starts: Box<Starts>, then: impl FnOnce(Box<Starts>) + Send + 'static) {
         drop(self.requests.send(LogRequest::Starts(starts, Box::new(then))));
     }
 
-    /// Whether a write waits for room on the disk.
+    /// Whether a write is waiting for disk space.
     pub(crate) fn waits(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.waits)
     }
 
-    /// Removes the records below a slot, in the background. The caller makes sure that they are not needed any more.
+    /// Deletes the records below `base` in the background. The caller must ensure that they are no longer needed.
     pub fn cut(&self, base: Slot) {
         drop(self.requests.send(LogRequest::Cut(base)));
     }
 
-    /// Writes everything that was requested, ends the threads, and releases the directory.
+    /// Finishes pending writes, stops the threads and unlocks the directory.
     pub fn close(self) {
         let Log { requests, closing, writer, checkpointer, surveyor, .. } = self;
         closing.store(true, Ordering::Relaxed);
         drop(requests);
         for thread in [writer, checkpointer, surveyor] {
             if thread.join().is_err() {
-                tracing::error!("a thread of the log panicked");
+                tracing::error!("a log thread panicked");
             }
         }
     }
@@ -181,28 +182,28 @@ struct LogThread {
     wal: Arc<Wal>,
     /// Records below this slot are being removed.
     cutting: Option<Slot>,
-    room: WriteRetry,
+    retry: WriteRetry,
 }
 
-/// Repeats writes for which the disk has no room.
+/// Retries writes that hit a full disk.
 struct WriteRetry {
-    spare: Spare,
+    spare: Reserve,
     waits: Arc<AtomicBool>,
     closing: Arc<AtomicBool>,
 }
 
 impl WriteRetry {
-    /// Repeats a write until there is room for it, or the log is closed. A write that finds the disk full has written nothing that
-    /// counts, and no sync has failed. Other failures are never repeated.
+    /// Retries a write until it fits or the log is closed. This is safe because such a write has committed nothing and
+    /// no sync has failed. Other failures are never retried.
     fn wait<T>(&self, mut write: impl FnMut() -> Result<T, LogError>) -> Result<T, LogError> {
         loop {
             match write() {
                 Err(LogError::Full { doing }) if !self.closing.load(Ordering::Relaxed) => {
                     if self.spare.release() {
-                        tracing::warn!(doing, "the disk is full: the log uses the room that was kept for it");
+                        tracing::warn!(doing, "the disk is full; releasing the space reserved for the log");
                     } else {
                         self.waits.store(true, Ordering::Relaxed);
-                        std::thread::sleep(ROOM_INTERVAL);
+                        std::thread::sleep(RETRY_INTERVAL);
                     }
                 }
                 result => {
@@ -218,18 +219,18 @@ impl LogThread {
     /// Runs until the log is closed or a write fails. A failed write is never retried: the kernel may have dropped the
     /// dirty pages, and a later fsync would report success.
     fn run(mut self, inbox: &Receiver<LogRequest>, on_durable: &OnDurable) {
-        // An earlier process may not have removed all records below the base.
+        // An earlier process may have left a compaction unfinished.
         self.cutting = Some(self.cache.ends().0);
         let mut batches = 0;
         loop {
-            // Records are removed when there is no request, and now and then under load.
+            // Compact when idle, and periodically under load.
             let request = if self.cutting.is_some() { inbox.try_recv() } else { inbox.recv().map_err(Into::into) };
             let idle = matches!(request, Err(TryRecvError::Empty));
             let result = match request {
                 Ok(request) => self.handle(request, on_durable),
                 Err(TryRecvError::Empty) => Ok(()),
                 Err(TryRecvError::Disconnected) => {
-                    // Otherwise another program that opens the log would do this, and invalidate the checksums.
+                    // Otherwise another program that opens the log would checkpoint it and invalidate the checksums.
                     if let Err(error) = self.store.finish_checkpoint() {
                         tracing::warn!(%error, "final WAL checkpoint of the log failed");
                     }
@@ -246,42 +247,41 @@ impl LogThread {
             };
             match outcome {
                 Ok(()) => {}
-                // The log was closed while a write waited for room.
+                // The log was closed while a write was waiting for disk space.
                 Err(LogError::Full { .. }) => return,
                 Err(error) => return on_durable(Err(error)),
             }
         }
     }
 
-    /// Handles one request. An error ends the writer.
+    /// Handles one request. An error stops the writer.
     fn handle(&mut self, request: LogRequest, on_durable: &OnDurable) -> Result<(), LogError> {
         match request {
             LogRequest::Persist(batch) => {
                 let id = batch.id;
                 let bytes: usize = batch.records.iter().map(|record| record.entry.size()).sum();
-                // Each transaction also writes the last page of the table again, and sometimes an inner page of the
-                // tree.
+                // Each transaction also rewrites the table's last page, and sometimes an interior B-tree page.
                 let frames = bytes as u64 / PAGE_BYTES + 2;
-                let began = Instant::now();
-                self.room.wait(|| self.store.persist(&batch))?;
-                metrics::LOG_WRITES.add_since(began);
+                let started_at = Instant::now();
+                self.retry.wait(|| self.store.persist(&batch))?;
+                metrics::LOG_WRITES.add_since(started_at);
                 self.cache.add(batch.records);
                 on_durable(Ok(Durable { id }));
                 self.wal.bytes.fetch_add(frames * FRAME_BYTES, Ordering::Relaxed);
                 self.finish_checkpoint()
             }
             LogRequest::Configuration(configuration, then) => {
-                self.room.wait(|| self.store.persist_configuration(&configuration)).map(|()| then(*configuration))
+                self.retry.wait(|| self.store.persist_configuration(&configuration)).map(|()| then(*configuration))
             }
             LogRequest::Starts(starts, then) => {
-                self.room.wait(|| self.store.persist_starts(&starts)).map(|()| then(starts))
+                self.retry.wait(|| self.store.persist_starts(&starts)).map(|()| then(starts))
             }
             LogRequest::Cut(base) => {
                 if base > self.cache.ends().0 {
-                    // The cache goes first, so that a reader that misses a record sees that it was cut. Rows go only
-                    // after the new base is on disk.
+                    // Update the cache first, so that a reader that misses a record sees that it was compacted. Delete
+                    // rows only once the new base is durable.
                     self.cache.cut(base);
-                    self.room.wait(|| self.store.set_base(base))?;
+                    self.retry.wait(|| self.store.set_base(base))?;
                     self.cutting = Some(base);
                 }
                 Ok(())
@@ -289,7 +289,7 @@ impl LogThread {
         }
     }
 
-    /// Removes one portion of the records below the base.
+    /// Runs one compaction step.
     fn remove(&mut self) -> Result<(), LogError> {
         let Some(base) = self.cutting else { return Ok(()) };
         match self.store.remove_below(base, CUT_RECORDS, CUT_BYTES)? {
@@ -304,9 +304,9 @@ impl LogThread {
         }
     }
 
-    /// Moves the rest of the WAL, if the checkpointer has moved the bulk.
+    /// Finishes a checkpoint if the checkpointer has requested it.
     fn finish_checkpoint(&self) -> Result<(), LogError> {
-        if let Some(error) = self.wal.failure.lock().expect("no panic while held").take() {
+        if let Some(error) = self.wal.failure.lock().expect("mutex poisoned").take() {
             return Err(error);
         }
         if self.wal.finish.swap(false, Ordering::Acquire) && self.store.finish_checkpoint()? {
@@ -316,21 +316,21 @@ impl LogThread {
     }
 }
 
-/// Adds up the sizes of the records that were there at the start, one portion after the other. Nothing waits for the
-/// result.
+/// Measures the records present at startup, in batches. Nothing blocks on the result.
 fn survey(path: &Path, cache: &RecordCache, closed: &AtomicBool) {
     let (base, last) = cache.ends();
     match sizes(path, base, last, closed) {
         Ok(Some(older)) => cache.complete(older),
         Ok(None) => {}
-        // Without the sizes the log is never cut, and this warning tells the operator why.
-        Err(error) => tracing::warn!(%error, "the size of the log cannot be read: the log will not be cut"),
+        // Without the sizes, the log is never compacted.
+        Err(error) => tracing::warn!(%error, "cannot measure the log; automatic compaction is disabled"),
     }
 }
 
 fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Option<Extent>, LogError> {
-    let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(sqlite("opening it for its size"))?;
-    connection.busy_timeout(Duration::from_secs(10)).map_err(sqlite("opening it for its size"))?;
+    let connection =
+        connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(sqlite("opening the log to measure it"))?;
+    connection.busy_timeout(Duration::from_secs(10)).map_err(sqlite("opening the log to measure it"))?;
     let mut extent = Extent::default();
     let mut next = base;
     while next <= last {
@@ -345,14 +345,14 @@ fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Opt
     Ok(Some(extent))
 }
 
-/// The checkpointer's thread. It ends with the writer. Nothing is retried: after a failed fsync a later one may succeed
-/// although the bytes were lost.
+/// The checkpointer thread, which exits with the writer. Nothing is retried, because an fsync can succeed after a
+/// failed one even though data was lost.
 fn checkpoint(path: &Path, bytes_max: u64, wal: &Wal, stopped: &Receiver<()>) -> Result<(), LogError> {
-    let opening = || sqlite("opening it for checkpoints");
+    let opening = || sqlite("opening the log for checkpoints");
     let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(opening())?;
     connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;").map_err(opening())?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(opening())?;
-    let spare = Spare::of(path.parent().unwrap_or(path));
+    let spare = Reserve::of(path.parent().unwrap_or(path));
     while matches!(stopped.recv_timeout(CHECKPOINT_INTERVAL), Err(RecvTimeoutError::Timeout)) {
         spare.keep();
         if wal.bytes.load(Ordering::Relaxed) >= bytes_max {

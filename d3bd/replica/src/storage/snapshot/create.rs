@@ -1,4 +1,4 @@
-//! Takes a snapshot: the engine copies its databases, and the copies become blobs.
+//! Snapshot creation: the engine copies its databases, and the copies are stored as blobs.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,41 +9,42 @@ use d3b_engine::{SnapshotError, SnapshotSource};
 use d3b_paxos::types::{Configuration, Record};
 
 use super::{Manifest, ManifestDatabase};
-use crate::storage::blobs::{BlobStore, Kept};
-use crate::storage::copies::Temporary;
+use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::storage::copies::TempFile;
 
-/// Why this replica cannot take a snapshot. Another replica may be able to.
+/// An error creating a snapshot. Another replica may still succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeError {
-    #[error("no entry is applied yet")]
+    #[error("no entry has been applied yet")]
     Empty,
-    /// The caller gave the record of another slot.
-    #[error("the given log record is not that of slot {0}")]
+    /// The caller passed the record for a different slot.
+    #[error("the log record does not belong to slot {0}")]
     WrongRecord(Slot),
-    /// The database may have been copied before its corruption was found.
-    #[error("a database was fenced while the snapshot was taken")]
+    /// The database may have been copied before its corruption was detected.
+    #[error("a database was fenced while the snapshot was being taken")]
     Fenced,
     #[error(transparent)]
     Copy(#[from] SnapshotError),
-    #[error("a copy cannot be written to the blob store")]
+    #[error("cannot write a database copy to the blob store")]
     Blobs(#[source] io::Error),
 }
 
-/// A snapshot that was taken. Its files are protected from garbage collection until this is dropped.
+/// A finished snapshot. Its files are pinned until this is dropped.
 #[derive(Debug)]
 pub struct Taken {
     pub manifest: Manifest,
     /// The blob that holds the manifest.
     pub reference: BlobReference,
-    /// Protects the manifest and every file.
-    pub(super) kept: Vec<Kept>,
+    /// Pins the manifest and every file.
+    pub(super) pins: Vec<BlobPin>,
 }
 
-/// Takes a snapshot. Databases that have not changed since the snapshot `earlier` are not copied again. Blocks until
-/// the copies are made; `pace` is called after each piece and may sleep.
+/// Takes a snapshot, reusing the copies in `earlier` for unchanged databases. Blocks until done. `pace` is called after
+/// each chunk and may sleep.
 ///
 /// # Errors
-/// See [`TakeError`]. Garbage collection deletes the copies that were made by then.
+///
+/// See [`TakeError`]. Copies already made are left to garbage collection.
 pub fn make_snapshot(
     source: &SnapshotSource,
     record: Record,
@@ -62,36 +63,36 @@ pub fn make_snapshot(
     let known = earlier.into_iter().flat_map(|manifest| &manifest.databases);
     let known: HashMap<(DatabaseId, Slot), BlobReference> =
         known.map(|database| ((database.id, database.slot), database.file)).collect();
-    let mut kept = Vec::new();
+    let mut pins = Vec::new();
     let mut databases = Vec::new();
-    let mut add = |copied: Copied, to: Temporary, pace: Pace<'_>| -> Result<(), TakeError> {
+    let mut add = |copied: Copied, to: TempFile, pace: Pace<'_>| -> Result<(), TakeError> {
         let Copied { id, name, slot, fingerprint, written, .. } = copied;
-        let (file, keep) = if written {
+        let (file, pin) = if written {
             blobs.import_database(&to.0, pace).map_err(TakeError::Blobs)?
         } else {
             let file = known[&(id, slot)];
-            (file, blobs.keep(&file.digest))
+            (file, blobs.pin(&file.digest))
         };
-        kept.push(keep);
+        pins.push(pin);
         databases.push(ManifestDatabase { id, name, slot, fingerprint: fingerprint.0, file });
         Ok(())
     };
-    let to = Temporary::new(blobs);
+    let to = TempFile::new(blobs);
     let (catalogue, listed) = source.copy_catalogue(&to.0, pace)?;
     add(catalogue, to, pace)?;
     for one in listed {
-        let to = Temporary::new(blobs);
-        // This relies on garbage collection not deleting the file between this check and `keep` above.
+        let to = TempFile::new(blobs);
+        // This relies on garbage collection not deleting the file between this check and `pin` above.
         let is_known = |slot| known.get(&(one.id(), slot)).is_some_and(|file| blobs.contains(&file.digest));
         match source.copy(&one, &to.0, is_known, pace) {
             Err(corrupt @ SnapshotError::Corrupt { .. }) if source.accepts_corrupt() => {
-                tracing::warn!(problem = %corrupt, "a database is left out of a snapshot");
+                tracing::warn!(reason = %corrupt, "database omitted from the snapshot");
             }
             copied => add(copied?, to, pace)?,
         }
     }
     let manifest = Manifest { slot, record, configuration, databases };
-    let (reference, keep) = blobs.put(&manifest.encode()).map_err(TakeError::Blobs)?;
-    kept.push(keep);
-    Ok(Taken { manifest, reference, kept })
+    let (reference, pin) = blobs.put(&manifest.encode()).map_err(TakeError::Blobs)?;
+    pins.push(pin);
+    Ok(Taken { manifest, reference, pins })
 }

@@ -1,4 +1,4 @@
-//! Takes snapshots for peers on a thread of their own, and fetches snapshots from peers.
+//! Takes snapshots for peers on a background thread, and fetches snapshots from peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,14 +18,14 @@ use crate::storage::snapshot::{self, Manifest, PublishedSnapshot, Reservation, S
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
-use crate::tasks::throttle::Rate;
+use crate::tasks::throttle::RateLimiter;
 use d3b_driver::Event;
 
-/// A peer that was refused a snapshot because a database is damaged here, and that asks again within this time, has found no
-/// better one. It gets the snapshot without that database.
+/// If a peer was denied a snapshot because of a corrupt database and asks again within this time, it has found no
+/// better source. It then gets a snapshot without that database.
 const REFUSAL_VALID: Duration = Duration::from_secs(300);
 
-/// What a copy of all databases is for.
+/// The purpose of a copy of all databases.
 #[derive(Debug)]
 pub(crate) enum CopyPurpose {
     /// A snapshot for the peer `to`.
@@ -33,15 +33,15 @@ pub(crate) enum CopyPurpose {
         to: ReplicaId,
         /// The adopted configuration at the time of the request.
         configuration: Configuration,
-        /// The peer needs entries above this slot. A snapshot that does not reach further is of no use to it.
+        /// The snapshot is useful to the peer only if it is past this slot.
         above: Slot,
     },
     /// A backup for a client.
     Backup(tokio::sync::oneshot::Sender<BackupSource>),
 }
 
-/// A backup that has begun. The files that it copies contain every entry up to the slot of `source`. As long as this
-/// value lives, the log is not cut, and no file is deleted to which the log refers.
+/// A backup in progress. Its copies contain every entry up to the slot of `source`. While it exists, the log is not
+/// compacted and files referenced by the log are not deleted.
 #[derive(Debug)]
 pub(crate) struct BackupSource {
     pub(crate) source: d3b_engine::SnapshotSource,
@@ -56,17 +56,17 @@ pub(crate) struct Snapshotter {
     pub(crate) published: PublishedSnapshot,
     pub(crate) events: Events,
     pub(crate) stop: Arc<Stop>,
-    /// The newest configuration that is known to be adopted; `None` before the cluster is formed.
+    /// The latest known adopted configuration, or `None` before the cluster has formed.
     pub(crate) configuration: Option<Configuration>,
     pub(crate) busy: OneAtATime,
-    /// Bounds the speed of copies. All work for snapshots shares it.
-    pub(crate) rate: Arc<Rate>,
-    /// The peers that were last refused a snapshot because a database is damaged here, and when.
+    /// The rate limit shared by all snapshot work.
+    pub(crate) rate: Arc<RateLimiter>,
+    /// When each peer was last denied a snapshot because of a corrupt database.
     pub(crate) refused: Arc<Mutex<BTreeMap<ReplicaId, Instant>>>,
 }
 
 impl Snapshotter {
-    /// Learns the configuration of a queued entry, if the entry has one.
+    /// Records the configuration in a queued entry, if it has one.
     pub(crate) fn note_queued(&mut self, record: &Record) {
         if let Payload::Configuration(configuration) = &record.entry.payload {
             self.learn(&Configuration { slot: record.slot, ..(**configuration).clone() });
@@ -79,11 +79,12 @@ impl Snapshotter {
         }
     }
 
-    /// Begins a copy of all databases. For a peer, the published snapshot is used if it is new enough.
-    /// The engine can apply entries again when this returns; another thread makes the copy.
+    /// Starts copying all databases on another thread, so the engine can resume as soon as this returns. For a peer,
+    /// reuses the published snapshot if it is recent enough.
     ///
     /// # Errors
-    /// A fatal error, after which the replica must stop.
+    ///
+    /// Any error is fatal to the replica.
     pub(crate) fn begin_copy(
         &mut self,
         purpose: CopyPurpose,
@@ -96,10 +97,10 @@ impl Snapshotter {
         let (to, configuration, above) = match purpose {
             CopyPurpose::Snapshot { to, configuration, above } => (to, configuration, above),
             CopyPurpose::Backup(reply) => {
-                // The backup also contains the log from its base on, so that it can be restored to an earlier slot.
-                // This needs the files to which that part of the log refers.
+                // A backup includes the log from its base, so that it can be restored to an earlier slot. That requires
+                // the files referenced by those entries.
                 let reservation = self.published.reserve(self.log.base());
-                // The client may have gone away.
+                // The client may have disconnected.
                 drop(reply.send(BackupSource { source, _reservation: reservation }));
                 return Ok(());
             }
@@ -108,7 +109,7 @@ impl Snapshotter {
         if !configuration.is_reader(to) {
             self.published.needed(Instant::now());
         }
-        // A corrupt blob of the snapshot may have been set aside, and no peer has that one.
+        // One of the snapshot's blobs may have been set aside as corrupt, and no peer has a copy.
         let is_complete = |(reference, manifest): &(BlobReference, Arc<Manifest>)| {
             let mut files = manifest.databases.iter().map(|database| &database.file).chain([reference]);
             files.all(|file| self.blobs.contains(&file.digest))
@@ -116,51 +117,51 @@ impl Snapshotter {
         if let Some((reference, manifest)) =
             self.published.current().filter(|(_, manifest)| manifest.slot > above).filter(is_complete)
         {
-            self.answer(to, Ok((manifest.slot, reference)));
+            self.respond(to, Ok((manifest.slot, reference)));
             return Ok(());
         }
         let Some(permit) = self.busy.begin() else {
-            self.answer(to, Err("another snapshot is being taken".to_owned()));
+            self.respond(to, Err("another snapshot is in progress".to_owned()));
             return Ok(());
         };
-        if self.refused.lock().expect("no panic while held").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
+        if self.refused.lock().expect("mutex poisoned").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
             source.accept_corrupt();
         }
         let slot = source.slot();
         let reservation = self.published.reserve(slot);
-        // This configuration may be newer than the snapshot's slot. Then the peer only learns it earlier than from the
-        // log.
+        // The configuration may be newer than the snapshot's slot. The peer then merely learns it earlier than it would
+        // from the log.
         let configuration = self.configuration.clone();
-        // A damaged record is a fatal error. A leader that went on, but could not give the others the entries that they
-        // lack, would block the whole cluster.
+        // A corrupt record is fatal. A leader that kept running without being able to catch up its followers would
+        // block the whole cluster.
         let records = if slot < self.log.base() { Ok(Vec::new()) } else { self.log.read(slot, slot, 0) };
         let record = records.map_err(|error| error.to_string())?.into_iter().next();
         let (Some(configuration), Some(record)) = (configuration, record) else {
-            self.answer(to, Err(format!("there is nothing to take at slot {slot} yet")));
+            self.respond(to, Err(format!("no snapshot is possible at slot {slot} yet")));
             return Ok(());
         };
         let snapshotter = self.clone();
         let readers = engine.readers();
         let work = move || {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let mut result = snapshotter.copy_and_publish(&source, record, configuration);
-            if result.is_ok() && readers.corrupt_at().is_some_and(|fenced| fenced >= began) {
+            if result.is_ok() && readers.corrupt_at().is_some_and(|fenced| fenced >= started_at) {
                 snapshotter.published.withdraw_if_contains(|_| true);
                 result = Err(TakeError::Fenced);
             }
             if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Corrupt { .. }))) {
-                snapshotter.refused.lock().expect("no panic while held").insert(to, Instant::now());
+                snapshotter.refused.lock().expect("mutex poisoned").insert(to, Instant::now());
             }
             drop((source, reservation, permit));
             let result = result.map_err(|error| with_causes(&error));
             match &result {
-                Ok((slot, _)) => tracing::info!(%slot, peer = %to, took = ?began.elapsed(), "took a snapshot"),
-                Err(reason) => tracing::warn!(peer = %to, reason, "could not take a snapshot"),
+                Ok((slot, _)) => tracing::info!(%slot, peer = %to, took = ?started_at.elapsed(), "took a snapshot"),
+                Err(reason) => tracing::warn!(peer = %to, reason, "failed to take a snapshot"),
             }
-            snapshotter.answer(to, result);
+            snapshotter.respond(to, result);
         };
         if let Err(error) = std::thread::Builder::new().name("d3bd-snapshot".to_owned()).spawn(work) {
-            self.answer(to, Err(format!("the system refused a thread: {error}")));
+            self.respond(to, Err(format!("cannot spawn a thread: {error}")));
         }
         Ok(())
     }
@@ -174,12 +175,12 @@ impl Snapshotter {
         let earlier = self.published.current().map(|(_, manifest)| manifest);
         let mut pace = copies::pace(&self.blobs, &self.rate, || self.stop.asked());
         let taken = snapshot::make_snapshot(source, record, configuration, &self.blobs, earlier.as_deref(), &mut pace)?;
-        let answer = (taken.manifest.slot, taken.reference);
+        let published = (taken.manifest.slot, taken.reference);
         self.published.publish(taken, Instant::now()).map_err(TakeError::Blobs)?;
-        Ok(answer)
+        Ok(published)
     }
 
-    fn answer(&self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
+    fn respond(&self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
         self.events.send(Event::SnapshotTaken { to, result });
     }
 }
@@ -191,13 +192,13 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) events: Events,
-    /// The snapshot that was fetched completely and can be installed, with the digest of its manifest.
+    /// The fully fetched snapshot that is ready to install, with its manifest digest.
     pub(crate) staged: Arc<Mutex<Option<(Digest, Staging)>>>,
     pub(crate) busy: OneAtATime,
 }
 
 impl SnapshotFetcher {
-    /// Fetches a snapshot, file by file. Does not fetch again what an earlier attempt has fetched.
+    /// Fetches a snapshot file by file, skipping files fetched by earlier attempts.
     pub(crate) async fn run(self, from: ReplicaId, manifest: BlobReference) {
         let Some(permit) = self.busy.begin() else {
             return;
@@ -209,7 +210,7 @@ impl SnapshotFetcher {
 
     async fn fetch(&self, from: ReplicaId, manifest: BlobReference) -> Result<Slot, String> {
         Manifest::check_size(&manifest).map_err(|error| error.to_string())?;
-        let _kept = self.blobs.keep(&manifest.digest);
+        let _pin = self.blobs.pin(&manifest.digest);
         self.fetcher.fetch(manifest, &[from]).await.map_err(|error| error.to_string())?;
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
@@ -217,12 +218,11 @@ impl SnapshotFetcher {
         let of: u64 =
             staging.manifest().databases.iter().map(|database| database.file.size).fold(0, u64::saturating_add);
         let slot = staging.manifest().slot;
-        // Fail now and not after the disk is nearly full.
+        // Fail early rather than after nearly filling the disk.
         let wanted = staging.missing().iter().map(|file| file.size).fold(0, u64::saturating_add);
-        self.blobs
-            .room()
-            .and_then(|room| room.for_file(wanted))
-            .map_err(|error| format!("there is no room for the {wanted} missing bytes of the snapshot: {error}"))?;
+        self.blobs.space().and_then(|space| space.for_file(wanted)).map_err(|error| {
+            format!("not enough disk space for the remaining {wanted} bytes of the snapshot: {error}")
+        })?;
         loop {
             let missing = staging.missing();
             let here = of.saturating_sub(missing.iter().map(|file| file.size).fold(0, u64::saturating_add));
@@ -232,27 +232,26 @@ impl SnapshotFetcher {
             };
             report(0);
             let Some(file) = missing.first().copied() else { break };
-            let _kept = self.blobs.keep(&file.digest);
+            let _pin = self.blobs.pin(&file.digest);
             self.fetch_file(file, from, report).await?;
             let blobs = self.blobs.clone();
             staging = on_blocking_thread(move || staging.stage(&file.digest, &blobs).map(|()| staging)).await?;
         }
-        *self.staged.lock().expect("no panic while held") = Some((manifest.digest, staging));
+        *self.staged.lock().expect("mutex poisoned") = Some((manifest.digest, staging));
         Ok(slot)
     }
 
-    /// Fetches one file, and reports progress about every second while the file grows. Without that, the driver would
-    /// give up a large file that takes long.
+    /// Fetches one file, reporting progress about once per second so that the driver does not time out on a large file.
     async fn fetch_file(&self, file: BlobReference, from: ReplicaId, report: impl Fn(u64)) -> Result<(), String> {
         let sources = [from];
         let fetched = self.fetcher.fetch(file, &sources);
         tokio::pin!(fetched);
-        let mut look = tokio::time::interval(Duration::from_secs(1));
+        let mut progress_timer = tokio::time::interval(Duration::from_secs(1));
         let mut known = 0;
         loop {
             tokio::select! {
                 result = &mut fetched => return result.map_err(|error| error.to_string()),
-                _ = look.tick() => {
+                _ = progress_timer.tick() => {
                     let grown = self.blobs.partial_length(&file.digest);
                     if grown > known {
                         known = grown;
@@ -263,17 +262,18 @@ impl SnapshotFetcher {
         }
     }
 
-    /// Decides that the next start installs the fetched snapshot.
+    /// Schedules the fetched snapshot for installation at the next startup.
     ///
     /// # Errors
-    /// This snapshot is not here, or the decision cannot be written.
+    ///
+    /// Fails if this snapshot is not staged, or on a file system error.
     pub(crate) fn schedule_install(&self, manifest: Digest) -> Result<(), String> {
-        let staged = self.staged.lock().expect("no panic while held").take();
+        let staged = self.staged.lock().expect("mutex poisoned").take();
         match staged {
             Some((digest, staging)) if digest == manifest => {
                 staging.schedule_install().map_err(|error| crate::error::with_causes(&error))
             }
-            Some(_) | None => Err("it is not here".to_owned()),
+            Some(_) | None => Err("the snapshot is not staged".to_owned()),
         }
     }
 }

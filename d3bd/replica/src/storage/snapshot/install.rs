@@ -1,10 +1,10 @@
-//! Installs a fetched snapshot at the start of the process:
+//! Installs a fetched snapshot at startup:
 //!
-//! 1. The log begins anew at the snapshot's slot, in one transaction.
-//! 2. Renames put the snapshot's databases in the place of the old ones.
-//! 3. What is left of the old databases and of the snapshot's directory is deleted.
+//! 1. Move the log base to the snapshot's slot, in one transaction.
+//! 2. Swap in the snapshot's databases by renaming directories.
+//! 3. Delete the old databases and the rest of the snapshot's directory.
 //!
-//! Every step is idempotent. After a crash between two steps, the next start continues.
+//! Every step is idempotent, so the next startup resumes after a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,21 +16,21 @@ use super::{ManifestError, remove_directory, sync_directory};
 use crate::storage::disk::if_exists;
 use crate::storage::log::{Locked, LogError};
 
-/// The name of the directory with the replaced databases until it is deleted.
+/// Directory that holds the replaced databases until they are deleted.
 const OLD: &str = "databases.old";
 
-/// Why the snapshot cannot be installed.
+/// An error installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotInstallError {
-    #[error("the manifest in {} cannot be used", path.display())]
+    #[error("unusable manifest in {}", path.display())]
     Manifest {
         path: PathBuf,
         #[source]
         source: ManifestError,
     },
-    #[error("the log cannot begin anew at a snapshot")]
+    #[error("cannot move the log base to the snapshot")]
     Log(#[from] LogError),
-    #[error("the snapshot in {} cannot be put in place", path.display())]
+    #[error("cannot install the snapshot in {}", path.display())]
     Io {
         path: PathBuf,
         #[source]
@@ -38,11 +38,12 @@ pub enum SnapshotInstallError {
     },
 }
 
-/// Installs the snapshot in `DATA/install/`, if there is one, and returns its slot. The caller must not have opened the
-/// log or the databases yet.
+/// Installs the snapshot in `DATA/install/`, if any, and returns its slot. Must be called before the log is started or
+/// the databases are opened.
 ///
 /// # Errors
-/// See [`SnapshotInstallError`]. The next start tries again.
+///
+/// See [`SnapshotInstallError`]. The next startup retries.
 pub fn install(log: &mut Locked) -> Result<Option<Slot>, SnapshotInstallError> {
     install_by_steps(log, &mut || Ok(()))
 }
@@ -59,7 +60,7 @@ pub(super) fn install_by_steps(
     }
     let failed = |source| SnapshotInstallError::Io { path: path.clone(), source };
     let mut installed = None;
-    // The snapshot's databases are moved last. As long as they are here, all steps are repeated.
+    // The databases are moved last, so all steps are repeated as long as they are still here.
     if path.join(DATABASES).exists() {
         let manifest = match read_manifest(&path) {
             Err(ManifestError::Corrupt) => {
@@ -70,16 +71,15 @@ pub(super) fn install_by_steps(
         };
         step().map_err(failed)?;
         if log.begin_at(&manifest.beginning())? {
-            // The old databases may be the reason of a quarantine. They are about to be replaced, so the quarantine
-            // ends, and the snapshot that was made of them is withdrawn. If this process ends here, the next one repeats
-            // this.
+            // The old databases are about to be replaced, so lift any quarantine they caused and withdraw the snapshot
+            // made from them. After a crash here, the next process repeats this.
             super::published::withdraw(&data).map_err(failed)?;
             crate::storage::quarantine::remove(&data).map_err(failed)?;
             move_databases(&data, &path, step).map_err(failed)?;
             installed = Some(manifest.slot);
             tracing::info!(slot = %manifest.slot, databases = manifest.databases.len(), "installed a snapshot");
         } else {
-            tracing::warn!(slot = %manifest.slot, "a fetched snapshot is older than the log base, and is deleted");
+            tracing::warn!(slot = %manifest.slot, "deleting a fetched snapshot that is older than the log base");
         }
     }
     clean(&data, &path, step).map_err(failed)?;
@@ -108,8 +108,8 @@ fn clean(data: &Path, install: &Path, step: &mut dyn FnMut() -> io::Result<()>) 
     step()?;
     remove_directory(&data.join(OLD))?;
     step()?;
-    // If the snapshot was not installed, its databases are still here. They go before the manifest: the next start
-    // would take databases without a manifest for damage.
+    // If the snapshot was not installed, its databases are still here. Delete them before the manifest, because the
+    // next startup would treat databases without a manifest as corruption.
     remove_directory(&install.join(DATABASES))?;
     step()?;
     if_exists(std::fs::remove_file(install.join(MANIFEST)))?;

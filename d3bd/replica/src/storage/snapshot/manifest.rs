@@ -1,4 +1,4 @@
-//! The manifest of a snapshot, which lists its files.
+//! The snapshot manifest.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -8,24 +8,24 @@ use d3b_paxos::types::{Configuration, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::blobs::BlobStore;
-use crate::storage::log::Beginning;
+use crate::storage::log::LogStart;
 
-/// The version of the encoding, its first byte.
+/// The encoding version, stored in the first byte.
 const VERSION: u8 = 1;
-/// The largest size of a manifest. This is enough for more than a hundred thousand databases.
+/// Maximum manifest size, enough for over 100,000 databases.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// A snapshot: its place in the log, and its files.
+/// Describes a snapshot's log position and files.
 ///
-/// Invariants, checked when a manifest is decoded: `record` is the record at `slot`, the catalogue is among the
-/// databases, and no database is listed twice.
+/// Invariants, checked on decoding: `record` is the record at `slot`, the catalogue is among the databases, and no
+/// database is listed twice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The files contain every entry up to this slot. The receiver needs the log after it.
     pub slot: Slot,
-    /// The log's record at that slot. The receiver's log begins with it.
+    /// The record at that slot, which becomes the first record of the receiver's log.
     pub record: Record,
-    /// The newest configuration that the sender knew to be adopted.
+    /// The latest adopted configuration known to the sender.
     pub configuration: Configuration,
     /// Every database that exists at that slot, the catalogue first.
     pub databases: Vec<ManifestDatabase>,
@@ -35,32 +35,32 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestDatabase {
     pub id: DatabaseId,
-    /// Only for people: the id identifies the database.
+    /// For display only. The ID identifies the database.
     pub name: DatabaseName,
-    /// The last slot that this file has applied. It is below the snapshot's slot if the last entries did not concern
-    /// the database, and above it if the database applied more entries before it was copied.
+    /// The last slot applied to this file. It is below the snapshot's slot if the latest entries were for other
+    /// databases, and above it if the database applied more entries before it was copied.
     pub slot: Slot,
     /// The database's fingerprint at that slot.
     pub fingerprint: [u8; 16],
     pub file: BlobReference,
 }
 
-/// Why a manifest cannot be used.
+/// An error loading a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    #[error("it cannot be read: {0}")]
+    #[error("cannot read the manifest: {0}")]
     Unread(String),
-    #[error("it has {0} bytes, and no manifest has more than {BYTES_MAX}")]
+    #[error("the manifest is {0} bytes, which exceeds the limit of {BYTES_MAX}")]
     TooLarge(u64),
-    /// Another version of d3b wrote the manifest.
-    #[error("it has version {0}, and this build knows version {VERSION}")]
+    /// The manifest was written by a different version of d3b.
+    #[error("unsupported manifest version {0} (expected {VERSION})")]
     Version(u8),
-    #[error("it is corrupt")]
+    #[error("the manifest is corrupt")]
     Corrupt,
-    #[error("it does not parse")]
+    #[error("the manifest is malformed")]
     Malformed,
-    /// The manifest breaks an invariant of [`Manifest`].
-    #[error("it contradicts itself: {0}")]
+    /// The manifest violates an invariant of [`Manifest`].
+    #[error("the manifest is inconsistent: {0}")]
     Inconsistent(&'static str),
 }
 
@@ -68,13 +68,14 @@ impl Manifest {
     /// Encodes the manifest as the contents of its blob.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("plain data can be written")
+        postcard::to_extend(self, vec![VERSION]).expect("serialization cannot fail")
     }
 
-    /// Decodes a manifest. The bytes are not trusted.
+    /// Decodes a manifest from untrusted bytes.
     ///
     /// # Errors
-    /// The bytes are not a valid manifest of this version.
+    ///
+    /// Fails unless the bytes are a valid manifest of the supported version.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         if bytes.len() as u64 > BYTES_MAX {
             return Err(ManifestError::TooLarge(bytes.len() as u64));
@@ -91,10 +92,11 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks the size of a manifest before it is fetched.
+    /// Checks a manifest's size before it is fetched.
     ///
     /// # Errors
-    /// The blob is too large for a manifest.
+    ///
+    /// Fails if the blob is too large to be a manifest.
     pub fn check_size(reference: &BlobReference) -> Result<(), ManifestError> {
         if reference.size > BYTES_MAX { Err(ManifestError::TooLarge(reference.size)) } else { Ok(()) }
     }
@@ -102,7 +104,8 @@ impl Manifest {
     /// Reads a manifest from the blob store.
     ///
     /// # Errors
-    /// The blob is not there, or is not a valid manifest.
+    ///
+    /// Fails if the blob is missing or is not a valid manifest.
     pub fn load(blobs: &BlobStore, reference: &BlobReference) -> Result<Manifest, ManifestError> {
         Manifest::check_size(reference)?;
         let file = blobs.open_file(&reference.digest).map_err(|error| ManifestError::Unread(error.to_string()))?;
@@ -120,20 +123,20 @@ impl Manifest {
         let slots = slots.into_iter().chain(self.databases.iter().map(|database| database.slot));
         let ids: BTreeSet<DatabaseId> = self.databases.iter().map(|database| database.id).collect();
         match () {
-            () if self.slot == Slot::ZERO || self.record.slot != self.slot => Err("its record is that of another slot"),
+            () if self.slot == Slot::ZERO || self.record.slot != self.slot => Err("the record does not match the slot"),
             // The log is stored in SQLite, whose integers are signed.
             () if slots.into_iter().any(|slot| i64::try_from(slot.0).is_err()) => Err("a slot is out of range"),
-            () if !self.configuration.is_sane() => Err("no cluster has its configuration"),
-            () if !ids.contains(&DatabaseId::catalogue()) => Err("the catalogue is not among its databases"),
-            () if ids.len() != self.databases.len() => Err("it names a database twice"),
+            () if !self.configuration.is_valid() => Err("the configuration is invalid"),
+            () if !ids.contains(&DatabaseId::catalogue()) => Err("the catalogue is missing"),
+            () if ids.len() != self.databases.len() => Err("a database is listed twice"),
             () => Ok(()),
         }
     }
 
-    /// Where the log of a replica begins that installs this snapshot.
+    /// Returns the start of the log for a replica that installs this snapshot.
     #[must_use]
-    pub fn beginning(&self) -> Beginning {
+    pub fn beginning(&self) -> LogStart {
         let snapshot_applied_max = self.databases.iter().map(|database| database.slot).max().unwrap_or(self.slot);
-        Beginning { record: self.record.clone(), configuration: self.configuration.clone(), snapshot_applied_max }
+        LogStart { record: self.record.clone(), configuration: self.configuration.clone(), snapshot_applied_max }
     }
 }

@@ -1,14 +1,12 @@
-//! Snapshots, for replicas that need entries that the leader's log no longer holds.
+//! Snapshots, for catching up replicas that need entries the leader has already compacted.
 //!
-//! 1. A replica that is behind asks a peer. The peer takes a snapshot ([`make_snapshot`]): its engine copies the
-//!    databases, the copies become blobs, and a manifest lists them and the slot at which the log continues.
-//! 2. The peer publishes the snapshot ([`PublishedSnapshot`]). `DATA/snapshot` names its manifest.
-//! 3. The replica fetches manifest and files like any other blob, and collects them in `DATA/incoming/DIGEST/`
+//! 1. A lagging replica asks a peer for a snapshot. The peer copies its databases into blobs and writes a manifest that
+//!    lists them and the slot at which the log continues ([`make_snapshot`]).
+//! 2. The peer publishes the snapshot ([`PublishedSnapshot`]). `DATA/snapshot` points to its manifest.
+//! 3. The replica fetches the manifest and files like any other blobs, and stages them in `DATA/incoming/DIGEST/`
 //!    ([`Staging`]).
-//! 4. When all files are there, one rename to `DATA/install/` decides that the snapshot is used
-//!    ([`Staging::schedule_install`]).
-//! 5. The next start of the replica puts the snapshot in the place of its databases and of the beginning of its log
-//!    ([`install`]).
+//! 4. Once all files are staged, a rename to `DATA/install/` commits to the snapshot ([`Staging::schedule_install`]).
+//! 5. At its next startup, the replica replaces its databases and the start of its log with the snapshot ([`install`]).
 
 mod create;
 pub(crate) mod exchange;
@@ -34,7 +32,7 @@ pub use staging::StagingError;
 use crate::storage::disk::{if_exists, sync_directory};
 
 /// Replaces a small file atomically and durably.
-fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;

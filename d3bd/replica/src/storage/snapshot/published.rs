@@ -1,5 +1,7 @@
-//! The snapshot that this replica has published for replicas that are behind. There is at most one, and it is deleted
-//! when no replica has fetched from it for an hour. One that only readers need also goes when it holds too much of the log.
+//! The snapshot that this replica offers to lagging replicas.
+//!
+//! There is at most one. It is deleted after an hour without fetches, or earlier if only read replicas need it and it
+//! holds back too much of the log.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -9,19 +11,19 @@ use std::time::{Duration, Instant};
 
 use d3b::{BlobReference, DatabaseId, Digest, Slot};
 
-use super::{Manifest, Taken, write_whole};
-use crate::storage::blobs::{BlobStore, Kept};
+use super::{Manifest, Taken, write_atomically};
+use crate::storage::blobs::{BlobPin, BlobStore};
 use crate::storage::disk::{if_exists, remove_file};
 
-/// The file in the data directory that names the manifest of the published snapshot.
+/// File in the data directory that points to the published snapshot's manifest.
 const PUBLISHED: &str = "snapshot";
 
-/// How long a snapshot stays after the last fetch of one of its blobs.
+/// How long a snapshot is kept after the last fetch of one of its blobs.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
-/// For how long a voter or learner that has asked for a snapshot may need it.
+/// How long a voter or learner is assumed to need a snapshot after requesting it.
 const NEEDED_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The published snapshot; clones share it. Its files are protected from garbage collection, also after a restart.
+/// The published snapshot, shared by clones. Its files stay pinned across restarts.
 #[derive(Debug, Clone)]
 pub struct PublishedSnapshot {
     shared: Arc<SharedSnapshot>,
@@ -29,7 +31,7 @@ pub struct PublishedSnapshot {
 
 #[derive(Debug)]
 struct SharedSnapshot {
-    /// The file [`PUBLISHED`].
+    /// Path of the [`PUBLISHED`] file.
     path: PathBuf,
     state: Mutex<PublishedState>,
 }
@@ -37,15 +39,16 @@ struct SharedSnapshot {
 #[derive(Debug, Default)]
 struct PublishedState {
     current: Option<CurrentSnapshot>,
-    /// The slots of the snapshots and backups that are being taken, by the numbers of their reservations.
+    /// The slots of snapshots and backups in progress, by reservation number.
     reserved: BTreeMap<u64, Slot>,
-    /// The number of the last reservation.
+    /// The last reservation number issued.
     next: u64,
-    /// When a voter or learner last asked for a snapshot; `None` if only readers have since the last one was withdrawn.
+    /// When a voter or learner last requested a snapshot. `None` if only read replicas have done so since the last
+    /// withdrawal.
     needed_at: Option<Instant>,
 }
 
-/// Keeps the log from a slot on, for a snapshot or backup that is being taken, until this is dropped.
+/// A guard that retains the log from a given slot, for a snapshot or backup in progress.
 #[derive(Debug)]
 pub struct Reservation {
     shared: Arc<SharedSnapshot>,
@@ -60,7 +63,7 @@ impl Drop for Reservation {
 
 impl SharedSnapshot {
     fn lock(&self) -> MutexGuard<'_, PublishedState> {
-        self.state.lock().expect("no panic while held")
+        self.state.lock().expect("mutex poisoned")
     }
 }
 
@@ -72,20 +75,21 @@ struct CurrentSnapshot {
     digests: HashSet<Digest>,
     /// When a replica last fetched one of these blobs.
     used: Instant,
-    _kept: Vec<Kept>,
+    _pins: Vec<BlobPin>,
 }
 
-/// Withdraws the published snapshot while another one is installed. It was made of the old databases, and these may be
-/// the reason for which this replica is rebuilt.
+/// Withdraws the published snapshot when another is installed. It was made from the old databases, which may be the
+/// reason for the rebuild.
 pub(super) fn withdraw(data_directory: &Path) -> io::Result<()> {
     remove_file(&data_directory.join(PUBLISHED))
 }
 
 impl PublishedSnapshot {
-    /// Takes over the snapshot of the process before, if all of its files are still there.
+    /// Loads the snapshot published by the previous process, if all of its files still exist.
     ///
     /// # Errors
-    /// The file that names the snapshot cannot be read or removed.
+    ///
+    /// Fails if the pointer file cannot be read or removed.
     pub fn open(data_directory: &Path, blobs: &BlobStore, now: Instant) -> io::Result<PublishedSnapshot> {
         let path = data_directory.join(PUBLISHED);
         let current =
@@ -99,7 +103,7 @@ impl PublishedSnapshot {
         Ok(published)
     }
 
-    /// Keeps the log from this slot on while a snapshot or a backup is being taken.
+    /// Retains the log from `slot` while a snapshot or backup is in progress.
     #[must_use]
     pub fn reserve(&self, slot: Slot) -> Reservation {
         let mut state = self.shared.lock();
@@ -109,35 +113,35 @@ impl PublishedSnapshot {
         Reservation { shared: Arc::clone(&self.shared), number }
     }
 
-    /// The lowest slot of the snapshots and backups that are being taken. The files to which later entries refer must
-    /// stay too.
+    /// Returns the lowest reserved slot. Files referenced by later entries must also be kept.
     #[must_use]
     pub fn reserved(&self) -> Option<Slot> {
         self.shared.lock().reserved.values().min().copied()
     }
 
-    /// Publishes a new snapshot in the place of the one before.
+    /// Publishes a snapshot, replacing the previous one.
     ///
     /// # Errors
-    /// The file that names the snapshot cannot be written. Then the snapshot before stays.
+    ///
+    /// Fails if the pointer file cannot be written. The previous snapshot then stays published.
     pub fn publish(&self, taken: Taken, now: Instant) -> io::Result<()> {
-        let Taken { manifest, reference, kept } = taken;
+        let Taken { manifest, reference, pins } = taken;
         let text = format!("{} {}\n", reference.digest, reference.size);
         let mut state = self.shared.lock();
-        write_whole(&self.shared.path, text.as_bytes())?;
-        state.current = Some(CurrentSnapshot::new(manifest, reference, kept, now));
+        write_atomically(&self.shared.path, text.as_bytes())?;
+        state.current = Some(CurrentSnapshot::new(manifest, reference, pins, now));
         Ok(())
     }
 
-    /// The manifest of the published snapshot, and its blob.
+    /// Returns the published snapshot's manifest blob and manifest.
     #[must_use]
     pub fn current(&self) -> Option<(BlobReference, Arc<Manifest>)> {
         let state = self.shared.lock();
         state.current.as_ref().map(|current| (current.reference, Arc::clone(&current.manifest)))
     }
 
-    /// The lowest slot of the published snapshot and of those that are being taken. A replica that installs one of them
-    /// needs the log after its slot, so the log must not be cut above this slot.
+    /// Returns the lowest slot of the published snapshot and any in progress. The log must not be compacted past it,
+    /// because a replica that installs the snapshot needs the entries that follow.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         let state = self.shared.lock();
@@ -150,22 +154,23 @@ impl PublishedSnapshot {
             .min()
     }
 
-    /// Notes that a replica fetches a blob. Returns whether the blob belongs to the published snapshot.
+    /// Records a blob fetch. Returns whether the blob belongs to the published snapshot.
     pub fn fetched(&self, digest: &Digest, now: Instant) -> bool {
         let mut state = self.shared.lock();
         let current = state.current.as_mut().filter(|current| current.digests.contains(digest));
         current.map(|current| current.used = now).is_some()
     }
 
-    /// Withdraws the snapshot if no replica has fetched from it for [`UNUSED_MAX`].
+    /// Withdraws the snapshot if it has not been fetched from for [`UNUSED_MAX`].
     ///
     /// # Errors
-    /// The file that names the snapshot cannot be removed.
+    ///
+    /// Fails if the pointer file cannot be removed.
     pub fn expire(&self, now: Instant) -> io::Result<()> {
         let mut state = self.shared.lock();
         let unused = |current: &CurrentSnapshot| now.saturating_duration_since(current.used) >= UNUSED_MAX;
         if state.current.as_ref().is_some_and(unused) {
-            // The name goes first: as long as it is there, the files must be.
+            // Remove the pointer first: the files must exist as long as it does.
             self.forget()?;
             state.current = None;
             state.needed_at = None;
@@ -184,17 +189,18 @@ impl PublishedSnapshot {
         }
     }
 
-    /// Notes that a voter or learner has asked for a snapshot.
+    /// Records that a voter or learner has requested a snapshot.
     pub fn needed(&self, now: Instant) {
         self.shared.lock().needed_at = Some(now);
     }
 
-    /// Withdraws a snapshot that only readers need when the log after it exceeds its limit by the size of the snapshot. A
-    /// new one costs less then. `cut_due` tells where the log would begin if it could be longer by some bytes.
+    /// Withdraws a snapshot that only read replicas need, once the log exceeds its limit by the snapshot's size and a
+    /// new snapshot would be cheaper. `cut_due` returns the log base for a limit raised by the given number of bytes.
     ///
     /// # Errors
-    /// The file that names the snapshot cannot be removed.
-    pub fn give_way(&self, now: Instant, cut_due: impl FnOnce(u64) -> Option<Slot>) -> io::Result<()> {
+    ///
+    /// Fails if the pointer file cannot be removed.
+    pub fn withdraw_if_costly(&self, now: Instant, cut_due: impl FnOnce(u64) -> Option<Slot>) -> io::Result<()> {
         let mut state = self.shared.lock();
         let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
         let Some(CurrentSnapshot { manifest, .. }) = state.current.as_ref().filter(|_| !is_needed) else {
@@ -213,23 +219,23 @@ impl PublishedSnapshot {
 }
 
 impl CurrentSnapshot {
-    fn new(manifest: Manifest, reference: BlobReference, kept: Vec<Kept>, now: Instant) -> CurrentSnapshot {
+    fn new(manifest: Manifest, reference: BlobReference, pins: Vec<BlobPin>, now: Instant) -> CurrentSnapshot {
         let files = manifest.databases.iter().map(|database| database.file.digest);
         let digests = files.chain([reference.digest]).collect();
-        CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, _kept: kept }
+        CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, _pins: pins }
     }
 }
 
-/// Reads the file [`PUBLISHED`]; `None` if one of its blobs is missing.
+/// Loads the snapshot that the [`PUBLISHED`] file points to. Returns `None` if any of its blobs is missing.
 fn load(text: &str, blobs: &BlobStore, now: Instant) -> Option<CurrentSnapshot> {
     let (digest, size) = text.split_once(' ')?;
     let reference = BlobReference { digest: digest.parse().ok()?, size: size.parse().ok()? };
     let manifest = Manifest::load(blobs, &reference).ok()?;
     let digests = manifest.databases.iter().map(|database| database.file.digest).chain([reference.digest]);
-    let kept = digests.map(|digest| {
-        let keep = blobs.keep(&digest);
-        blobs.contains(&digest).then_some(keep)
+    let pins = digests.map(|digest| {
+        let pin = blobs.pin(&digest);
+        blobs.contains(&digest).then_some(pin)
     });
-    let kept = kept.collect::<Option<Vec<Kept>>>()?;
-    Some(CurrentSnapshot::new(manifest, reference, kept, now))
+    let pins = pins.collect::<Option<Vec<BlobPin>>>()?;
+    Some(CurrentSnapshot::new(manifest, reference, pins, now))
 }

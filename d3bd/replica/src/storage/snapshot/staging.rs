@@ -1,4 +1,4 @@
-//! Collects the files of a snapshot while they are fetched.
+//! Stages a snapshot's files as they are fetched.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,46 +6,45 @@ use std::path::{Path, PathBuf};
 use d3b::{BlobReference, Digest};
 use d3b_engine::checksum;
 
-use super::{Manifest, ManifestDatabase, ManifestError, remove_directory, sync_directory, write_whole};
+use super::{Manifest, ManifestDatabase, ManifestError, remove_directory, sync_directory, write_atomically};
 use crate::storage::blobs::BlobStore;
 use crate::storage::disk::{with_checksum, without_checksum};
 
-/// The directory in which snapshots are collected.
+/// Directory for staged snapshots.
 const INCOMING: &str = "incoming";
-/// The directory of the snapshot that the next start installs.
+/// Directory of the snapshot to install at the next startup.
 pub(super) const INSTALL: &str = "install";
-/// The manifest in the directory of a snapshot.
+/// The manifest file in a snapshot directory.
 pub(super) const MANIFEST: &str = "manifest";
-/// The databases in the directory of a snapshot. Their files have the same names as in the data directory.
+/// The database subdirectory of a snapshot directory. File names match those in the data directory.
 pub(super) const DATABASES: &str = "databases";
 
-/// Why a snapshot cannot be collected.
+/// An error staging a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum StagingError {
-    #[error("the snapshot's manifest cannot be used")]
+    #[error("unusable snapshot manifest")]
     Manifest(#[from] ManifestError),
-    #[error("{} cannot be written", path.display())]
+    #[error("cannot write {}", path.display())]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("the file of database {} has {found} bytes, and the manifest says {}", .database.id, .database.file.size)]
+    #[error("the file for database {} is {found} bytes, but the manifest says {}", .database.id, .database.file.size)]
     Size {
-        /// The database as the manifest lists it.
+        /// The manifest's entry for the database.
         database: Box<ManifestDatabase>,
         /// The size of the fetched file, in bytes.
         found: u64,
     },
-    #[error("{0} files of the snapshot are missing")]
+    #[error("{0} snapshot files are missing")]
     Incomplete(usize),
-    /// The next start installs another snapshot.
-    #[error("another snapshot is about to be installed")]
+    #[error("another snapshot is already scheduled for installation")]
     Scheduled,
 }
 
-/// A snapshot that is being collected. `DATA/incoming/DIGEST/` holds its manifest and, in `databases/`, the files that
-/// are here. After a crash at any point, [`Staging::begin`] continues.
+/// A snapshot being staged. `DATA/incoming/DIGEST/` holds its manifest and, under `databases/`, the files fetched so
+/// far. [`Staging::begin`] resumes after a crash at any point.
 #[derive(Debug)]
 pub struct Staging {
     data_directory: PathBuf,
@@ -54,11 +53,13 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Begins or continues to collect a snapshot whose manifest is in the blob store. Takes over equal files of other
-    /// snapshots that were being collected, and deletes the rest of those.
+    /// Starts or resumes staging a snapshot whose manifest is in the blob store. Reuses identical files from other
+    /// staged snapshots, and deletes the rest of them.
     ///
     /// # Errors
-    /// The manifest is not valid, a directory cannot be created, or the next start installs another snapshot.
+    ///
+    /// Fails if the manifest is invalid, a directory cannot be created, or another snapshot is scheduled for
+    /// installation.
     pub fn begin(data_directory: &Path, reference: &BlobReference, blobs: &BlobStore) -> Result<Staging, StagingError> {
         if data_directory.join(INSTALL).exists() {
             return Err(StagingError::Scheduled);
@@ -77,7 +78,7 @@ impl Staging {
             sync_directory(directory)?;
         }
         if read_manifest(&self.path).is_err() {
-            write_whole(&self.path.join(MANIFEST), &with_checksum(self.manifest.encode()))?;
+            write_atomically(&self.path.join(MANIFEST), &with_checksum(self.manifest.encode()))?;
         }
         let entries = std::fs::read_dir(incoming)?.collect::<io::Result<Vec<_>>>()?;
         for other in entries.iter().map(std::fs::DirEntry::path).filter(|path| *path != self.path) {
@@ -87,7 +88,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Takes over the files of another snapshot that this one has too.
+    /// Takes over the files that another staged snapshot has in common with this one.
     fn inherit(&self, other: &Path) -> io::Result<()> {
         let Ok(manifest) = read_manifest(other) else { return Ok(()) };
         for database in manifest.databases.iter().filter(|database| self.manifest.databases.contains(database)) {
@@ -104,18 +105,19 @@ impl Staging {
         &self.manifest
     }
 
-    /// The files that are still to be fetched.
+    /// Returns the files that still have to be fetched.
     #[must_use]
     pub fn missing(&self) -> Vec<BlobReference> {
         let missing = self.manifest.databases.iter().filter(|database| !file(&self.path, database).exists());
         missing.map(|database| database.file).collect()
     }
 
-    /// Moves a fetched file from the blob store into the snapshot. The blob store has verified its digest. Does nothing
-    /// if the file is not in the blob store or does not belong to the snapshot.
+    /// Moves a fetched, verified file from the blob store into the snapshot. Does nothing if the file is not in the
+    /// store or not part of the snapshot.
     ///
     /// # Errors
-    /// The file has the wrong size or cannot be moved.
+    ///
+    /// Fails if the file has the wrong size or cannot be moved.
     pub fn stage(&self, digest: &Digest, blobs: &BlobStore) -> Result<(), StagingError> {
         for database in self.manifest.databases.iter().filter(|database| database.file.digest == *digest) {
             let to = file(&self.path, database);
@@ -125,7 +127,7 @@ impl Staging {
             if found != database.file.size {
                 return Err(StagingError::Size { database: Box::new(database.clone()), found });
             }
-            // The checksums come first: a staged file counts as complete.
+            // Write the checksums first, because a staged file is considered complete.
             checksum::seal(&from, &to, digest).and_then(|()| checksum::sync(&to)).map_err(|error| {
                 if error.kind() == io::ErrorKind::InvalidData {
                     blobs.set_aside(digest);
@@ -137,11 +139,12 @@ impl Staging {
         Ok(())
     }
 
-    /// Decides that the next start installs this snapshot. This is one rename, which is durable when this returns. The
-    /// replica must restart after that: what it still writes to its log or databases may be lost.
+    /// Schedules this snapshot for installation at the next startup, with a single durable rename. The replica must
+    /// then restart: further writes to its log or databases may be lost.
     ///
     /// # Errors
-    /// A file is missing, the next start already installs another snapshot, or the file system failed.
+    ///
+    /// Fails if a file is missing, another snapshot is already scheduled, or on a file system error.
     pub fn schedule_install(self) -> Result<(), StagingError> {
         let missing = self.missing().len();
         if missing > 0 {
@@ -167,7 +170,7 @@ fn is_staged(file: &Path) -> bool {
     file.exists() && checksum::path(file).exists()
 }
 
-/// Reads the manifest in the directory of a snapshot.
+/// Reads the manifest from a snapshot directory.
 pub(super) fn read_manifest(directory: &Path) -> Result<Manifest, ManifestError> {
     let bytes = std::fs::read(directory.join(MANIFEST)).map_err(|error| ManifestError::Unread(error.to_string()))?;
     Manifest::decode(without_checksum(&bytes).ok_or(ManifestError::Corrupt)?)

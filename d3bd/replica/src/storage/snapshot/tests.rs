@@ -1,4 +1,4 @@
-//! Moves snapshots from one replica's files into another's, with a crash at every step.
+//! Tests that transfer snapshots between data directories, with a crash at every step.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -86,7 +86,7 @@ fn configuration(epoch: u64) -> Configuration {
     Configuration { epoch: Epoch(epoch), slot: Slot(epoch), ..founding }
 }
 
-/// A data directory whose log holds the first `last` records, and whose databases have applied `applied` of them.
+/// Creates a data directory whose log has the first `last` records, of which `applied` are applied.
 fn replica(last: usize, applied: usize) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_log(directory.path());
@@ -129,8 +129,8 @@ fn apply(engine: &mut Engine, records: &[Record], blobs: &BlobStore) {
     assert_eq!(progress.applied.len(), left.len());
 }
 
-/// Takes a snapshot of a replica, during which it applies the rest of the log.
-fn take_of(data: &Path, earlier: Option<&Manifest>) -> Taken {
+/// Takes a snapshot while the replica applies the rest of the log.
+fn take_snapshot(data: &Path, earlier: Option<&Manifest>) -> Taken {
     let blobs = open_blobs(data);
     let records = records();
     let mut engine = open_engine(data);
@@ -177,7 +177,7 @@ fn copy(from: &Path, to: &Path) {
 fn names(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).unwrap();
     let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    // A thread may still be deleting the temporary ones. Only a large disk has a spare.
+    // Temporary files may still be being deleted, and `spare` exists only on large disks.
     names.retain(|name| !["-wal", "-shm", "-sums", ".tmp", "spare"].iter().any(|end| name.ends_with(end)));
     names.sort();
     names
@@ -202,8 +202,8 @@ fn state(data: &Path) -> Vec<String> {
     all
 }
 
-/// Starts the replica, applies the whole log, and stops it. Returns what the log said at the start: its base, its last
-/// slot, the promise and the epoch.
+/// Starts the replica, applies the whole log and stops it. Returns the log's base, last slot, promise and epoch at
+/// startup.
 fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     let records = records();
     let mut locked = log::lock(data, ReplicaId(1), DISK).unwrap();
@@ -213,7 +213,7 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     let mut engine = open_engine(data);
     assert!(
         engine.newest_slot().unwrap() <= opened.last.max(opened.snapshot_applied_max),
-        "the log seems to have lost its end"
+        "the log appears to be truncated"
     );
     // The consensus core relies on this.
     assert!(opened.base <= engine.resume_after().next() && engine.resume_after() <= opened.last);
@@ -232,19 +232,19 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
 }
 
 #[test]
-fn a_crash_at_any_step_of_an_install_ends_in_the_same_state() {
+fn install_recovers_from_crash_at_any_step() {
     let source = replica(20, 14);
     let from = open_blobs(source.path());
-    let taken = take_of(source.path(), None);
+    let taken = take_snapshot(source.path(), None);
     let expected = state(source.path());
-    // A new replica, one that is behind, one whose log reaches further, and one that has also applied more.
+    // A new replica, a lagging one, one with a longer log, and one that has also applied more.
     for (last, applied) in [(0, 0), (9, 5), (20, 9), (20, 20)] {
         let decided = replica(last, applied);
         stage_all(&from, &taken, decided.path()).schedule_install().unwrap();
         for crash in 0.. {
             let victim = tempfile::tempdir().unwrap();
             copy(decided.path(), victim.path());
-            std::fs::write(victim.path().join("snapshot"), "what it published before").unwrap();
+            std::fs::write(victim.path().join("snapshot"), "previously published snapshot").unwrap();
             let mut steps = 0;
             let mut step = || {
                 steps += 1;
@@ -261,11 +261,11 @@ fn a_crash_at_any_step_of_an_install_ends_in_the_same_state() {
             assert_eq!(state(victim.path()), expected, "{what}");
             let left = ["blobs", "databases", "incoming", "lock", "log.sqlite3"];
             assert_eq!(names(victim.path()), left, "{what}");
-            // Another start finds nothing to install.
+            // A second startup has nothing to install.
             let last = Slot(records().len() as u64);
             assert_eq!(start(victim.path()), (ends.0, last, ends.2, ends.3), "{what}");
             if result.is_ok() {
-                assert!(crash > 6, "there are steps: {crash}");
+                assert!(crash > 6, "too few steps: {crash}");
                 break;
             }
         }
@@ -273,9 +273,9 @@ fn a_crash_at_any_step_of_an_install_ends_in_the_same_state() {
 }
 
 #[test]
-fn a_snapshot_that_is_older_than_the_log_is_dropped() {
+fn discards_snapshot_older_than_log() {
     let source = replica(20, 14);
-    let taken = take_of(source.path(), None);
+    let taken = take_snapshot(source.path(), None);
     let later = replica(20, 20);
     stage_all(&open_blobs(source.path()), &taken, later.path()).schedule_install().unwrap();
     let (opened, _) = open_log(later.path());
@@ -287,10 +287,10 @@ fn a_snapshot_that_is_older_than_the_log_is_dropped() {
 }
 
 #[test]
-fn what_is_staged_is_not_fetched_again() {
+fn does_not_refetch_staged_files() {
     let source = replica(20, 14);
     let from = open_blobs(source.path());
-    let taken = take_of(source.path(), None);
+    let taken = take_snapshot(source.path(), None);
     let target = tempfile::tempdir().unwrap();
     let blobs = open_blobs(target.path());
     fetch(&from, &taken.reference, &blobs);
@@ -299,15 +299,15 @@ fn what_is_staged_is_not_fetched_again() {
     assert_eq!(missing.len(), taken.manifest.databases.len());
     fetch(&from, &missing[0], &blobs);
     staging.stage(&missing[0].digest, &blobs).unwrap();
-    assert!(!blobs.contains(&missing[0].digest), "it was moved");
+    assert!(!blobs.contains(&missing[0].digest), "the file was moved");
     staging.stage(&missing[1].digest, &blobs).unwrap();
-    // The process crashes, and the next one continues.
+    // Simulate a crash and resume.
     let staging = Staging::begin(target.path(), &taken.reference, &blobs).unwrap();
     assert_eq!((staging.manifest(), staging.missing()), (&taken.manifest, missing[1..].to_vec()));
     let incomplete = staging.schedule_install().unwrap_err();
     assert!(matches!(incomplete, StagingError::Incomplete(count) if count == missing.len() - 1));
-    // A newer snapshot, in which one database is the same.
-    let newer = take_of(source.path(), Some(&taken.manifest));
+    // A newer snapshot in which one database is unchanged.
+    let newer = take_snapshot(source.path(), Some(&taken.manifest));
     fetch(&from, &newer.reference, &blobs);
     let staging = Staging::begin(target.path(), &newer.reference, &blobs).unwrap();
     let unchanged = newer.manifest.databases.iter().filter(|database| database.file == missing[0]).count();
@@ -315,7 +315,7 @@ fn what_is_staged_is_not_fetched_again() {
     assert_eq!(names(&target.path().join("incoming")), [newer.reference.digest.to_string()]);
 }
 
-/// A peer that serves a store.
+/// Starts a peer that serves `store`.
 async fn peer(store: BlobStore) -> Connect {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -341,14 +341,14 @@ async fn peer(store: BlobStore) -> Connect {
 }
 
 #[tokio::test]
-async fn an_interrupted_fetch_of_a_snapshot_is_continued() {
+async fn resumes_interrupted_snapshot_fetch() {
     let source = replica(20, 14);
     let from = open_blobs(source.path());
-    let taken = take_of(source.path(), None);
+    let taken = take_snapshot(source.path(), None);
     let target = replica(3, 2);
     let blobs = open_blobs(target.path());
     let events = Events::new(100, crate::tasks::event_loop::kind);
-    let told = events.clone();
+    let received = events.clone();
     let fetching = SnapshotFetcher {
         data_dir: target.path().to_owned(),
         blobs: blobs.clone(),
@@ -358,20 +358,20 @@ async fn an_interrupted_fetch_of_a_snapshot_is_continued() {
         busy: crate::storage::copies::OneAtATime::default(),
     };
     let result = || {
-        told.take().into_iter().find_map(|event| match event {
+        received.take().into_iter().find_map(|event| match event {
             Event::SnapshotStaged { manifest, result } if manifest == taken.reference.digest => Some(result),
             _ => None,
         })
     };
     let last = taken.manifest.databases.last().unwrap().file.digest;
-    let place = from.path(&last).unwrap();
+    let path = from.path(&last).unwrap();
     let aside = source.path().join("aside");
-    std::fs::rename(&place, &aside).unwrap();
+    std::fs::rename(&path, &aside).unwrap();
     fetching.clone().run(ReplicaId(2), taken.reference).await;
     assert!(matches!(result(), Some(Err(_))));
     assert_eq!(Staging::begin(target.path(), &taken.reference, &blobs).unwrap().missing().len(), 1);
     assert!(fetching.schedule_install(taken.reference.digest).is_err());
-    std::fs::rename(&aside, &place).unwrap();
+    std::fs::rename(&aside, &path).unwrap();
     fetching.clone().run(ReplicaId(2), taken.reference).await;
     assert_eq!(result(), Some(Ok(taken.manifest.slot)));
     fetching.schedule_install(taken.reference.digest).unwrap();
@@ -384,10 +384,10 @@ async fn an_interrupted_fetch_of_a_snapshot_is_continued() {
 }
 
 #[test]
-fn a_file_of_the_wrong_size_is_not_staged() {
+fn rejects_file_of_wrong_size() {
     let source = replica(20, 14);
     let from = open_blobs(source.path());
-    let mut taken = take_of(source.path(), None);
+    let mut taken = take_snapshot(source.path(), None);
     taken.manifest.databases[1].file.size += 1;
     let mut writer = from.writer(1 << 20).unwrap();
     writer.write(&taken.manifest.encode()).unwrap();
@@ -398,26 +398,26 @@ fn a_file_of_the_wrong_size_is_not_staged() {
 }
 
 #[test]
-fn what_has_not_changed_is_not_copied_again() {
+fn reuses_copies_of_unchanged_databases() {
     let source = replica(20, 20);
-    // The whole log is applied after the first call, so that the next two snapshots have the same slot.
-    drop(take_of(source.path(), None));
-    let one = take_of(source.path(), None);
-    let other = take_of(source.path(), Some(&one.manifest));
+    // The first call applies the whole log, so the next two snapshots have the same slot.
+    drop(take_snapshot(source.path(), None));
+    let one = take_snapshot(source.path(), None);
+    let other = take_snapshot(source.path(), Some(&one.manifest));
     assert_eq!(one.manifest.databases[1..], other.manifest.databases[1..]);
-    // Without an earlier snapshot everything is copied again, and the copies have the same bytes.
-    let third = take_of(source.path(), None);
+    // Without an earlier snapshot, everything is copied again and the copies are identical.
+    let third = take_snapshot(source.path(), None);
     assert_eq!(third.manifest.databases[1..], other.manifest.databases[1..]);
 }
 
 #[test]
-fn a_published_snapshot_is_not_collected_until_it_expires() {
+fn pins_published_snapshot_until_it_expires() {
     let source = replica(20, 14);
     let data = source.path();
     let blobs = open_blobs(data);
     let now = Instant::now();
     let hour = Duration::from_secs(3600);
-    let taken = take_of(data, None);
+    let taken = take_snapshot(data, None);
     let reference = taken.reference;
     let files: Vec<PathBuf> = taken.manifest.databases.iter().filter_map(|it| blobs.path(&it.file.digest)).collect();
     let first = taken.manifest.databases[0].file.digest;
@@ -426,11 +426,11 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
     assert_eq!((published.current(), published.slot()), (None, None));
     let reserved = published.reserve(Slot(14));
     assert_eq!(published.slot(), Some(Slot(14)));
-    published.publish(take_of(data, None), now).unwrap();
+    published.publish(take_snapshot(data, None), now).unwrap();
     drop(reserved);
     let manifest = published.current().unwrap().0;
     drop(published);
-    // The next process of the replica still has it.
+    // The snapshot survives a restart.
     let blobs = open_blobs(data);
     let published = PublishedSnapshot::open(data, &blobs, now).unwrap();
     assert_eq!(published.current().unwrap().0, manifest);
@@ -439,7 +439,7 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
     let current = published.current().unwrap().1;
     assert!(current.databases.iter().all(|database| blobs.contains(&database.file.digest)));
     assert!(!blobs.contains(&reference.digest) || reference == manifest);
-    // It stays for an hour after the last fetch of one of its own blobs.
+    // It is kept for an hour after the last fetch of one of its own blobs.
     published.fetched(&current.databases[0].file.digest, now + hour / 2);
     published.fetched(&Digest::of(b"something else"), now + hour);
     published.expire(now + hour).unwrap();
@@ -451,25 +451,26 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
 }
 
 #[test]
-fn a_snapshot_that_only_readers_need_gives_way_to_a_long_log() {
+fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     let source = replica(20, 14);
     let now = Instant::now();
     let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
-    published.publish(take_of(source.path(), None), now).unwrap();
+    published.publish(take_snapshot(source.path(), None), now).unwrap();
     let slot = published.slot().unwrap();
-    let stays = |cut: Slot| published.give_way(now, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap();
+    let stays =
+        |cut: Slot| published.withdraw_if_costly(now, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap();
     assert!(stays(slot));
     assert!(!stays(slot.next()));
     published.needed(now);
-    published.publish(take_of(source.path(), None), now).unwrap();
+    published.publish(take_snapshot(source.path(), None), now).unwrap();
     assert!(stays(slot.next()));
 }
 
 #[test]
-fn a_published_snapshot_with_a_suspect_database_is_withdrawn() {
+fn withdraws_snapshot_with_suspect_database() {
     let data = replica(20, 14);
     let blobs = open_blobs(data.path());
-    let taken = take_of(data.path(), None);
+    let taken = take_snapshot(data.path(), None);
     let suspect = taken.manifest.databases[1].id;
     let published = PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap();
     published.publish(taken, Instant::now()).unwrap();
@@ -481,11 +482,11 @@ fn a_published_snapshot_with_a_suspect_database_is_withdrawn() {
 }
 
 #[test]
-fn a_published_snapshot_with_a_missing_file_is_withdrawn() {
+fn withdraws_snapshot_with_missing_file() {
     let source = replica(20, 14);
     let blobs = open_blobs(source.path());
     let published = PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap();
-    published.publish(take_of(source.path(), None), Instant::now()).unwrap();
+    published.publish(take_snapshot(source.path(), None), Instant::now()).unwrap();
     let file = published.current().unwrap().1.databases[1].file.digest;
     std::fs::remove_file(blobs.path(&file).unwrap()).unwrap();
     let published = PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap();
@@ -498,13 +499,13 @@ fn a_published_snapshot_with_a_missing_file_is_withdrawn() {
 }
 
 #[test]
-fn damaged_manifests_are_never_taken_for_the_original() {
+fn corrupt_manifest_never_decodes_to_original() {
     let source = replica(20, 14);
-    let manifest = take_of(source.path(), None).manifest;
+    let manifest = take_snapshot(source.path(), None).manifest;
     let bytes = manifest.encode();
     assert_eq!(Manifest::decode(&bytes).as_ref(), Ok(&manifest));
     for length in 0..bytes.len() {
-        assert!(Manifest::decode(&bytes[..length]).is_err(), "cut off after {length}");
+        assert!(Manifest::decode(&bytes[..length]).is_err(), "truncated to {length} bytes");
     }
     for at in 0..bytes.len() {
         for bit in 0..8 {

@@ -1,9 +1,9 @@
-//! The driver's events, with this replica's [`Durable`] as the proof that a batch is on disk.
+//! The driver's event type, instantiated with the log's [`Durable`] proof.
 
 use crate::storage::log::Durable;
 use crate::tasks::event_loop::mailbox::Mailbox;
 
 pub(crate) type DriverEvent = d3b_driver::Event<Durable>;
 
-/// The mailbox of the driver.
+/// The driver's mailbox.
 pub(crate) type Events = Mailbox<DriverEvent>;

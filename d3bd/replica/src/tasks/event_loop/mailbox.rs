@@ -1,11 +1,10 @@
-//! A mailbox with flat combining: the thread that sends an event also runs the handler, unless another thread is running it.
+//! A flat-combining mailbox: the thread that sends an event also runs the handler, unless another thread already is.
 //!
-//! The handler takes microseconds, and to wake a thread would take longer than that. The mailbox also has a thread of
-//! its own. It runs the handler when a timer is due, and takes over from a sender that has run the handler
-//! [`CALLS_MAX`] times.
+//! The handler takes microseconds, less than it would take to wake a thread. The mailbox also has its own thread, which
+//! runs the handler when a timer is due and takes over from a sender that has run it [`CALLS_MAX`] times.
 //!
-//! Some events need not be handled at once. For example, new writes wait while the log writes a batch. They stay in the
-//! queue until an event of another kind comes. Under load, the handler then gets many of them in one call.
+//! Some kinds of events can be deferred. For example, new writes stay queued while the log is writing a batch, until an
+//! event of another kind arrives. Under load, the handler then receives many of them in one call.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -14,42 +13,41 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
-/// How many times a sender runs the handler for one event at most.
+/// Maximum number of handler calls that a sender makes per event.
 const CALLS_MAX: u32 = 4;
-/// How many events the handler gets in one call at most.
+/// Maximum number of events per handler call.
 const BURST_MAX: usize = 1_024;
-/// How long the mailbox's thread sleeps at most. After each sleep it checks whether it should end.
+/// Maximum sleep of the mailbox thread, after which it checks whether to exit.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
-/// What a call of the handler returns.
+/// The result of a handler call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct After {
-    /// The kinds of events, one bit each, that can only wait now, until an event of another kind comes.
+    /// Bitmask of the event kinds to defer until an event of another kind arrives.
     pub(crate) waiting: u8,
-    /// When the handler is to be called again, even if no event comes.
+    /// When to call the handler again if no event arrives.
     pub(crate) due: Instant,
 }
 
-/// The state machine behind a mailbox. One thread at a time calls it.
+/// The state machine behind a mailbox. Only one thread calls it at a time.
 pub(crate) trait Handler<E>: Any + Send {
-    /// Handles the events that have come. The handler may send events to its own mailbox. It gets them in the next
-    /// call.
+    /// Handles a batch of events. Events that the handler sends to its own mailbox are delivered in the next call.
     fn handle(&mut self, burst: VecDeque<E>) -> After;
 
-    /// Publishes its state; see [`Mailbox::publish`].
+    /// Publishes the handler's state. See [`Mailbox::publish`].
     fn publish(&mut self);
 }
 
-/// Why an event was not taken.
+/// Why an event could not be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// Too many events wait.
+    /// The queue is full.
     Full,
-    /// The handler has ended.
+    /// The handler has stopped.
     Closed,
 }
 
-/// The way to a handler; clones share it.
+/// A cloneable handle for sending events to a handler.
 pub(crate) struct Mailbox<E> {
     shared: Arc<MailboxState<E>>,
 }
@@ -64,29 +62,29 @@ struct MailboxState<E> {
     events_max: usize,
     kind: fn(&E) -> u8,
     queue: Mutex<EventQueue<E>>,
-    /// `None` before the start and after the end.
+    /// `None` before the handler starts and after it stops.
     running: Mutex<Option<RunningHandler<E>>>,
-    /// See [`After::waiting`]; changed only by the thread that holds `running`.
+    /// See [`After::waiting`]. Written only while holding `running`.
     waiting: AtomicU8,
     thread: OnceLock<Thread>,
 }
 
 struct EventQueue<E> {
     events: VecDeque<E>,
-    /// The kinds of these events, one bit each.
+    /// Bitmask of the queued event kinds.
     kinds: u8,
     closed: bool,
 }
 
 struct RunningHandler<E> {
     handler: Box<dyn Handler<E>>,
-    /// When the mailbox's thread wakes by itself.
+    /// When the mailbox thread's sleep times out.
     wakes_at: Instant,
 }
 
 impl<E: Send + 'static> Mailbox<E> {
-    /// A mailbox without a handler yet: it keeps what comes, up to `events_max` events. `kind` gives an event's kind as
-    /// one bit.
+    /// Creates a mailbox without a handler, which buffers up to `events_max` events. `kind` maps an event to a single
+    /// bit.
     pub(crate) fn new(events_max: usize, kind: fn(&E) -> u8) -> Mailbox<E> {
         let queue = EventQueue { events: VecDeque::new(), kinds: 0, closed: false };
         let shared = MailboxState {
@@ -100,10 +98,12 @@ impl<E: Send + 'static> Mailbox<E> {
         Mailbox { shared: Arc::new(shared) }
     }
 
-    /// Starts the handler. The thread ends soon after `is_over` says so, and returns the handler, unless it has panicked.
+    /// Starts the handler. The thread exits soon after `is_over` returns true, and returns the handler unless it
+    /// panicked.
     ///
     /// # Errors
-    /// The system gives no thread.
+    ///
+    /// Fails if the thread cannot be spawned.
     pub(crate) fn start<H: Handler<E>>(
         &self,
         name: &str,
@@ -121,30 +121,31 @@ impl<E: Send + 'static> Mailbox<E> {
         Ok(thread)
     }
 
-    /// Sends an event that is never refused, unless the handler has ended. Only for kinds of events of which few can
-    /// wait at once. The sender runs the handler at most once, because it has other work to do.
+    /// Sends an event, ignoring the queue limit. Use only for kinds of events that are few at any time. The sender runs
+    /// the handler at most once, because it has other work to do.
     pub(crate) fn send(&self, event: E) {
         if self.shared.push(event, usize::MAX).is_ok() {
             self.shared.call(1);
         }
     }
 
-    /// Sends an event that may be refused.
+    /// Sends an event, subject to the queue limit.
     ///
     /// # Errors
-    /// The queue is full, or the handler has ended.
+    ///
+    /// Fails if the queue is full or the handler has stopped.
     pub(crate) fn try_send(&self, event: E) -> Result<(), Refused> {
         self.shared.push(event, self.shared.events_max)?;
         self.shared.call(CALLS_MAX);
         Ok(())
     }
 
-    /// How many events wait.
+    /// Returns the number of queued events.
     pub(crate) fn len(&self) -> usize {
         self.shared.queue().events.len()
     }
 
-    /// Makes the handler publish its state now. Does nothing before the start and after the end.
+    /// Makes the handler publish its state now. Does nothing if the handler is not running.
     pub(crate) fn publish(&self) {
         if let Ok(mut running) = self.shared.running.lock()
             && let Some(running) = running.as_mut()
@@ -153,7 +154,7 @@ impl<E: Send + 'static> Mailbox<E> {
         }
     }
 
-    /// Takes all waiting events out of a mailbox without a handler.
+    /// Drains the queue of a mailbox that has no handler.
     #[cfg(test)]
     pub(crate) fn take(&self) -> Vec<E> {
         self.shared.queue().events.drain(..).collect()
@@ -162,7 +163,7 @@ impl<E: Send + 'static> Mailbox<E> {
 
 impl<E: 'static> MailboxState<E> {
     fn queue(&self) -> MutexGuard<'_, EventQueue<E>> {
-        self.queue.lock().expect("no panic while held")
+        self.queue.lock().expect("mutex poisoned")
     }
 
     fn push(&self, event: E, max: usize) -> Result<(), Refused> {
@@ -179,14 +180,14 @@ impl<E: 'static> MailboxState<E> {
         Ok(())
     }
 
-    /// Whether there is an event that need not wait. A sender asks after it has queued its event, and a caller of the handler
-    /// after it has changed `waiting`: at least one of the two sees both.
+    /// Returns whether any queued event is not deferred. Senders check after queuing an event, and handler callers
+    /// after updating `waiting`, so at least one of them sees both changes.
     fn is_due(&self) -> bool {
         let kinds = self.queue().kinds;
         kinds & !self.waiting.load(Ordering::SeqCst) != 0
     }
 
-    /// Calls the handler for as long as there is something to do, but a bounded number of times.
+    /// Calls the handler while events are due, up to `calls_max` times.
     fn call(&self, calls_max: u32) {
         for _ in 0..calls_max {
             if !self.is_due() {
@@ -199,9 +200,9 @@ impl<E: 'static> MailboxState<E> {
                     }
                     None => return,
                 },
-                // The thread that runs the handler asks `is_due` again when it is done.
+                // The thread running the handler rechecks `is_due` when it finishes.
                 Err(TryLockError::WouldBlock) => return,
-                // The handler has panicked: the mailbox's thread ends it.
+                // The handler panicked. The mailbox thread cleans up.
                 Err(TryLockError::Poisoned(_)) => return self.wake(),
             }
         }
@@ -216,7 +217,7 @@ impl<E: 'static> MailboxState<E> {
         }
     }
 
-    /// Calls the handler with what has come; returns when the next call is due.
+    /// Calls the handler with the queued events, and returns when the next call is due.
     fn call_once(&self, running: &mut RunningHandler<E>) -> Instant {
         let burst = {
             let mut queue = self.queue();
@@ -224,7 +225,7 @@ impl<E: 'static> MailboxState<E> {
                 queue.kinds = 0;
                 std::mem::take(&mut queue.events)
             } else {
-                // The events that stay may be of any kind, so `kinds` stays as it is.
+                // The remaining events may be of any kind, so leave `kinds` unchanged.
                 queue.events.drain(..BURST_MAX).collect()
             }
         };
@@ -244,7 +245,7 @@ impl<E: 'static> MailboxState<E> {
                 // After a panic the handler's state is unknown.
                 let Ok(mut running) = self.running.lock() else { break };
                 let running = running.as_mut()?;
-                // This thread is awake, and need not be woken.
+                // This thread is awake and needs no wakeup.
                 running.wakes_at = Instant::now();
                 let due = self.call_once(running);
                 running.wakes_at = due.min(Instant::now() + SLEEP_MAX);
@@ -277,21 +278,21 @@ mod tests {
 
     use super::*;
 
-    const AT_ONCE: u8 = 1;
-    const WITH_OTHERS: u8 = 2;
+    const IMMEDIATE: u8 = 1;
+    const DEFERRABLE: u8 = 2;
 
     enum TestEvent {
-        /// Answered at the end of the first round that begins after this event.
+        /// Completed at the end of the first round that starts after this event.
         Request(Sender<u64>),
         /// A round has ended.
         Ended,
         Panic,
     }
 
-    /// A handler that works like a log: requests that come during a write go into the next batch.
+    /// A handler that batches like the log: requests that arrive during a round go into the next one.
     struct Rounds {
-        begin: Sender<()>,
-        under_way: Vec<Sender<u64>>,
+        start_round: Sender<()>,
+        in_flight: Vec<Sender<u64>>,
         next: Vec<Sender<u64>>,
         calls: Arc<AtomicU64>,
         busy: bool,
@@ -299,8 +300,8 @@ mod tests {
 
     fn kind(event: &TestEvent) -> u8 {
         match event {
-            TestEvent::Request(_) => WITH_OTHERS,
-            TestEvent::Ended | TestEvent::Panic => AT_ONCE,
+            TestEvent::Request(_) => DEFERRABLE,
+            TestEvent::Ended | TestEvent::Panic => IMMEDIATE,
         }
     }
 
@@ -311,87 +312,87 @@ mod tests {
             let call = self.calls.fetch_add(1, Ordering::Relaxed);
             for event in burst {
                 match event {
-                    TestEvent::Request(answer) => self.next.push(answer),
+                    TestEvent::Request(reply) => self.next.push(reply),
                     TestEvent::Ended => {
                         self.busy = false;
-                        self.under_way.drain(..).for_each(|answer| answer.send(call).unwrap());
+                        self.in_flight.drain(..).for_each(|reply| reply.send(call).unwrap());
                     }
-                    TestEvent::Panic => panic!("as planned"),
+                    TestEvent::Panic => panic!("deliberate panic"),
                 }
             }
             if !self.busy && !self.next.is_empty() {
                 self.busy = true;
-                self.under_way = std::mem::take(&mut self.next);
-                self.begin.send(()).unwrap();
+                self.in_flight = std::mem::take(&mut self.next);
+                self.start_round.send(()).unwrap();
             }
-            // No timer is due during the test, so it cannot hide an event that was left behind.
+            // No timer fires during the test, so none can mask a lost wakeup.
             let due = Instant::now() + Duration::from_secs(3_600);
-            After { waiting: if self.busy { WITH_OTHERS } else { 0 }, due }
+            After { waiting: if self.busy { DEFERRABLE } else { 0 }, due }
         }
     }
 
     fn rounds() -> (Mailbox<TestEvent>, Receiver<()>, Rounds) {
-        let (begin, begun) = channel();
-        let work = Rounds { begin, under_way: Vec::new(), next: Vec::new(), calls: Arc::default(), busy: false };
-        (Mailbox::new(10_000, kind), begun, work)
+        let (start_round, round_starts) = channel();
+        let work = Rounds { start_round, in_flight: Vec::new(), next: Vec::new(), calls: Arc::default(), busy: false };
+        (Mailbox::new(10_000, kind), round_starts, work)
     }
 
-    /// The mailbox's thread wakes every [`SLEEP_MAX`]. An event that is left behind would wait for that. This test
-    /// sends enough events one after the other that it would take minutes then.
+    /// A lost wakeup delays an event by up to [`SLEEP_MAX`]. The test sends enough sequential events that lost wakeups
+    /// would add up to minutes.
     #[test]
-    fn no_event_is_left_behind() {
+    fn no_wakeup_is_lost() {
         const CLIENTS: u64 = 4;
         const REQUESTS: u64 = 5_000;
-        let (mailbox, begun, work) = rounds();
+        let (mailbox, round_starts, work) = rounds();
         let over = Arc::new(AtomicBool::new(false));
         let count = Arc::clone(&work.calls);
         let is_over = Arc::clone(&over);
         let thread = mailbox.start("mailbox", work, move || is_over.load(Ordering::Relaxed)).unwrap();
         let ends = mailbox.clone();
-        let writer = std::thread::spawn(move || begun.into_iter().for_each(|()| ends.send(TestEvent::Ended)));
+        let writer = std::thread::spawn(move || round_starts.into_iter().for_each(|()| ends.send(TestEvent::Ended)));
         let clients = (0..CLIENTS).map(|_| {
             let mailbox = mailbox.clone();
             std::thread::spawn(move || {
                 for _ in 0..REQUESTS {
-                    let (answer, answered) = channel();
-                    mailbox.try_send(TestEvent::Request(answer)).unwrap();
-                    answered.recv().unwrap();
+                    let (reply, response) = channel();
+                    mailbox.try_send(TestEvent::Request(reply)).unwrap();
+                    response.recv().unwrap();
                 }
             })
         });
-        let began = Instant::now();
+        let started_at = Instant::now();
         clients.collect::<Vec<_>>().into_iter().for_each(|client| client.join().unwrap());
-        let wakes = began.elapsed().as_millis() / SLEEP_MAX.as_millis();
+        let wakes = started_at.elapsed().as_millis() / SLEEP_MAX.as_millis();
         assert!(wakes < u128::from(REQUESTS) / 2, "events waited for the thread to wake: {wakes} times");
         assert!(count.load(Ordering::Relaxed) > 0);
         over.store(true, Ordering::Relaxed);
-        let work = thread.join().unwrap().expect("it did not panic");
+        let work = thread.join().unwrap().expect("the handler did not panic");
         drop(work);
         writer.join().unwrap();
-        let (answer, _answered) = channel();
-        assert_eq!(mailbox.try_send(TestEvent::Request(answer)), Err(Refused::Closed));
+        let (reply, _response) = channel();
+        assert_eq!(mailbox.try_send(TestEvent::Request(reply)), Err(Refused::Closed));
     }
 
     #[test]
-    fn the_queue_is_bounded() {
+    fn queue_is_bounded() {
         let mailbox = Mailbox::new(2, kind);
-        let (answer, _answered) = channel();
+        let (reply, _response) = channel();
         for expected in [Ok(()), Ok(()), Err(Refused::Full)] {
-            assert_eq!(mailbox.try_send(TestEvent::Request(answer.clone())), expected);
+            assert_eq!(mailbox.try_send(TestEvent::Request(reply.clone())), expected);
         }
         mailbox.send(TestEvent::Ended);
         assert_eq!(mailbox.take().len(), 3);
     }
 
     #[test]
-    fn after_a_panic_the_thread_ends() {
-        let (mailbox, _begun, work) = rounds();
+    fn thread_exits_after_handler_panic() {
+        let (mailbox, _round_starts, work) = rounds();
         let thread = mailbox.start("mailbox", work, || false).unwrap();
-        let brings = mailbox.clone();
-        let _ = std::thread::spawn(move || brings.send(TestEvent::Panic)).join();
+        let sender = mailbox.clone();
+        let _ = std::thread::spawn(move || sender.send(TestEvent::Panic)).join();
         assert!(!matches!(thread.join(), Ok(Some(_))), "the handler's state is unknown");
-        let (answer, _answered) = channel();
-        while mailbox.try_send(TestEvent::Request(answer.clone())).is_ok() {
+        let (reply, _response) = channel();
+        while mailbox.try_send(TestEvent::Request(reply.clone())).is_ok() {
             std::thread::yield_now();
         }
     }

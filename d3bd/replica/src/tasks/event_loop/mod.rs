@@ -1,6 +1,6 @@
-//! The loop around the driver: gives it a burst of events, and carries out the effects that it decides on.
+//! The event loop: feeds batches of events to the driver and executes the resulting effects.
 //!
-//! It runs behind a [mailbox](crate::tasks::event_loop::mailbox), so that the thread that sends an event usually also runs the driver.
+//! It runs behind a [mailbox], so the thread that sends an event usually also runs the driver.
 
 pub(crate) mod effects;
 pub(crate) mod events;
@@ -24,29 +24,29 @@ use crate::tasks::event_loop::timeline::Reached;
 use crate::tasks::process::{Clock, Stop};
 use effects::EffectRunner;
 
-/// How old the published status may be. Changes of its [outline](DriverStatus::outline) are published at once.
+/// Maximum age of the published status. Changes to its [outline](DriverStatus::outline) are published immediately.
 const STATUS_AGE_MAX: Ticks = Ticks(10);
-/// How often the process is told that the driver makes progress.
+/// How often to signal liveness to the hosting process.
 const ALIVE_INTERVAL: Ticks = Ticks(1_000);
 
-/// The kind of writes. While the log writes a batch, new writes can wait: they go into the next batch, and the end of
-/// this batch is an event.
+/// Event kind for writes. They can be deferred while the log is writing a batch, because they go into the next one and
+/// the batch's completion is an event.
 const WITH_LOG: u8 = 1;
-/// The kind of reads. While the core gets a read index, new reads can wait: they share the next one.
+/// Event kind for reads. They can be deferred during a read index round, because they share the next one.
 const WITH_ROUND: u8 = 2;
-/// The kind of all other events, which never wait.
-const AT_ONCE: u8 = 4;
+/// Event kind for everything else, which is never deferred.
+const IMMEDIATE: u8 = 4;
 
-/// The kind of an event, as one bit; see [`After::waiting`].
+/// Returns an event's kind bit. See [`After::waiting`].
 pub(crate) fn kind(event: &DriverEvent) -> u8 {
     match event {
         Event::Write(_) | Event::Peer { message: PeerMessage::Forward { .. }, .. } => WITH_LOG,
         Event::Read(_) => WITH_ROUND,
-        _ => AT_ONCE,
+        _ => IMMEDIATE,
     }
 }
 
-/// The driver, and the state that it takes to carry out its effects.
+/// The driver and the state needed to execute its effects.
 pub(crate) struct EventLoop {
     driver: Driver<LogReader, Durable>,
     effects: EffectRunner,
@@ -73,7 +73,7 @@ impl EventLoop {
         EventLoop { driver, effects, watchdog, clock, status, stop, alive, alive_at: now, published_at: now }
     }
 
-    /// Drops the driver and returns the rest, for an orderly stop.
+    /// Drops the driver and returns the effect runner, for a clean shutdown.
     pub(crate) fn into_effects(self) -> EffectRunner {
         self.effects
     }
@@ -94,11 +94,11 @@ impl EventLoop {
                 break;
             }
             for effect in effects {
-                if matches!(&effect, d3b_driver::Effect::PersistReleaseMark(mark) if mark.doubts) {
-                    // Reads must end before the next entries are applied.
+                if matches!(&effect, d3b_driver::Effect::PersistUpgradeMarker(mark) if mark.doubts) {
+                    // Reads must stop before the next entries are applied.
                     self.publish();
                 }
-                if let Some(event) = self.effects.carry_out(effect) {
+                if let Some(event) = self.effects.execute(effect) {
                     self.driver.handle(self.clock.now(), event)?;
                 }
             }
@@ -106,7 +106,7 @@ impl EventLoop {
         self.effects.peers.flush();
         let (chosen, applied) = self.driver.progress();
         let reached = Reached { written: self.effects.reader.last(), chosen, applied };
-        self.effects.steps.lock().expect("no panic while held").note(reached, now.clock_ms);
+        self.effects.steps.lock().expect("mutex poisoned").note(reached, now.clock_ms);
         let changed = self.driver.outline() != self.status.borrow().outline();
         if changed || now.ticks.0 >= self.published_at.0 + STATUS_AGE_MAX.0 {
             self.published_at = now.ticks;
@@ -119,7 +119,7 @@ impl EventLoop {
 impl Handler<DriverEvent> for EventLoop {
     fn handle(&mut self, burst: VecDeque<DriverEvent>) -> After {
         if let Err(error) = self.run(burst) {
-            self.stop.fatal(format!("the log cannot be read: {error}"));
+            self.stop.fatal(format!("cannot read the log: {error}"));
         }
         let pending = self.driver.pending();
         let waiting = if pending.log { WITH_LOG } else { 0 } | if pending.round { WITH_ROUND } else { 0 };

@@ -1,4 +1,4 @@
-//! Delivers the driver's answers to the tasks that wait for them.
+//! Delivers the driver's replies to the tasks waiting for them.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -6,22 +6,21 @@ use d3b::{Outcome, Serial, Slot, Ticket};
 use foldhash::HashMap;
 use tokio::sync::oneshot;
 
-use crate::api::fair_share::Share;
-use crate::storage::blobs::Kept;
+use crate::api::fair_share::Permit;
+use crate::storage::blobs::BlobPin;
 use d3b_driver::{MemberFailure, SerialCounter, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 
-/// A write that the driver has not answered yet.
+/// A write awaiting the driver's reply.
 #[derive(Debug)]
 struct ExpectedWrite {
     sender: oneshot::Sender<WriteResult>,
     _held: HeldForWrite,
 }
 
-/// What a write holds until the driver has answered, even if the client has gone away: its blob, which is not collected as
-/// garbage, and its share of the writes under way.
-type HeldForWrite = (Option<Kept>, Option<Share>);
+/// The blob pin and the permit that a write holds until the driver replies, even if the client disconnects.
+type HeldForWrite = (Option<BlobPin>, Option<Permit>);
 
 #[derive(Debug, Default)]
 struct PendingWrites {
@@ -30,8 +29,8 @@ struct PendingWrites {
     serials: SerialCounter,
 }
 
-/// The requests that wait for an answer of the driver, by ticket. The driver answers every request, at its deadline at
-/// the latest. When the driver has ended, [`Replies::close`] wakes the tasks that still wait.
+/// Requests awaiting a reply from the driver, by ticket. The driver replies to every request by its deadline. After the
+/// driver stops, [`Replies::close`] wakes any remaining tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
     pending: Mutex<PendingWrites>,
@@ -42,16 +41,16 @@ pub(crate) struct Replies {
 
 impl Replies {
     fn pending(&self) -> MutexGuard<'_, PendingWrites> {
-        self.pending.lock().expect("no panic while held")
+        self.pending.lock().expect("mutex poisoned")
     }
 
-    /// How many writes wait for their outcomes, and how many reads for a read index.
+    /// Returns the number of writes awaiting an outcome, and of reads awaiting a read index.
     pub(crate) fn waiting(&self) -> (usize, usize) {
         (self.pending().writes.len(), self.reads.senders().as_ref().map_or(0, HashMap::len))
     }
 
-    /// Registers a write before it is sent to the driver. It stays registered until the driver answers, even if the
-    /// client goes away, because the driver may still propose the write.
+    /// Registers a write before it is sent to the driver. It stays registered until the driver replies, even if the
+    /// client disconnects, because the driver may still propose it.
     pub(crate) fn expect_write(&self, ticket: Ticket, held: HeldForWrite) -> oneshot::Receiver<WriteResult> {
         let (sender, receiver) = oneshot::channel();
         let mut pending = self.pending();
@@ -61,7 +60,8 @@ impl Replies {
         receiver
     }
 
-    /// Numbers a write that has no idempotency key. [`UnsentWrite`] or the driver's answer ends it.
+    /// Assigns a serial number to a write without an idempotency key. The number is released by [`UnsentWrite`] or by
+    /// the driver's reply.
     pub(crate) fn number_write(&self, ticket: Ticket) -> Serial {
         self.pending().serials.begin(ticket)
     }
@@ -72,16 +72,16 @@ impl Replies {
         pending.writes.remove(&ticket)
     }
 
-    /// Wakes the task that waits for a write.
+    /// Wakes the task waiting for a write.
     pub(crate) fn write_done(&self, ticket: Ticket, result: WriteResult) {
         let expected = self.end_write(ticket);
         if let Some(ExpectedWrite { sender, _held }) = expected {
-            // The client may have gone away. If the write has a key, the client can still ask for the outcome.
+            // The client may have disconnected. If the write has a key, it can still look up the outcome.
             let _ = sender.send(result);
         }
     }
 
-    /// Wakes all waiting tasks without an answer, because the driver has ended.
+    /// Wakes all waiting tasks without a reply, because the driver has stopped.
     pub(crate) fn close(&self) {
         let ended = std::mem::replace(&mut *self.pending(), PendingWrites { closed: true, ..PendingWrites::default() });
         drop(ended);
@@ -91,14 +91,14 @@ impl Replies {
     }
 }
 
-/// Ends a write when it is dropped: the write was refused, or its client went away, before the driver got it.
+/// A guard that unregisters a write if it is rejected or abandoned before it reaches the driver.
 pub(crate) struct UnsentWrite<'r> {
     pub(crate) replies: &'r Replies,
     pub(crate) ticket: Ticket,
 }
 
 impl UnsentWrite<'_> {
-    /// From now on the driver's answer ends the write.
+    /// Disarms the guard. The driver's reply now unregisters the write.
     pub(crate) fn sent(self) {
         std::mem::forget(self);
     }
@@ -110,7 +110,7 @@ impl Drop for UnsentWrite<'_> {
     }
 }
 
-/// The tasks that wait for one kind of answer. `None` when the driver has ended.
+/// Tasks waiting for one kind of reply. `None` once the driver has stopped.
 #[derive(Debug)]
 pub(crate) struct Waiters<T>(Mutex<Option<HashMap<Ticket, oneshot::Sender<T>>>>);
 
@@ -122,11 +122,11 @@ impl<T> Default for Waiters<T> {
 
 impl<T> Waiters<T> {
     fn senders(&self) -> MutexGuard<'_, Option<HashMap<Ticket, oneshot::Sender<T>>>> {
-        self.0.lock().expect("no panic while held")
+        self.0.lock().expect("mutex poisoned")
     }
 
-    /// Registers a request before it is sent to the driver, until the future is dropped. The future gives `None` if the
-    /// driver has ended.
+    /// Registers a request before it is sent to the driver, until the future is dropped. The future resolves to `None`
+    /// if the driver has stopped.
     pub(crate) fn expect(&self, ticket: Ticket) -> impl Future<Output = Option<T>> {
         let (sender, receiver) = oneshot::channel();
         if let Some(senders) = &mut *self.senders() {
@@ -139,9 +139,9 @@ impl<T> Waiters<T> {
         }
     }
 
-    pub(crate) fn done(&self, ticket: Ticket, answer: T) {
+    pub(crate) fn done(&self, ticket: Ticket, reply: T) {
         if let Some(sender) = self.remove(ticket) {
-            let _ = sender.send(answer);
+            let _ = sender.send(reply);
         }
     }
 
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_read_is_removed_when_its_future_is_dropped() {
+    async fn unregisters_read_when_future_is_dropped() {
         let replies = Replies::default();
         drop(replies.reads.expect(Ticket(1)));
         assert_eq!(replies.waiting(), (0, 0));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_never_sent_does_not_stay_the_oldest() {
+    fn unsent_write_releases_its_serial() {
         let replies = Replies::default();
         let [refused, sent] = [1, 2].map(Ticket).map(|ticket| {
             replies.number_write(ticket);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_task_waits_for_a_driver_that_has_ended() {
+    async fn close_wakes_all_waiters() {
         let replies = Replies::default();
         let write = replies.expect_write(Ticket(1), (None, None));
         let read = replies.reads.expect(Ticket(2));

@@ -1,4 +1,4 @@
-//! Remembers when this replica took each step with the newest entries, for people who ask.
+//! Records when recent entries were written, chosen and applied, for diagnostics.
 
 use std::collections::VecDeque;
 
@@ -7,10 +7,10 @@ use d3b::api::EntrySteps;
 
 use d3b::time::rfc3339;
 
-/// How many moments are remembered for each step.
-const MOMENTS_MAX: usize = 16_384;
+/// Maximum number of timestamps kept per step.
+const TIMESTAMPS_MAX: usize = 16_384;
 
-/// How far a replica is with its log.
+/// A replica's progress through its log.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Reached {
     /// The last slot that is durable in the log.
@@ -21,47 +21,47 @@ pub(crate) struct Reached {
     pub(crate) applied: Slot,
 }
 
-/// When each step had reached which slots.
+/// When each step reached each slot.
 #[derive(Debug, Default)]
-pub(crate) struct Steps {
-    written: Moments,
-    chosen: Moments,
-    applied: Moments,
+pub(crate) struct Timeline {
+    written: Timestamps,
+    chosen: Timestamps,
+    applied: Timestamps,
 }
 
-impl Steps {
-    /// Takes note of how far the replica is now, in milliseconds since 1970.
+impl Timeline {
+    /// Records the current progress. `now_ms` is in milliseconds since the Unix epoch.
     pub(crate) fn note(&mut self, reached: Reached, now_ms: u64) {
         self.written.note(reached.written, now_ms);
         self.chosen.note(reached.chosen, now_ms);
         self.applied.note(reached.applied, now_ms);
     }
 
-    /// When the entry at a slot took each step. A time is missing if the step is still to come, was taken before this
-    /// process started, or is long past.
+    /// Returns when the entry at `slot` completed each step. A time is missing if the step is still pending, happened
+    /// before this process started, or is too old.
     pub(crate) fn of(&self, slot: Slot) -> EntrySteps {
-        let time = |moments: &Moments| moments.of(slot).map(rfc3339);
+        let time = |timestamps: &Timestamps| timestamps.of(slot).map(rfc3339);
         EntrySteps { written: time(&self.written), chosen: time(&self.chosen), applied: time(&self.applied) }
     }
 }
 
-/// Rising slots, each with the time at which a step first reached it.
+/// Increasing slots, each with the time at which a step first reached it.
 #[derive(Debug, Default)]
-struct Moments(VecDeque<(Slot, u64)>);
+struct Timestamps(VecDeque<(Slot, u64)>);
 
-impl Moments {
+impl Timestamps {
     fn note(&mut self, slot: Slot, now_ms: u64) {
         if self.0.back().is_some_and(|(last, _)| slot <= *last) {
             return;
         }
-        if self.0.len() == MOMENTS_MAX {
+        if self.0.len() == TIMESTAMPS_MAX {
             self.0.pop_front();
         }
         self.0.push_back((slot, now_ms));
     }
 
     fn of(&self, slot: Slot) -> Option<u64> {
-        // Up to the first moment, the slots may have come at any earlier time.
+        // Slots up to the first timestamp may have been reached at any earlier time.
         let index = self.0.partition_point(|(reached, _)| *reached < slot);
         self.0.get(index).filter(|_| index > 0).map(|(_, time_ms)| *time_ms)
     }
@@ -69,13 +69,13 @@ impl Moments {
 
 #[cfg(test)]
 mod tests {
-    use super::{MOMENTS_MAX, Reached, Steps};
+    use super::{Reached, TIMESTAMPS_MAX, Timeline};
     use d3b::Slot;
     use d3b::api::EntrySteps;
 
     #[test]
-    fn a_step_is_dated_by_the_first_moment_that_covers_it() {
-        let mut steps = Steps::default();
+    fn uses_first_timestamp_that_covers_slot() {
+        let mut steps = Timeline::default();
         let at =
             |written, chosen, applied| Reached { written: Slot(written), chosen: Slot(chosen), applied: Slot(applied) };
         steps.note(at(5, 5, 4), 1_000);
@@ -88,12 +88,12 @@ mod tests {
     }
 
     #[test]
-    fn old_moments_are_forgotten() {
-        let mut steps = Steps::default();
-        for slot in 1..=MOMENTS_MAX as u64 + 100 {
+    fn drops_old_timestamps() {
+        let mut steps = Timeline::default();
+        for slot in 1..=TIMESTAMPS_MAX as u64 + 100 {
             steps.note(Reached { written: Slot(slot), ..Reached::default() }, slot);
         }
-        assert_eq!(steps.written.0.len(), MOMENTS_MAX);
+        assert_eq!(steps.written.0.len(), TIMESTAMPS_MAX);
         assert_eq!(steps.of(Slot(50)).written, None);
     }
 }
