@@ -231,7 +231,7 @@ impl Inventory {
         if let Some((db, damage)) = corrupt {
             let detail = format!("all objects are intact, but database {db} was corrupt when it was copied: {damage}");
             return Err(
-                ApiError::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
+                ApiError::new(Code::DigestMismatch, detail).with_hint("see DATABASE CORRUPTION in d3b-recovery(7)")
             );
         }
         Ok(BackupVerified {

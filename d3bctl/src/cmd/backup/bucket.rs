@@ -327,6 +327,6 @@ pub(super) fn report_left_out(databases: &[CorruptDatabase]) -> Result<(), CliEr
         print_error(&format!("database {name} was omitted: {problem}"));
     }
     let cause = format!("corrupt databases omitted: {}; everything else is complete", databases.len());
-    let hint = "see A DATABASE IS DAMAGED in d3b-recovery(7)";
+    let hint = "see DATABASE CORRUPTION in d3b-recovery(7)";
     if databases.is_empty() { Ok(()) } else { Err(Exit::Integrity.with_hint(cause, hint)) }
 }

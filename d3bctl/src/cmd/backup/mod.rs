@@ -195,7 +195,7 @@ fn check_no_corrupt_copies(count: usize) -> Result<(), CliError> {
         return Ok(());
     }
     let cause = format!("corrupt copies whose rows may be wrong: {count}");
-    Err(Exit::Integrity.with_hint(cause, "see A DATABASE IS DAMAGED in d3b-recovery(7)"))
+    Err(Exit::Integrity.with_hint(cause, "see DATABASE CORRUPTION in d3b-recovery(7)"))
 }
 
 fn report_credentials(verb: &str, credentials: &CredentialList, advice: &str) {

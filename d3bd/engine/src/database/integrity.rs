@@ -102,7 +102,7 @@ pub(crate) fn keep_modules(connection: &Connection, modules: &[&CStr]) {
 /// Describes a finding for the database's users, with a hint on how to fix it.
 pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
     let hint = match cause {
-        Cause::Structure => "see A DATABASE IS DAMAGED in d3b-recovery(7)".to_owned(),
+        Cause::Structure => "see DATABASE CORRUPTION in d3b-recovery(7)".to_owned(),
         Cause::Index => "run REINDEX to rebuild the indexes".to_owned(),
         Cause::Contents | Cause::Unchecked => {
             match finding.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main.")) {
