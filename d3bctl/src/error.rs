@@ -110,7 +110,7 @@ pub enum DownloadCorruption {
 impl CliError {
     /// Creates the error for a condition that was not met in time.
     pub fn timed_out(cause: &str) -> CliError {
-        Exit::Timeout.with_hint(format!("timed out: {cause}"), "allow more time with --timeout")
+        Exit::Timeout.with_hint(format!("timed out: {cause}"), "increase the timeout with --timeout")
     }
 
     pub fn no_such_table(schema: &crate::cli::TableArguments) -> CliError {

@@ -301,7 +301,7 @@ mod tests {
             seed: 1,
             reads: true,
             shown: ResultParts::ALL,
-            answer: ResultDigest([0; 16]),
+            result_digest: ResultDigest([0; 16]),
         };
         let db = DatabaseName::new("shop").unwrap();
         let counters = Counters::default();

@@ -116,7 +116,7 @@ define_mutants! {
         QuarantinedServesReads,
         /// A quarantined replica serves snapshots.
         QuarantinedServesSnapshots,
-        /// The log is truncated past the slot that is durable in the databases.
+        /// The log is compacted past the slot that is durable in the databases.
         TruncateAboveDurable,
         /// An uploaded database file is deleted once this replica has applied the upload, before other members have.
         UploadDeletedEarly,

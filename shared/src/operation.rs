@@ -201,7 +201,7 @@ pub struct TransactionStep {
     /// The parts of the result that the client received.
     pub shown: ResultParts,
     /// The digest of what the client received.
-    pub answer: ResultDigest,
+    pub result_digest: ResultDigest,
 }
 
 /// An interactive transaction submitted for commit.

@@ -77,7 +77,7 @@ fn ignores_service_link_variables() {
 #[test]
 fn rejects_invalid_values() {
     let flags = |id: &str, replicas: &str| given(&[("replica.id", id), ("peer.replicas", replicas)]);
-    check_error(merge(flags("0", ""), &[]), "must be a number from 1 up");
+    check_error(merge(flags("0", ""), &[]), "must be a positive integer");
     check_error(merge(flags("2", "1=127.0.0.1:1"), &[]), "does not include this replica");
     check_error(merge(flags("1", "1=127.0.0.1:1,1=127.0.0.1:2"), &[]), "listed twice");
     check_error(merge(flags("1", "1=127.0.0.1:1,2=127.0.0.1:1"), &[]), "two replicas have the address");

@@ -7,7 +7,7 @@ use super::endpoint::Endpoint;
 use super::request::WriteKey;
 use crate::{ApiError, Code, tls};
 
-const MORE_TIME: &str = "allow more time with --timeout (such as --timeout 5m)";
+const MORE_TIME: &str = "increase the timeout with --timeout (such as --timeout 5m)";
 
 /// An error from [`HttpClient::send`](super::HttpClient::send) or from reading a response.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ impl ClientError {
         match self {
             // The server's hint is generic, so add the d3bctl option.
             ClientError::ApiError { error, .. } if error.code == Code::RequestTimeout => {
-                error.hint.as_ref().map(|hint| hint.replacen("allow more time", MORE_TIME, 1))
+                error.hint.as_ref().map(|hint| hint.replacen("increase the timeout", MORE_TIME, 1))
             }
             ClientError::ApiError { error, .. } => error.hint.clone(),
             ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or read fewer rows")),
@@ -120,7 +120,7 @@ impl ClientError {
                 let default_hint = "check that d3bd is running, or set other endpoints with -e or D3B_ENDPOINTS";
                 Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(default_hint).to_owned())
             }
-            ClientError::Timeout(_) => Some("allow more time with --timeout".to_owned()),
+            ClientError::Timeout(_) => Some("increase the timeout with --timeout".to_owned()),
             ClientError::OutcomeUnknown { key, failures } => {
                 Some(key.hint(failures.first().map_or("ENDPOINT", |failure| failure.endpoint.as_str())))
             }

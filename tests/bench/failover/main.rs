@@ -1,7 +1,7 @@
-//! How long no write is acknowledged when the leader is killed, paused or hands over, and whether all writes are there
-//! afterwards.
+//! Measures write unavailability when the leader is killed, paused or transferred, and verifies that no write is lost.
 //!
-//! `cargo run --release --bin failover` measures three replicas on loopback, and fails only if a write is lost or doubled.
+//! `cargo run --release --bin failover` runs three replicas on loopback. It fails only if a write is lost or
+//! duplicated.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -16,41 +16,42 @@ use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, TestReplica};
 use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::ledger::Number;
-use d3bctl::bench::verify::{ENTRIES, FoundContents, Given, THINGS, compare, present_query};
-use d3bctl::bench::{AnswerVerdict, HttpAnswer, Ledger, LoadOutcome, LoadPlan, Lost, Tally, WorkKind, Workload, run};
+use d3bctl::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
+use d3bctl::bench::{
+    HttpResponse, Ledger, LoadOutcome, LoadPlan, Lost, ResponseVerdict, Tally, WorkKind, Workload, run,
+};
 use serde_json::{Value, json};
 
-/// Measures how long no write is acknowledged when the leader goes.
+/// Measures write unavailability during failover.
 #[derive(Debug, Parser)]
 #[command(name = "failover")]
 struct FailoverCli {
-    /// How many times the leader is killed
+    /// Number of leader kills
     #[arg(long, value_name = "N", default_value_t = 30)]
     kills: usize,
-    /// How many times the leader is paused
+    /// Number of leader pauses
     #[arg(long, value_name = "N", default_value_t = 10)]
     stops: usize,
-    /// How many times the leader hands over
+    /// Number of leadership transfers
     #[arg(long, value_name = "N", default_value_t = 10)]
     transfers: usize,
 }
 
 const DB: &str = "failover";
 const CLIENTS: usize = 6;
-/// How many rows the database has before, and how long their texts are, in bytes.
+/// Initial row count, and the size of each row's string in bytes.
 const ROWS: u64 = 1;
 const SIZE: usize = 100;
-/// Answers that were in flight at an event arrive within this time, so the gap that it causes begins by then.
+/// Responses in flight at an event arrive within this time, so the resulting gap starts no later.
 const IN_FLIGHT: Duration = Duration::from_millis(30);
-/// How many writes are acknowledged between two events. It grows a little each time, so that the events hit different
-/// moments.
+/// Number of acknowledged writes between events. It grows slightly each time to vary the timing.
 const WRITES_BETWEEN: usize = 200;
-/// How many rows one query names at most.
+/// Maximum number of rows checked per query.
 const NAMED_MAX: usize = 200;
-/// How many times a refused transfer is repeated.
+/// Maximum number of retries for a rejected transfer.
 const TRANSFERS_MAX: usize = 50;
 
-/// An event that ends a leadership.
+/// An event that ends a leader's term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LeaderLoss {
     Kill,
@@ -63,17 +64,17 @@ impl LeaderLoss {
         match self {
             LeaderLoss::Kill => "leader killed",
             LeaderLoss::Stop => "leader paused",
-            LeaderLoss::Transfer => "leader hands over",
+            LeaderLoss::Transfer => "leadership transferred",
         }
     }
 }
 
-/// What was measured.
+/// Measurement results.
 #[derive(Debug, Default)]
 struct FailoverReport {
-    /// For each event, how long no write was acknowledged, in milliseconds.
+    /// Write unavailability per event, in milliseconds.
     gaps: BTreeMap<LeaderLoss, Vec<f64>>,
-    /// Whether something went wrong, such as a lost write.
+    /// Whether any check failed, such as a lost write.
     failed: bool,
 }
 
@@ -102,21 +103,21 @@ fn main() -> ExitCode {
             let (gap, ledger) = under_load(*event, turn, &mut cluster, &mut report);
             all.merge(ledger);
             match gap {
-                // Until its successor is ready, a leader that hands over still takes writes.
+                // During a transfer, the old leader keeps accepting writes until its successor is ready.
                 Some(gap) => {
                     let silence = if *event == LeaderLoss::Transfer { gap.length } else { gap.until };
                     report.gaps.entry(*event).or_default().push(silence.as_secs_f64() * 1e3);
                 }
-                None => println!("a transfer was refused {TRANSFERS_MAX} times, and is left out"),
+                None => println!("skipping a transfer that was rejected {TRANSFERS_MAX} times"),
             }
         }
     }
     cluster.wait_ready();
-    for complaint in verify(&cluster, &all) {
-        report.failure(&complaint);
+    for difference in verify(&cluster, &all) {
+        report.failure(&difference);
     }
     let rows: u64 = all.inserted.values().map(|tally| tally.count).sum();
-    println!("{rows} acknowledged rows were looked for on every replica");
+    println!("checked {rows} acknowledged rows on every replica");
     for (event, gaps) in report.gaps {
         let count = gaps.len();
         let Spread { median, lowest, highest } = Spread::of(gaps);
@@ -125,11 +126,11 @@ fn main() -> ExitCode {
     if report.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// The load of one event. No two of its clients ever write the same row, nor do those of other events.
+/// The workload for one event. No two clients write the same row, even across events.
 fn inserts(turn: usize, event: LeaderLoss) -> D3b {
     let spec = Spec {
         databases: vec![DB.to_owned()],
-        mix: "keyed-insert".parse().expect("a kind of operations"),
+        mix: "keyed-insert".parse().expect("invalid workload mix"),
         batch: 1,
         size: SIZE,
         media_size: 0,
@@ -143,8 +144,8 @@ fn inserts(turn: usize, event: LeaderLoss) -> D3b {
     D3b::new(&Arc::new(spec), base as u64, CLIENTS)
 }
 
-/// Measures one event while clients write through all replicas. Each time the clients are new: a client leaves a
-/// replica that does not answer and never comes back, so in the end all of them would use the same one.
+/// Measures one event while clients write through all replicas. Each event gets new clients, because a client never
+/// returns to a replica that failed, so they would all end up on the same one.
 fn under_load(
     event: LeaderLoss,
     turn: usize,
@@ -153,54 +154,54 @@ fn under_load(
 ) -> (Option<Gap>, Ledger) {
     let acknowledged = Arc::new(Acknowledged::default());
     let work = TimedLoad { inner: inserts(turn, event), acknowledged: Arc::clone(&acknowledged) };
-    // The flag `stop` ends it.
+    // Runs until the `stop` flag is set.
     let plan = LoadPlan { warm_up: Duration::ZERO, duration: Duration::from_secs(86_400), ..plan(CLIENTS) };
     let at = targets(cluster);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let load = scope.spawn(|| run(&plan, &at, vec![work], &stop, |_| ()).expect("a load can be run"));
+        let load = scope.spawn(|| run(&plan, &at, vec![work], &stop, |_| ()).expect("failed to run load"));
         let gap = {
             let _stop = SetOnDrop(&stop);
             let before = WRITES_BETWEEN + turn * 37;
             wait_until("writes are acknowledged", || acknowledged.count() > before);
             cause(event, cluster, &acknowledged)
         };
-        let (outcome, works) = load.join().expect("the load does not panic");
-        complain(event, &outcome, report);
+        let (outcome, works) = load.join().expect("load thread panicked");
+        report_errors(event, &outcome, report);
         let mut ledger = Ledger::default();
         works.into_iter().flat_map(|work| work.inner.into_ledgers()).for_each(|of_one| ledger.merge(of_one));
         (gap, ledger)
     })
 }
 
-/// Causes an event, measures the gap, and ends the fault.
+/// Triggers an event, measures the gap and then clears the fault.
 fn cause(event: LeaderLoss, cluster: &mut Cluster, acknowledged: &Acknowledged) -> Option<Gap> {
     let leader = cluster.leader();
-    let measure = |began: Instant, caused: Instant| {
-        wait_for(&format!("{}: writes go on", event.name()), || acknowledged.gap(began, caused))
+    let measure = |started: Instant, caused: Instant| {
+        wait_for(&format!("writes resume ({})", event.name()), || acknowledged.gap(started, caused))
     };
     match event {
         LeaderLoss::Kill => {
-            let began = Instant::now();
+            let started = Instant::now();
             cluster.replica_mut(leader).kill();
-            let gap = measure(began, began + IN_FLIGHT);
+            let gap = measure(started, started + IN_FLIGHT);
             cluster.replica_mut(leader).start_ready();
             Some(gap)
         }
         LeaderLoss::Stop => {
-            let began = Instant::now();
+            let started = Instant::now();
             cluster.replica(leader).pause();
-            let gap = measure(began, began + IN_FLIGHT);
+            let gap = measure(started, started + IN_FLIGHT);
             cluster.replica(leader).resume();
             Some(gap)
         }
         LeaderLoss::Transfer => {
             for _ in 0..TRANSFERS_MAX {
                 let leader = cluster.leader();
-                let began = Instant::now();
-                let answer = cluster.replica(leader).post("/v1/cluster/transfer", &json!({}));
-                if answer.status == 200 {
-                    return Some(measure(began, Instant::now() + IN_FLIGHT));
+                let started = Instant::now();
+                let response = cluster.replica(leader).post("/v1/cluster/transfer", &json!({}));
+                if response.status == 200 {
+                    return Some(measure(started, Instant::now() + IN_FLIGHT));
                 }
                 // The followers may have to catch up first.
                 let seen = acknowledged.count();
@@ -211,7 +212,7 @@ fn cause(event: LeaderLoss, cluster: &mut Cluster, acknowledged: &Acknowledged) 
     }
 }
 
-/// A load that notes the times of its acknowledged writes.
+/// A workload that records when each write is acknowledged.
 struct TimedLoad {
     inner: D3b,
     acknowledged: Arc<Acknowledged>,
@@ -230,9 +231,9 @@ impl Workload for TimedLoad {
         self.inner.request(client, host, out);
     }
 
-    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        let verdict = self.inner.judge(client, answer);
-        if let AnswerVerdict::Done(_) = verdict {
+    fn check_response(&mut self, client: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let verdict = self.inner.check_response(client, response);
+        if let ResponseVerdict::Done(_) = verdict {
             self.acknowledged.note(Instant::now());
         }
         verdict
@@ -243,46 +244,46 @@ impl Workload for TimedLoad {
     }
 }
 
-/// Reports wrong and missing answers.
-fn complain(event: LeaderLoss, outcome: &LoadOutcome, report: &mut FailoverReport) {
+/// Reports incorrect and missing responses.
+fn report_errors(event: LeaderLoss, outcome: &LoadOutcome, report: &mut FailoverReport) {
     let LoadOutcome { errors, refused, unknown, examples, .. } = outcome;
     if *errors > 0 {
-        report.failure(&format!("{}: {errors} wrong answers: {examples:?}", event.name()));
+        report.failure(&format!("{}: {errors} incorrect responses: {examples:?}", event.name()));
     }
     if *refused + *unknown > 0 {
-        println!("{}: {refused} refusals, {unknown} outcomes unknown", event.name());
+        println!("{}: {refused} rejected, {unknown} with unknown outcome", event.name());
     }
 }
 
-/// How the data of the replicas differs from what was acknowledged.
+/// Describes any differences between the replicas' data and the acknowledged writes.
 fn verify(cluster: &Cluster, ledger: &Ledger) -> Vec<String> {
-    let given = Given { rows: ROWS, files: 0, media_size: 0 };
+    let given = InitialContents { rows: ROWS, files: 0, media_size: 0 };
     let slot = cluster.replica(cluster.leader()).try_sql(DB, "SELECT 1", json!([])).expect(200).slot();
-    let mut complaints = Vec::new();
+    let mut differences = Vec::new();
     let mut chains = BTreeMap::new();
     for id in cluster.ids() {
         let replica = cluster.replica(id);
         let found = found(replica, slot, ledger);
-        complaints.extend(compare(given, ledger, &found).into_iter().map(|it| format!("replica {id}: {it}")));
+        differences.extend(compare(given, ledger, &found).into_iter().map(|it| format!("replica {id}: {it}")));
         let chain = replica.databases().into_iter().find(|info| info.name == DB).map(|info| info.fingerprint);
         chains.insert(id, chain);
         let divergent = replica.cluster_info().divergent;
         if !divergent.is_empty() {
-            complaints.push(format!("replica {id} sees {divergent:?}"));
+            differences.push(format!("replica {id} reports divergence: {divergent:?}"));
         }
     }
     if chains.values().any(|chain| chain.is_none() || chain != &chains[&cluster.ids()[0]]) {
-        complaints.push(format!("fingerprints differ: {chains:?}"));
+        differences.push(format!("fingerprints differ: {chains:?}"));
     }
-    complaints
+    differences
 }
 
-/// What a replica itself has when it has applied a slot.
+/// Reads a replica's own data once it has applied `slot`.
 fn found(replica: &TestReplica, slot: u64, ledger: &Ledger) -> FoundContents {
     let rows = |sql: &str| -> Vec<Vec<u64>> {
         let path = format!("/v1/db/{DB}/query?level=at-least&slot={slot}&timeout=60s");
-        let mut answer: Value = replica.post(&path, &json!({ "sql": sql })).expect(200).json();
-        serde_json::from_value(answer["rows"].take()).expect("rows of numbers")
+        let mut response: Value = replica.post(&path, &json!({ "sql": sql })).expect(200).json();
+        serde_json::from_value(response["rows"].take()).expect("expected rows of integers")
     };
     let mut found = FoundContents::default();
     for row in rows(ENTRIES) {

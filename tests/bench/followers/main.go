@@ -1,8 +1,8 @@
-// Measures what followers of one shape cost a replica on this machine, and how late they see a write:
+// Measures a local replica's resource usage and notification latency with many subscribers to one shape:
 //
 //	go run -C tests/bench/followers . -address 127.0.0.1:8055 -pid PID -followers 10000 -events
 //
-// It makes the database "followers". One follower in 100 reports its delays.
+// It creates the database "followers". One subscriber in 100 reports its latency.
 package main
 
 import (
@@ -51,7 +51,7 @@ func send(method, path, body string) http.Header {
 	return answer.Header
 }
 
-// The processor time of all threads of the replica.
+// The replica's total CPU time.
 func processorTime() (sum time.Duration) {
 	for _, path := range must(filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", *pid))) {
 		var nanoseconds time.Duration
@@ -62,7 +62,8 @@ func processorTime() (sum time.Duration) {
 	return sum
 }
 
-// Follows until the last row has come, and passes on each piece of the answers. One address only gets half of the connections.
+// Subscribes until the last row arrives, passing on each response chunk. One client address gets only half of the
+// connections.
 func follow(number int, start http.Header, connected func(), take func(piece []byte)) {
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+number%200))}}
 	connection := must(dialer.Dial("tcp", *address))
@@ -82,7 +83,7 @@ func follow(number int, start http.Header, connected func(), take func(piece []b
 			text := piece[:rest+count]
 			take(text)
 			isDone = strings.Contains(string(text), last)
-			// A key may be cut in two.
+			// A key may be split across chunks.
 			rest = copy(piece, text[max(len(text)-16, 0):])
 		}
 	}
@@ -127,7 +128,7 @@ func main() {
 		send("POST", "/query", fmt.Sprintf(`{"sql":"INSERT INTO t VALUES(?, 'a text of some length')","args":[%d]}`, row))
 		acknowledged[row] = time.Now()
 	}
-	time.AfterFunc(time.Minute, func() { log.Fatal("some followers did not get the last row") })
+	time.AfterFunc(time.Minute, func() { log.Fatal("some subscribers did not receive the last row") })
 	done.Wait()
 	used := processorTime() - before
 
@@ -135,7 +136,7 @@ func main() {
 	for _, times := range seen {
 		for row := 1; row <= writes; row++ {
 			if times[row].IsZero() {
-				log.Fatalf("a follower has missed row %d", row)
+				log.Fatalf("a subscriber missed row %d", row)
 			}
 			delays = append(delays, times[row].Sub(acknowledged[row]))
 		}

@@ -1,4 +1,4 @@
-//! d3b.
+//! Benchmark adapter for d3b.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use d3b_tests::measure::{prepare, targets};
 use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::{LoadTarget, Workload};
 
-use super::system::{Ask, ROWS, RunningSystem, SIZE, System};
+use super::system::{OperationKind, ROWS, RunningSystem, SIZE, System};
 
 const DB: &str = "peers";
 
@@ -20,7 +20,7 @@ impl System for D3bSystem {
     }
 
     fn terms(&self) -> &'static str {
-        "defaults; a write is fsynced on a majority before it is answered; one SQL statement over HTTP"
+        "defaults; writes are fsynced on a majority before the response; one SQL statement over HTTP"
     }
 
     fn start(&self) -> Box<dyn RunningSystem> {
@@ -32,7 +32,7 @@ impl System for D3bSystem {
 
 struct D3bCluster {
     cluster: Cluster,
-    /// How many clients there were so far. Each gets its own number.
+    /// Number of clients created so far, used to give each a unique number.
     clients: AtomicU64,
 }
 
@@ -50,15 +50,15 @@ impl RunningSystem for D3bCluster {
         self.cluster.ids().iter().position(|id| *id == leader)
     }
 
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload> {
-        let mix = match ask {
-            Ask::Write => "insert",
-            Ask::Read => "read",
-            Ask::StaleRead => "stale-read",
+    fn work(&self, operation: OperationKind, clients: usize) -> Box<dyn Workload> {
+        let mix = match operation {
+            OperationKind::Write => "insert",
+            OperationKind::Read => "read",
+            OperationKind::StaleRead => "stale-read",
         };
         let spec = Spec {
             databases: vec![DB.to_owned()],
-            mix: mix.parse().expect("a kind of operation"),
+            mix: mix.parse().expect("invalid workload mix"),
             batch: 1,
             size: SIZE,
             media_size: 0,

@@ -1,4 +1,4 @@
-//! etcd, through its JSON gateway.
+//! Benchmark adapter for etcd, using its JSON gateway.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use d3b_tests::Http;
-use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
+use d3bctl::bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use serde_json::{Value, json};
 
-use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
+use super::system::{JSON, OperationKind, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Etcd {
     pub program: PathBuf,
@@ -22,14 +22,14 @@ impl System for Etcd {
     }
 
     fn terms(&self) -> &'static str {
-        "defaults; a write is fsynced on a majority before it is answered; one key over HTTP, through its JSON gateway, \
+        "defaults; a write is fsynced on a majority before the response; one key over HTTP, through its JSON gateway, \
          which costs more than gRPC"
     }
 
     fn start(&self) -> Box<dyn RunningSystem> {
         let processes =
             Processes::start("etcd", |at, ports, peer_ports, data_dir| self.command(at, ports, peer_ports, data_dir));
-        processes.wait_ready("/health", |answer| answer.status == 200 && answer.text().contains("true"));
+        processes.wait_ready("/health", |response| response.status == 200 && response.text().contains("true"));
         let http = Http::new();
         for row in 0..ROWS {
             let put = json!({ "key": STANDARD.encode(row_key(row)), "value": STANDARD.encode("x".repeat(SIZE)) });
@@ -71,14 +71,14 @@ fn leader(processes: &Processes) -> Option<usize> {
     })
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
+fn load(operation: OperationKind, run: u64, clients: usize) -> Box<dyn Workload> {
     let value = STANDARD.encode("x".repeat(SIZE));
-    Box::new(EtcdLoad { ask, run, value, next: vec![0; clients], body: Vec::new() })
+    Box::new(EtcdLoad { operation, run, value, next: vec![0; clients], body: Vec::new() })
 }
 
 struct EtcdLoad {
-    ask: Ask,
-    /// The number of this load, for keys that no other load has.
+    operation: OperationKind,
+    /// This run's number, which keeps its keys unique.
     run: u64,
     value: String,
     next: Vec<u64>,
@@ -87,10 +87,10 @@ struct EtcdLoad {
 
 impl Workload for EtcdLoad {
     fn kinds(&self) -> &[WorkKind] {
-        match self.ask {
-            Ask::Write => &[WorkKind { name: "put", writes: true }],
-            Ask::Read => &[WorkKind { name: "range", writes: false }],
-            Ask::StaleRead => &[WorkKind { name: "serializable range", writes: false }],
+        match self.operation {
+            OperationKind::Write => &[WorkKind { name: "put", writes: true }],
+            OperationKind::Read => &[WorkKind { name: "range", writes: false }],
+            OperationKind::StaleRead => &[WorkKind { name: "serializable range", writes: false }],
         }
     }
 
@@ -103,27 +103,27 @@ impl Workload for EtcdLoad {
         let number = self.next[client];
         let row = || STANDARD.encode(row_key((number * 31 + client as u64 * 17) % ROWS));
         self.body.clear();
-        let (path, written) = match self.ask {
-            Ask::Write => {
+        let (path, written) = match self.operation {
+            OperationKind::Write => {
                 let key = STANDARD.encode(format!("{}-{client}-{number}", self.run));
                 ("put", write!(self.body, r#"{{"key":"{key}","value":"{}"}}"#, self.value))
             }
-            Ask::Read => ("range", write!(self.body, r#"{{"key":"{}"}}"#, row())),
-            Ask::StaleRead => ("range", write!(self.body, r#"{{"key":"{}","serializable":true}}"#, row())),
+            OperationKind::Read => ("range", write!(self.body, r#"{{"key":"{}"}}"#, row())),
+            OperationKind::StaleRead => ("range", write!(self.body, r#"{{"key":"{}","serializable":true}}"#, row())),
         };
-        written.expect("a buffer has room");
+        written.expect("writing to a Vec cannot fail");
         post(out, host, &format!("/v3/kv/{path}"), JSON, &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        let text = String::from_utf8_lossy(answer.body);
-        let right = match self.ask {
-            Ask::Write => text.contains(r#""revision""#),
-            Ask::Read | Ask::StaleRead => text.contains(r#""count":"1""#),
+    fn check_response(&mut self, _: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let text = String::from_utf8_lossy(response.body);
+        let right = match self.operation {
+            OperationKind::Write => text.contains(r#""revision""#),
+            OperationKind::Read | OperationKind::StaleRead => text.contains(r#""count":"1""#),
         };
-        match answer.status {
-            200 if right => AnswerVerdict::Done(1),
-            status => AnswerVerdict::Wrong(format!("{status} {text}")),
+        match response.status {
+            200 if right => ResponseVerdict::Done(1),
+            status => ResponseVerdict::Wrong(format!("{status} {text}")),
         }
     }
 

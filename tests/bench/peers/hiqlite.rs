@@ -1,4 +1,4 @@
-//! hiqlite, a library, in the small server of `tests/bench/peers/hiqlite`.
+//! Benchmark adapter for the hiqlite library, using the small server in `tests/bench/peers/hiqlite`.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -6,14 +6,14 @@ use std::process::Command;
 
 use d3b_tests::Http;
 use d3b_tests::cluster::free_port;
-use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
+use d3bctl::bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use serde_json::json;
 
-use super::system::{Ask, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
+use super::system::{OperationKind, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Hiqlite {
     pub program: PathBuf,
-    /// Whether a write is fsynced before it is answered. That is not the default.
+    /// Whether writes are fsynced before the response, which is not the default.
     pub immediate: bool,
 }
 
@@ -24,10 +24,10 @@ impl System for Hiqlite {
 
     fn terms(&self) -> &'static str {
         if self.immediate {
-            "log_sync=immediate: a write is fsynced before it is answered; one prepared SQL statement behind as little HTTP \
+            "log_sync=immediate: a write is fsynced before the response; one prepared SQL statement behind as little HTTP \
              as will do, which flatters its stale reads; reads by consistent queries"
         } else {
-            "defaults: NOT durable when it is answered, but fsynced every 200 ms"
+            "defaults: NOT durable at response time, but fsynced every 200 ms"
         }
     }
 
@@ -36,7 +36,7 @@ impl System for Hiqlite {
         let processes = Processes::start("hiqlite", |at, ports, peer_ports, data| {
             self.command(at, ports, peer_ports, &api_ports, data)
         });
-        processes.wait_ready("/ready", |answer| answer.status == 200);
+        processes.wait_ready("/ready", |response| response.status == 200);
         let setup = json!([ROWS, "x".repeat(SIZE)]);
         Http::new().post(&format!("http://127.0.0.1:{}/setup", processes.ports[0]), &setup).expect(200);
         Box::new(ProcessCluster::new(processes, |_| None, load))
@@ -55,13 +55,13 @@ impl Hiqlite {
     }
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
-    Box::new(HiqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
+fn load(operation: OperationKind, run: u64, clients: usize) -> Box<dyn Workload> {
+    Box::new(HiqliteLoad { operation, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
 struct HiqliteLoad {
-    ask: Ask,
-    /// The number of this load.
+    operation: OperationKind,
+    /// This run's number.
     run: u64,
     text: String,
     next: Vec<u64>,
@@ -70,10 +70,10 @@ struct HiqliteLoad {
 
 impl Workload for HiqliteLoad {
     fn kinds(&self) -> &[WorkKind] {
-        match self.ask {
-            Ask::Write => &[WorkKind { name: "execute", writes: true }],
-            Ask::Read => &[WorkKind { name: "query_consistent", writes: false }],
-            Ask::StaleRead => &[WorkKind { name: "query", writes: false }],
+        match self.operation {
+            OperationKind::Write => &[WorkKind { name: "execute", writes: true }],
+            OperationKind::Read => &[WorkKind { name: "query_consistent", writes: false }],
+            OperationKind::StaleRead => &[WorkKind { name: "query", writes: false }],
         }
     }
 
@@ -86,26 +86,26 @@ impl Workload for HiqliteLoad {
         let number = self.next[client];
         let id = (number * 31 + client as u64 * 17) % ROWS + 1;
         self.body.clear();
-        let (path, written) = match self.ask {
-            Ask::Write => {
+        let (path, written) = match self.operation {
+            OperationKind::Write => {
                 let client = self.run * 10_000 + client as u64;
                 ("write", write!(self.body, r#"[{client},{number},"{}"]"#, self.text))
             }
-            Ask::Read => ("read", write!(self.body, "[{id}]")),
-            Ask::StaleRead => ("stale", write!(self.body, "[{id}]")),
+            OperationKind::Read => ("read", write!(self.body, "[{id}]")),
+            OperationKind::StaleRead => ("stale", write!(self.body, "[{id}]")),
         };
-        written.expect("a buffer has room");
+        written.expect("writing to a Vec cannot fail");
         post(out, host, &format!("/{path}"), "", &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        let right = match self.ask {
-            Ask::Write => answer.body == b"1",
-            Ask::Read | Ask::StaleRead => answer.body == self.text.as_bytes(),
+    fn check_response(&mut self, _: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let right = match self.operation {
+            OperationKind::Write => response.body == b"1",
+            OperationKind::Read | OperationKind::StaleRead => response.body == self.text.as_bytes(),
         };
-        match answer.status {
-            200 if right => AnswerVerdict::Done(1),
-            status => AnswerVerdict::Wrong(format!("{status} {}", String::from_utf8_lossy(answer.body))),
+        match response.status {
+            200 if right => ResponseVerdict::Done(1),
+            status => ResponseVerdict::Wrong(format!("{status} {}", String::from_utf8_lossy(response.body))),
         }
     }
 

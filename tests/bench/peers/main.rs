@@ -1,8 +1,8 @@
-//! Compares d3b with similar systems: the same work, on the same machine and disk, by the same load generator.
+//! Benchmarks d3b against similar systems with the same workload, machine, disk and load generator.
 //!
-//! `cargo run --release --bin peers` starts three replicas of each system on loopback, one system after
-//! the other. Each round has new data and another order. It prints medians, ranges and ratios over all rounds, and the
-//! time of an fdatasync on the same disk. `tests/bench/peers/install` installs the other systems. Missing ones are left out.
+//! `cargo run --release --bin peers` runs three replicas of each system on loopback, one system at a time. Each round
+//! uses new data and a different order. It prints medians, ranges and ratios across rounds, plus the disk's fdatasync
+//! latency. `tests/bench/peers/install` installs the other systems; any that are missing are skipped.
 
 mod d3b;
 mod etcd;
@@ -22,35 +22,35 @@ use d3b_tests::wait_until;
 use d3bctl::bench::LoadPlan;
 use d3bctl::bench::load::run;
 
-use system::{Ask, Benchmark, RunningSystem, SCENARIOS, System};
+use system::{Benchmark, OperationKind, RunningSystem, SCENARIOS, System};
 use table::{Sample, print};
 
-/// Compares d3b with similar systems.
+/// Benchmarks d3b against similar systems.
 #[derive(Debug, Parser)]
 #[command(name = "peers")]
 struct PeersCli {
-    /// How many rounds
+    /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 5)]
     rounds: usize,
-    /// For how many seconds each scenario is measured in each round
+    /// Measurement time per scenario and round, in seconds
     #[arg(long, value_name = "N", default_value_t = 3)]
     seconds: u64,
-    /// For how many seconds each scenario runs before
+    /// Warm-up time per scenario, in seconds
     #[arg(long, value_name = "N", default_value_t = 1)]
     warm_up: u64,
-    /// Where the other systems are installed
+    /// Directory where the other systems are installed
     #[arg(long, value_name = "DIR", default_value_os_t = default_peers())]
     peers: PathBuf,
-    /// Where the data goes [default: the directory for temporary files]
+    /// Data directory [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Only systems whose names begin like this: d3b, etcd, rqlite, hiqlite, hiqlite-default
+    /// Run only systems with these name prefixes: d3b, etcd, rqlite, hiqlite, hiqlite-default
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Only scenarios whose names begin like this
+    /// Run only scenarios with these name prefixes
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     scenarios: Vec<String>,
-    /// Write every sample to a file, as JSON
+    /// Write all samples to a JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
     }
     if let Some(dir) = &cli.dir {
         // All servers keep their data in temporary directories.
-        tempfile::env::override_temp_dir(dir).expect("no temporary directory exists yet");
+        tempfile::env::override_temp_dir(dir).expect("temp directory was already set");
     }
     let systems = systems(&cli);
     let scenarios: Vec<&Benchmark> = SCENARIOS.iter().filter(|it| is_wanted(&cli.scenarios, it.name)).collect();
@@ -91,7 +91,7 @@ fn main() -> ExitCode {
         }
     }
     if let Some(path) = &cli.json {
-        let json = serde_json::to_vec_pretty(&samples).expect("samples are JSON");
+        let json = serde_json::to_vec_pretty(&samples).expect("failed to serialize samples");
         std::fs::write(path, json).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     }
     print(&systems, &scenarios, &samples, &probe);
@@ -107,7 +107,7 @@ fn systems(cli: &PeersCli) -> Vec<Box<dyn System>> {
         if program.exists() {
             return Some(program);
         }
-        eprintln!("left out, because it is not installed: {}", program.display());
+        eprintln!("skipping {}: not installed", program.display());
         None
     };
     if let Some(program) = installed("etcd") {
@@ -124,12 +124,12 @@ fn systems(cli: &PeersCli) -> Vec<Box<dyn System>> {
     systems
 }
 
-/// Whether stale reads find all rows.
+/// Whether stale reads return all rows.
 fn has_everything(running: &dyn RunningSystem) -> bool {
     let plan = LoadPlan { warm_up: Duration::ZERO, duration: Duration::from_millis(100), ..plan(6) };
-    let work = running.work(Ask::StaleRead, plan.clients);
+    let work = running.work(OperationKind::StaleRead, plan.clients);
     let outcome = run(&plan, &running.targets(), vec![work], &AtomicBool::new(false), |_| ());
-    let (outcome, _) = outcome.expect("a load can be run");
+    let (outcome, _) = outcome.expect("failed to run load");
     outcome.errors == 0 && outcome.done() > 0
 }
 
@@ -146,7 +146,7 @@ fn measure(
         duration: Duration::from_secs(cli.seconds),
         ..plan(scenario.clients)
     };
-    let work = running.work(scenario.ask, plan.clients);
+    let work = running.work(scenario.operation, plan.clients);
     let mut targets = running.targets();
     targets.rotate_left(running.leader().unwrap_or(0));
     let cpu_before = cpu_time(&running.pids());
@@ -154,7 +154,7 @@ fn measure(
     let (outcome, _) = run(&plan, &targets, vec![work], &AtomicBool::new(false), |progress| {
         all_done = progress.done;
     })
-    .expect("a load can be run");
+    .expect("failed to run load");
     let server_cpu = cpu_time(&running.pids()).saturating_sub(cpu_before);
     let latency = outcome.latency();
     Sample {

@@ -1,14 +1,14 @@
-//! rqlite.
+//! Benchmark adapter for rqlite.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use d3b_tests::Http;
-use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
+use d3bctl::bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use serde_json::json;
 
-use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
+use super::system::{JSON, OperationKind, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Rqlite {
     pub program: PathBuf,
@@ -20,14 +20,14 @@ impl System for Rqlite {
     }
 
     fn terms(&self) -> &'static str {
-        "defaults; the Raft log is fsynced on a majority before a write is answered; one SQL statement over HTTP; \
+        "defaults; the Raft log is fsynced on a majority before the response; one SQL statement over HTTP; \
          reads at level linearizable, stale ones at level none"
     }
 
     fn start(&self) -> Box<dyn RunningSystem> {
         let processes =
             Processes::start("rqlite", |at, ports, peer_ports, data| self.command(at, ports, peer_ports, data));
-        processes.wait_ready("/readyz", |answer| answer.status == 200);
+        processes.wait_ready("/readyz", |response| response.status == 200);
         let http = Http::new();
         let statements = json!([
             "CREATE TABLE entries(client INTEGER NOT NULL, number INTEGER NOT NULL, text TEXT NOT NULL)",
@@ -39,8 +39,9 @@ impl System for Rqlite {
                 "x".repeat(SIZE)
             ],
         ]);
-        let answer = http.post(&format!("http://127.0.0.1:{}/db/execute", processes.ports[0]), &statements).expect(200);
-        assert!(!answer.text().contains("error"), "{}", answer.text());
+        let response =
+            http.post(&format!("http://127.0.0.1:{}/db/execute", processes.ports[0]), &statements).expect(200);
+        assert!(!response.text().contains("error"), "{}", response.text());
         Box::new(ProcessCluster::new(processes, |_| None, load))
     }
 }
@@ -56,13 +57,13 @@ impl Rqlite {
     }
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
-    Box::new(RqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
+fn load(operation: OperationKind, run: u64, clients: usize) -> Box<dyn Workload> {
+    Box::new(RqliteLoad { operation, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
 struct RqliteLoad {
-    ask: Ask,
-    /// The number of this load.
+    operation: OperationKind,
+    /// This run's number.
     run: u64,
     text: String,
     next: Vec<u64>,
@@ -71,10 +72,10 @@ struct RqliteLoad {
 
 impl Workload for RqliteLoad {
     fn kinds(&self) -> &[WorkKind] {
-        match self.ask {
-            Ask::Write => &[WorkKind { name: "insert", writes: true }],
-            Ask::Read => &[WorkKind { name: "linearizable select", writes: false }],
-            Ask::StaleRead => &[WorkKind { name: "select at level none", writes: false }],
+        match self.operation {
+            OperationKind::Write => &[WorkKind { name: "insert", writes: true }],
+            OperationKind::Read => &[WorkKind { name: "linearizable select", writes: false }],
+            OperationKind::StaleRead => &[WorkKind { name: "select at level none", writes: false }],
         }
     }
 
@@ -88,28 +89,28 @@ impl Workload for RqliteLoad {
         let id = (number * 31 + client as u64 * 17) % ROWS + 1;
         self.body.clear();
         let select = r#"[["SELECT id, text FROM things WHERE id=?","#;
-        let (path, written) = match self.ask {
-            Ask::Write => {
+        let (path, written) = match self.operation {
+            OperationKind::Write => {
                 let client = self.run * 10_000 + client as u64;
                 let insert = r#"[["INSERT INTO entries VALUES(?,?,?)","#;
                 ("execute", write!(self.body, r#"{insert}{client},{number},"{}"]]"#, self.text))
             }
-            Ask::Read => ("query?level=linearizable", write!(self.body, "{select}{id}]]")),
-            Ask::StaleRead => ("query?level=none", write!(self.body, "{select}{id}]]")),
+            OperationKind::Read => ("query?level=linearizable", write!(self.body, "{select}{id}]]")),
+            OperationKind::StaleRead => ("query?level=none", write!(self.body, "{select}{id}]]")),
         };
-        written.expect("a buffer has room");
+        written.expect("writing to a Vec cannot fail");
         post(out, host, &format!("/db/{path}"), JSON, &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        let text = String::from_utf8_lossy(answer.body);
-        let right = match self.ask {
-            Ask::Write => text.contains(r#""rows_affected":1"#),
-            Ask::Read | Ask::StaleRead => text.contains(r#""values":[["#),
+    fn check_response(&mut self, _: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let text = String::from_utf8_lossy(response.body);
+        let right = match self.operation {
+            OperationKind::Write => text.contains(r#""rows_affected":1"#),
+            OperationKind::Read | OperationKind::StaleRead => text.contains(r#""values":[["#),
         };
-        match answer.status {
-            200 if right => AnswerVerdict::Done(1),
-            status => AnswerVerdict::Wrong(format!("{status} {text}")),
+        match response.status {
+            200 if right => ResponseVerdict::Done(1),
+            status => ResponseVerdict::Wrong(format!("{status} {text}")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a system must provide to be compared.
+//! The interface that each benchmarked system implements.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -14,92 +14,94 @@ use d3bctl::bench::{LoadTarget, Workload};
 
 /// The size of a value in bytes.
 pub const SIZE: usize = 100;
-/// How many rows or keys there are to read.
+/// Number of rows or keys available to read.
 pub const ROWS: u64 = 1_000;
 
-/// The operation of a scenario.
+/// The operation that a scenario performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum OperationKind {
     /// Inserts one row or key, durably on a majority.
     Write,
     /// Reads one row or key, linearizably.
     Read,
-    /// Reads one row or key from the state of one replica.
+    /// Reads one row or key from a replica's local state.
     StaleRead,
 }
 
 #[derive(Debug)]
 pub struct Benchmark {
     pub name: &'static str,
-    pub ask: Ask,
-    /// They are spread over the three replicas.
+    pub operation: OperationKind,
+    /// Number of clients, spread across the three replicas.
     pub clients: usize,
 }
 
 pub const SCENARIOS: [Benchmark; 5] = [
-    Benchmark { name: "write-1", ask: Ask::Write, clients: 1 },
-    Benchmark { name: "write-64", ask: Ask::Write, clients: 64 },
-    Benchmark { name: "write-256", ask: Ask::Write, clients: 256 },
-    Benchmark { name: "read-64", ask: Ask::Read, clients: 64 },
-    Benchmark { name: "stale-read-64", ask: Ask::StaleRead, clients: 64 },
+    Benchmark { name: "write-1", operation: OperationKind::Write, clients: 1 },
+    Benchmark { name: "write-64", operation: OperationKind::Write, clients: 64 },
+    Benchmark { name: "write-256", operation: OperationKind::Write, clients: 256 },
+    Benchmark { name: "read-64", operation: OperationKind::Read, clients: 64 },
+    Benchmark { name: "stale-read-64", operation: OperationKind::StaleRead, clients: 64 },
 ];
 
 pub trait System {
     fn name(&self) -> &'static str;
 
-    /// Its settings, the durability of its writes, and its interface.
+    /// Describes the system's settings, write durability and interface.
     fn terms(&self) -> &'static str;
 
     /// Starts three replicas on loopback, with [`ROWS`] rows to read.
     fn start(&self) -> Box<dyn RunningSystem>;
 }
 
-/// Three replicas. Dropping this ends them.
+/// Three running replicas, stopped on drop.
 pub trait RunningSystem {
     fn targets(&self) -> Vec<LoadTarget>;
 
     fn pids(&self) -> Vec<u32>;
 
-    /// The index of the leader, if the system tells it. A single client uses the leader.
+    /// The leader's index, if the system exposes it. Single-client scenarios use the leader.
     fn leader(&self) -> Option<usize>;
 
-    /// The requests of some clients. Two loads of one cluster never write the same row or key.
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload>;
+    /// Creates a workload. Workloads on the same cluster never write the same row or key.
+    fn work(&self, operation: OperationKind, clients: usize) -> Box<dyn Workload>;
 }
 
 /// Three processes of another system, with their data in one temporary directory.
 #[derive(Debug)]
 pub struct Processes {
-    /// Declared before the directory, so that the processes end first.
+    /// Declared before the directory so that the processes are killed first.
     processes: Vec<ChildProcess>,
-    /// The ports for clients.
+    /// Client ports.
     pub ports: Vec<u16>,
     _directory: tempfile::TempDir,
 }
 
 impl Processes {
-    /// Starts them. `command` makes the command of one process from its index, the ports of all for clients and for
-    /// peers, and its data directory.
+    /// Starts the processes. `command` receives a process's index, all client ports, all peer ports and its data
+    /// directory.
     pub fn start(name: &str, command: impl Fn(usize, &[u16], &[u16], &Path) -> Command) -> Processes {
-        let directory = tempfile::Builder::new().prefix("d3b-peers-").tempdir().expect("a temporary directory");
+        let directory =
+            tempfile::Builder::new().prefix("d3b-peers-").tempdir().expect("failed to create temp directory");
         let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
         let peer_ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
         let start = |at: usize| {
-            let log = File::create(directory.path().join(format!("{name}-{at}.log"))).expect("a file for its log");
+            let log =
+                File::create(directory.path().join(format!("{name}-{at}.log"))).expect("failed to create log file");
             let mut command = command(at, &ports, &peer_ports, &directory.path().join(format!("{name}-{at}")));
             command.stdin(std::process::Stdio::null());
-            command.stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+            command.stdout(log.try_clone().expect("failed to clone file handle")).stderr(log);
             ChildProcess::spawn(&mut command)
         };
         Processes { processes: (0..3).map(start).collect(), ports, _directory: directory }
     }
 
-    /// Waits until each process gives a good answer to a GET.
+    /// Waits until a GET of `path` satisfies `good` on every process.
     pub fn wait_ready(&self, path: &str, good: impl Fn(&TestResponse) -> bool) {
         let http = Http::new();
         for port in &self.ports {
             let url = format!("http://127.0.0.1:{port}{path}");
-            wait_until(&format!("{url} is ready"), || http.try_get(&url).is_ok_and(|answer| good(&answer)));
+            wait_until(&format!("{url} is ready"), || http.try_get(&url).is_ok_and(|response| good(&response)));
         }
     }
 
@@ -112,22 +114,22 @@ impl Processes {
     }
 }
 
-/// A running system of [`Processes`].
+/// A [`RunningSystem`] backed by [`Processes`].
 pub struct ProcessCluster {
     processes: Processes,
-    /// How many loads there were so far. Each gets its own number.
+    /// Number of workloads created so far, used to give each a unique number.
     works: AtomicU64,
     leader: fn(&Processes) -> Option<usize>,
-    load: fn(Ask, u64, usize) -> Box<dyn Workload>,
+    load: fn(OperationKind, u64, usize) -> Box<dyn Workload>,
 }
 
 impl ProcessCluster {
-    /// `leader` finds the leader, if possible. `load` makes a load from an operation, its number, and the number of
-    /// clients.
+    /// `leader` finds the leader, if possible. `load` creates a workload from an operation, a run number and a client
+    /// count.
     pub fn new(
         processes: Processes,
         leader: fn(&Processes) -> Option<usize>,
-        load: fn(Ask, u64, usize) -> Box<dyn Workload>,
+        load: fn(OperationKind, u64, usize) -> Box<dyn Workload>,
     ) -> ProcessCluster {
         ProcessCluster { processes, works: AtomicU64::new(0), leader, load }
     }
@@ -146,16 +148,16 @@ impl RunningSystem for ProcessCluster {
         (self.leader)(&self.processes)
     }
 
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload> {
-        (self.load)(ask, self.works.fetch_add(1, Ordering::Relaxed), clients)
+    fn work(&self, operation: OperationKind, clients: usize) -> Box<dyn Workload> {
+        (self.load)(operation, self.works.fetch_add(1, Ordering::Relaxed), clients)
     }
 }
 
-/// Appends a POST request. `fields` are additional header lines.
+/// Appends a POST request. `fields` holds additional header lines.
 pub fn post(out: &mut Vec<u8>, host: &str, path: &str, fields: &str, body: &[u8]) {
     let length = body.len();
     write!(out, "POST {path} HTTP/1.1\r\nhost: {host}\r\n{fields}content-length: {length}\r\n\r\n")
-        .expect("a buffer has room");
+        .expect("writing to a Vec cannot fail");
     out.extend_from_slice(body);
 }
 

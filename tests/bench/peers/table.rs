@@ -1,4 +1,4 @@
-//! The samples, and the table of the results.
+//! Samples and the results table.
 
 use std::fmt;
 
@@ -17,13 +17,13 @@ pub struct Sample {
     pub per_second: f64,
     pub p50_us: u64,
     pub p99_us: u64,
-    /// The CPU time of all three replicas per operation, in microseconds.
+    /// CPU time of all three replicas per operation, in microseconds.
     pub server_cpu_us: f64,
-    /// The CPU time of the load generator per operation, in microseconds.
+    /// CPU time of the load generator per operation, in microseconds.
     pub generator_cpu_us: f64,
-    /// How many operations failed.
+    /// Number of failed operations.
     pub errors: u64,
-    /// The first messages about failures.
+    /// The first few error messages.
     pub messages: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl fmt::Display for Sample {
     }
 }
 
-/// Prints medians and ranges over the rounds, and the throughput of d3b relative to each system.
+/// Prints medians and ranges across rounds, and d3b's throughput relative to each system.
 pub fn print(systems: &[Box<dyn System>], scenarios: &[&Benchmark], samples: &[Sample], probe: &Probe) {
     println!(
         "| scenario | system | per second | lowest to highest | p50 ms | p99 ms | servers' CPU us | generator's CPU us | d3b is |"
@@ -54,7 +54,7 @@ pub fn print(systems: &[Box<dyn System>], scenarios: &[&Benchmark], samples: &[S
                 |value: fn(&Sample) -> f64| Spread::of(own.iter().map(|sample| value(sample)).collect()).median;
             let Spread { median: rate, lowest: least, highest: most } =
                 Spread::of(own.iter().map(|sample| sample.per_second).collect());
-            // The ratio of each round, because a slow moment of the machine affects both systems in it.
+            // Compute the ratio per round, because a temporary slowdown affects both systems in that round.
             let ratios = of("d3b").into_iter().zip(&own).map(|(d3b, peer)| d3b.per_second / peer.per_second);
             let ratio = Spread::of(ratios.collect());
             let ratio = match system.name() {

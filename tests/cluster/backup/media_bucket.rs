@@ -1,4 +1,4 @@
-//! Media files in a bucket, with a directory as the store.
+//! Media files in object storage, with a directory as the store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use d3b::{Code, Digest};
 use d3b_tests::sample::Noise;
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 
-use crate::backup::continuous::{Shelf, ctl, wait_for_backup};
+use crate::backup::continuous::{TestBucket, ctl, wait_for_backup};
 
 const FILM: &str = "/v1/db/db/media/film";
 
@@ -17,10 +17,10 @@ fn film(seed: u64) -> Vec<u8> {
 
 fn options(replicas: u32) -> ClusterOptions {
     let options = ClusterOptions::replicas(replicas).flag("--blob-grace", "2s").flag("--media-keep", "1s");
-    options.environment(("D3BD_MEDIA_CACHE_MAX", "0"))
+    options.environment("D3BD_MEDIA_CACHE_MAX", "0")
 }
 
-/// A cluster with the file [`FILM`].
+/// Starts a cluster that contains the file [`FILM`].
 fn with_film(options: ClusterOptions) -> Cluster {
     let cluster = Cluster::with(options);
     cluster.create_with("db", "t(x)");
@@ -30,7 +30,9 @@ fn with_film(options: ClusterOptions) -> Cluster {
 
 fn wait_until_evicted(cluster: &Cluster, bytes: &[u8]) {
     let digest = Digest::of(bytes);
-    wait_until("no disk has the file", || cluster.live().iter().all(|id| !cluster.replica(*id).blob(&digest).exists()));
+    wait_until("the file is evicted from all disks", || {
+        cluster.live().iter().all(|id| !cluster.replica(*id).blob(&digest).exists())
+    });
 }
 
 fn restart(cluster: &mut Cluster, variable: &str, value: &str) {
@@ -43,20 +45,20 @@ fn wait_for_metric(cluster: &Cluster, line: &str) {
     wait_until(line, || String::from_utf8_lossy(&cluster.replica(1).get("/metrics").body).contains(line));
 }
 
-fn key_file(shelf: &Shelf) -> String {
-    let path = shelf.path().with_file_name("key");
-    fs::write(&path, "5a".repeat(32)).expect("the key can be written");
+fn key_file(bucket: &TestBucket) -> String {
+    let path = bucket.path().with_file_name("key");
+    fs::write(&path, "5a".repeat(32)).expect("failed to write key file");
     path.display().to_string()
 }
 
-/// Uploads and deletes a file, and waits until the leader has deleted its object.
-fn wait_for_collection(cluster: &Cluster, shelf: &Shelf) {
-    let before = shelf.objects("");
+/// Uploads and deletes a file, then waits until the leader has garbage-collected its object.
+fn wait_for_collection(cluster: &Cluster, bucket: &TestBucket) {
+    let before = bucket.objects("");
     let path = "/v1/db/db/media/other";
     cluster.replica(1).put(path, &film(9)).expect(201);
-    let object = shelf.objects("").into_iter().find(|it| !before.contains(it)).expect("it is in the bucket");
+    let object = bucket.objects("").into_iter().find(|it| !before.contains(it)).expect("object not found in bucket");
     cluster.replica(1).delete(path).expect(200);
-    wait_until("its folder is gone", || !object.parent().is_some_and(Path::exists));
+    wait_until("the object's directory is removed", || !object.parent().is_some_and(Path::exists));
 }
 
 fn tombstone(object: &Path) -> PathBuf {
@@ -64,20 +66,20 @@ fn tombstone(object: &Path) -> PathBuf {
 }
 
 #[test]
-fn old_and_new_replicas_serve_a_file_that_only_the_bucket_has() {
-    let shelf = Shelf::new();
+fn old_and_new_replicas_serve_evicted_file() {
+    let bucket = TestBucket::new();
     let film = film(1);
     let mut cluster =
-        with_film(options(3).flag("--media-url", &shelf.url()).flag("--media-key-file", &key_file(&shelf)));
-    let objects = shelf.objects("");
-    assert!(!fs::read(&objects[0]).expect("an object").windows(16).any(|it| it == &film[..16]));
-    assert!(shelf.objects(&Digest::of(&film).to_string()).is_empty());
+        with_film(options(3).flag("--media-url", &bucket.url()).flag("--media-key-file", &key_file(&bucket)));
+    let objects = bucket.objects("");
+    assert!(!fs::read(&objects[0]).expect("expected an object").windows(16).any(|it| it == &film[..16]));
+    assert!(bucket.objects(&Digest::of(&film).to_string()).is_empty());
     cluster.replica(2).put("/v1/db/db/media/same", &film).expect(201);
     cluster.replica(2).put("/v1/db/db/media/small", b"small").expect(201);
     cluster.replica(2).delete("/v1/db/db/media/same").expect(200);
     wait_until_evicted(&cluster, &film);
-    wait_for_collection(&cluster, &shelf);
-    assert_eq!(shelf.objects(""), objects);
+    wait_for_collection(&cluster, &bucket);
+    assert_eq!(bucket.objects(""), objects);
 
     let new = cluster.join();
     cluster.wait_until_votes(new, 1);
@@ -97,23 +99,26 @@ fn old_and_new_replicas_serve_a_file_that_only_the_bucket_has() {
 }
 
 #[test]
-fn a_disk_keeps_its_file_until_a_sound_copy_without_a_tombstone_is_there() {
-    let shelf = Shelf::new();
+fn keeps_local_copy_until_intact_object_without_tombstone_exists() {
+    let bucket = TestBucket::new();
     let mut cluster =
-        with_film(options(1).flag("--media-url", &shelf.url()).environment(("D3BD_MEDIA_CACHE_MAX", "1G")));
+        with_film(options(1).flag("--media-url", &bucket.url()).environment("D3BD_MEDIA_CACHE_MAX", "1G"));
     let [corrupt, cut, lost, condemned] = [2, 3, 4, 5].map(|seed| {
         cluster.replica(1).put(&format!("{FILM}{seed}"), &film(seed)).expect(201);
-        shelf.objects(&Digest::of(&film(seed)).to_string()).remove(0)
+        bucket.objects(&Digest::of(&film(seed)).to_string()).remove(0)
     });
-    fs::write(corrupt, film(9)).and(fs::write(cut, "half")).and(fs::remove_file(lost)).expect("they can be changed");
-    // An earlier leader has found this one unused, and is paused.
-    fs::write(tombstone(&condemned), "d3b").expect("it can be written");
+    fs::write(corrupt, film(9))
+        .and(fs::write(cut, "half"))
+        .and(fs::remove_file(lost))
+        .expect("failed to modify objects");
+    // Simulate a paused former leader that marked this object as unused.
+    fs::write(tombstone(&condemned), "d3b").expect("failed to write file");
     restart(&mut cluster, "D3BD_MEDIA_CACHE_MAX", "0");
     (1..=5).for_each(|seed| wait_until_evicted(&cluster, &film(seed)));
-    fs::remove_file(condemned).expect("that leader goes on");
-    // This tombstone has come after the eviction. It is no reason to delete a copy.
-    fs::write(tombstone(&shelf.objects(&Digest::of(&film(1)).to_string())[0]), "d3b").expect("it can be written");
-    wait_for_collection(&cluster, &shelf);
+    fs::remove_file(condemned).expect("failed to delete object");
+    // A tombstone written after eviction must not cause the copy to be deleted.
+    fs::write(tombstone(&bucket.objects(&Digest::of(&film(1)).to_string())[0]), "d3b").expect("failed to write file");
+    wait_for_collection(&cluster, &bucket);
     assert!(cluster.replica(1).get(FILM).body == film(1));
     for seed in 2..=5 {
         assert!(cluster.replica(1).get(&format!("{FILM}{seed}")).body == film(seed), "{seed}");
@@ -121,17 +126,21 @@ fn a_disk_keeps_its_file_until_a_sound_copy_without_a_tombstone_is_there() {
 }
 
 #[test]
-fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
-    let shelf = Shelf::new();
+fn existing_files_migrate_and_survive_wrong_key_and_recovery() {
+    let bucket = TestBucket::new();
     let mut cluster = with_film(options(1));
     let digest = Digest::of(&film(1));
-    restart(&mut cluster, "D3BD_MEDIA_URL", &shelf.url());
+    restart(&mut cluster, "D3BD_MEDIA_URL", &bucket.url());
     wait_until_evicted(&cluster, &film(1));
-    restart(&mut cluster, "D3BD_MEDIA_KEY_FILE", &key_file(&shelf));
+    restart(&mut cluster, "D3BD_MEDIA_KEY_FILE", &key_file(&bucket));
     let problem = || cluster.replica(1).cluster_info().media_problem;
-    assert!(d3b_tests::wait_for("the key is noticed", problem).contains("another key_file"));
+    assert!(d3b_tests::wait_for("the key mismatch is reported", problem).contains("a different key_file"));
     cluster.replica(1).put("/v1/db/db/media/next", &film(2)).expect_error(Code::NotReady);
-    assert_eq!(fs::read_dir(shelf.path()).expect("the store").count(), 1, "no second folder");
+    assert_eq!(
+        fs::read_dir(bucket.path()).expect("failed to list the store").count(),
+        1,
+        "no second directory may be created"
+    );
 
     cluster.replica_mut(1).stop();
     let mut recover = d3b_tests::cluster::d3bd(cluster.directory());
@@ -140,7 +149,7 @@ fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
     cluster.replica_mut(1).set_environment("D3BD_MEDIA_KEY_FILE", "");
     cluster.replica_mut(1).start_ready();
     assert!(cluster.replica(1).get(FILM).body == film(1));
-    wait_until("the new cluster has its own copy", || shelf.objects(&digest.to_string()).len() == 2);
+    wait_until("the new cluster has its own copy", || bucket.objects(&digest.to_string()).len() == 2);
     wait_until_evicted(&cluster, &film(1));
 
     restart(&mut cluster, "D3BD_MEDIA_SIZE_MIN", "1TiB");
@@ -148,45 +157,47 @@ fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
 }
 
 #[test]
-fn the_cache_holds_what_was_read_last() {
-    let shelf = Shelf::new();
-    let cluster = with_film(options(1).flag("--media-url", &shelf.url()).flag("--media-cache-max", "6MiB"));
+fn cache_keeps_most_recently_read_files() {
+    let bucket = TestBucket::new();
+    let cluster = with_film(options(1).flag("--media-url", &bucket.url()).flag("--media-cache-max", "6MiB"));
     let replica = cluster.replica(1);
     let digest = Digest::of(&film(1));
-    wait_for_collection(&cluster, &shelf);
+    wait_for_collection(&cluster, &bucket);
     assert!(replica.blob(&digest).exists());
     replica.put("/v1/db/db/media/next", &film(2)).expect(201);
     wait_until_evicted(&cluster, &film(1));
-    wait_until("a read brings it back", || replica.get(FILM).status == 200 && replica.blob(&digest).exists());
+    wait_until("a read caches the file again", || replica.get(FILM).status == 200 && replica.blob(&digest).exists());
     wait_until_evicted(&cluster, &film(2));
     assert!(replica.blob(&digest).exists());
 }
 
 #[test]
-fn backups_have_the_files_of_the_bucket_and_wait_while_it_is_away() {
-    let shelf = Shelf::new();
-    let backups = Shelf::new();
-    let mut cluster = with_film(options(1).flag("--media-url", &shelf.url()));
+fn backups_include_bucket_files_and_wait_for_unavailable_bucket() {
+    let bucket = TestBucket::new();
+    let backups = TestBucket::new();
+    let mut cluster = with_film(options(1).flag("--media-url", &bucket.url()));
     wait_until_evicted(&cluster, &film(1));
-    let [archive, aside, link] = ["archive", "aside", "link"].map(|name| shelf.path().with_file_name(name));
-    fs::write(&archive, cluster.replica(1).get("/v1/backup").expect(200).body).expect("it can be written");
+    let [archive, aside, link] = ["archive", "aside", "link"].map(|name| bucket.path().with_file_name(name));
+    fs::write(&archive, cluster.replica(1).get("/v1/backup").expect(200).body).expect("failed to write file");
 
-    fs::rename(shelf.path(), &aside).and_then(|()| fs::write(shelf.path(), "")).expect("it can be replaced");
+    fs::rename(bucket.path(), &aside).and_then(|()| fs::write(bucket.path(), "")).expect("failed to replace the store");
     restart(&mut cluster, "D3BD_BACKUP_URL", &backups.url());
     let replica = cluster.replica(1);
-    for refused in [replica.get(FILM), replica.put(FILM, &film(2)), replica.get("/v1/backup")] {
-        assert!(refused.expect_error(Code::NotReady).detail.contains("bucket"));
+    for rejected in [replica.get(FILM), replica.put(FILM, &film(2)), replica.get("/v1/backup")] {
+        assert!(rejected.expect_error(Code::NotReady).detail.contains("bucket"));
     }
     let slot = replica.put("/v1/db/db/media/small", b"small").expect(201).slot();
     wait_for_metric(&cluster, "d3b_media_failing 1");
-    let problem = wait_for("a problem", || replica.cluster_info().backup?.problem);
-    assert!(problem.contains(&*shelf.path().to_string_lossy()), "{problem}");
-    std::os::unix::fs::symlink(&aside, &link).and_then(|()| fs::rename(&link, shelf.path())).expect("it comes back");
+    let problem = wait_for("the backup reports an error", || replica.cluster_info().backup?.problem);
+    assert!(problem.contains(&*bucket.path().to_string_lossy()), "{problem}");
+    std::os::unix::fs::symlink(&aside, &link)
+        .and_then(|()| fs::rename(&link, bucket.path()))
+        .expect("failed to restore the store");
     wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
     drop(cluster);
 
     for from in [archive.display().to_string(), backups.url()] {
-        let empty = Shelf::new();
+        let empty = TestBucket::new();
         let fresh = Cluster::with(options(1).flag("--media-url", &empty.url()));
         ctl(&fresh, 0, &format!("restore {from}"));
         wait_until_evicted(&fresh, &film(1));

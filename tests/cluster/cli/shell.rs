@@ -1,4 +1,4 @@
-//! `d3bctl shell`, from a pipe and on a terminal, and the commands that move SQL and rows in and out of a database.
+//! `d3bctl shell` on a pipe and on a terminal, and the import and export commands.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -12,41 +12,45 @@ use d3b_tests::sample::{SHOP, dump, make_database};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use rusqlite::Connection;
 
-use crate::limits::slow_queries::PAUSE;
+use crate::limits::slow_queries::{PAUSE, PAUSE_VARIABLE};
 
-/// What a command has said.
+/// A command's exit code and output.
 #[derive(Debug)]
-pub struct Said {
+pub struct CommandOutput {
     pub code: i32,
     pub out: String,
     pub errors: String,
 }
 
-/// Runs a command with this standard input.
-pub fn run(command: &mut Command, input: &str) -> Said {
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("d3bctl");
-    let mut pipe = child.stdin.take().expect("it is piped");
+/// Runs a command with the given stdin.
+pub fn run(command: &mut Command, input: &str) -> CommandOutput {
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to run d3bctl");
+    let mut pipe = child.stdin.take().expect("stream is piped");
     let input = input.to_owned();
     let writer = std::thread::spawn(move || {
-        // The command may end before it has read everything.
+        // The command may exit before reading all of its input.
         let _ = pipe.write_all(input.as_bytes());
     });
-    let output = child.wait_with_output().expect("the command ends");
-    writer.join().expect("writing does not panic");
+    let output = child.wait_with_output().expect("failed to wait for command");
+    writer.join().expect("writer thread panicked");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Said { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), errors: text(&output.stderr) }
+    CommandOutput { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), errors: text(&output.stderr) }
 }
 
-/// Runs d3bctl. It must end with this code.
+/// Runs d3bctl and asserts its exit code.
 #[track_caller]
-pub fn ctl(cluster: &Cluster, code: i32, arguments: &[&str], input: &str) -> Said {
-    let said = run(cluster.d3bctl().args(arguments), input);
-    assert_eq!(said.code, code, "{arguments:?}: {said:?}");
-    said
+pub fn ctl(cluster: &Cluster, code: i32, arguments: &[&str], input: &str) -> CommandOutput {
+    let printed = run(cluster.d3bctl().args(arguments), input);
+    assert_eq!(printed.code, code, "{arguments:?}: {printed:?}");
+    printed
 }
 
-/// The single value of a query.
+/// Runs a query that returns a single value.
 #[track_caller]
 fn value(cluster: &Cluster, sql: &str) -> String {
     ctl(cluster, 0, &["query", "-o", "csv", "--no-header", "shop", sql], "").out
@@ -57,7 +61,7 @@ pub fn one_replica() -> Cluster {
 }
 
 #[test]
-fn the_shell_knows_what_it_has_inserted() {
+fn shell_tracks_last_insert_rowid_and_changes() {
     let cluster = one_replica();
     ctl(&cluster, 0, &["create", "shop"], "");
     let script = "
@@ -75,7 +79,7 @@ fn the_shell_knows_what_it_has_inserted() {
 }
 
 #[test]
-fn piped_input_runs_until_the_first_error() {
+fn piped_input_stops_at_first_error() {
     let cluster = one_replica();
     ctl(&cluster, 0, &["create", "shop"], "");
     let again = ctl(&cluster, 6, &["create", "shop"], "");
@@ -97,7 +101,7 @@ fn piped_input_runs_until_the_first_error() {
 }
 
 #[test]
-fn a_table_is_described_with_all_that_belongs_to_it() {
+fn describes_table_with_indexes_constraints_and_triggers() {
     let cluster = one_replica();
     ctl(&cluster, 0, &["create", "shop"], "");
     let script = "
@@ -137,7 +141,7 @@ fn a_table_is_described_with_all_that_belongs_to_it() {
 }
 
 #[test]
-fn results_go_to_files_but_a_file_starts_no_program() {
+fn scripts_can_write_files_but_not_run_programs() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(x)");
     let file = |name: &str| std::fs::read_to_string(cluster.directory().join(name)).ok();
@@ -148,7 +152,10 @@ fn results_go_to_files_but_a_file_starts_no_program() {
     assert_eq!(file("a b").as_deref(), Some("| x | y |\n| --- | --- |\n| a\\|b | NULL |\n"));
     assert_eq!(file("all").as_deref(), Some("3\t-\n4\n"));
     for command in ["\\! touch ran", ".sys touch ran", ".once |touch ran", ".output '|touch ran'"] {
-        assert!(ctl(&cluster, 1, &["shell", "shop"], command).errors.contains("typed on a terminal"), "{command}");
+        assert!(
+            ctl(&cluster, 1, &["shell", "shop"], command).errors.contains("only available interactively"),
+            "{command}"
+        );
     }
     assert_eq!(file("ran"), None);
 }
@@ -171,7 +178,7 @@ fn begin_opens_a_transaction() {
 }
 
 #[test]
-fn a_dump_is_read_back_as_an_equal_database() {
+fn dump_round_trips() {
     let cluster = one_replica();
     let path = |name: &str| cluster.directory().join(name);
     let more = "CREATE TABLE \"odd name\"(\"a b\" TEXT, n REAL, b BLOB, twice AS (n * 2) STORED);
@@ -190,24 +197,24 @@ fn a_dump_is_read_back_as_an_equal_database() {
     ctl(&cluster, 0, &["upload", "shop", "shop.sqlite3"], "");
     let sql = ctl(&cluster, 0, &["dump", "shop"], "").out;
     make_database(&path("copy.sqlite3"), &sql);
-    let content = |name: &str| dump(&std::fs::read(path(name)).expect("a database"));
+    let content = |name: &str| dump(&std::fs::read(path(name)).expect("database operation failed"));
     assert_eq!(content("copy.sqlite3"), content("shop.sqlite3"));
-    let copy = Connection::open(path("copy.sqlite3")).expect("a database");
-    let text = |sql: &str| copy.query_row(sql, [], |row| row.get::<_, String>(0)).expect("a text");
+    let copy = Connection::open(path("copy.sqlite3")).expect("database operation failed");
+    let text = |sql: &str| copy.query_row(sql, [], |row| row.get::<_, String>(0)).expect("expected a string");
     assert_eq!(text("SELECT group_concat(seq) FROM sqlite_sequence"), "3");
     assert_eq!(text("SELECT text FROM notes WHERE notes MATCH 'pear'"), "a green pear");
     assert_eq!(text("PRAGMA integrity_check"), "ok");
 
-    // A dump of one table needs no other, and has all of a virtual one.
+    // A single-table dump is self-contained, including for virtual tables.
     for (table, expected) in [("pair", "2"), ("notes", "2"), ("ORDERS", "2")] {
         let sql = ctl(&cluster, 0, &["dump", "shop", table], "").out;
         make_database(&path(table), &sql);
-        let alone = Connection::open(path(table)).expect("a database");
+        let alone = Connection::open(path(table)).expect("database operation failed");
         let rows = alone.query_row(&format!("SELECT count(*) || '' FROM {table}"), [], |row| row.get::<_, String>(0));
-        assert_eq!(rows.expect("a number"), expected, "{table}");
+        assert_eq!(rows.expect("expected a number"), expected, "{table}");
     }
 
-    // The shell reads it, too.
+    // The shell can load the dump too.
     let orders = ctl(&cluster, 0, &["dump", "shop", "orders"], "").out;
     ctl(&cluster, 0, &["create", "copy"], "");
     ctl(&cluster, 0, &["shell", "copy"], &orders);
@@ -216,10 +223,10 @@ fn a_dump_is_read_back_as_an_equal_database() {
 }
 
 #[test]
-fn files_are_imported_once() {
+fn import_is_atomic_and_resumable() {
     let cluster = one_replica();
     ctl(&cluster, 0, &["create", "shop"], "");
-    let write = |name: &str, text: &str| std::fs::write(cluster.directory().join(name), text).expect("a file");
+    let write = |name: &str, text: &str| std::fs::write(cluster.directory().join(name), text).expect("file I/O failed");
     write("users.csv", "id,name,score\r\n1,\"Ann, \"\"A\"\"\",1.5\r\n2,,2\r\n");
     let shown = ctl(&cluster, 0, &["--dry-run", "import", "--create", "shop", "users", "users.csv"], "");
     assert_eq!(shown.out, "CREATE TABLE users(id INTEGER, name TEXT, score REAL);\n-- 2 rows\n");
@@ -231,14 +238,14 @@ fn files_are_imported_once() {
     let rows = "SELECT group_concat(quote(id) || quote(name) || quote(score), '|') FROM users";
     assert_eq!(value(&cluster, rows), "\"1'Ann, \"\"A\"\"'1.5|2NULL2.0|3'007'NULL\"\n");
 
-    // An error in a row changes nothing, and has its line.
+    // A bad row changes nothing and is reported with its line number.
     cluster.replica(1).run("shop", "CREATE UNIQUE INDEX one ON users(id)");
     write("more.csv", "id\n4\n\"5\"\n1\n");
     let wrong = ctl(&cluster, 1, &["import", "shop", "users", "more.csv"], "");
     assert!(wrong.errors.contains("error[constraint]: more.csv line 4: "), "{wrong:?}");
     assert_eq!(value(&cluster, "SELECT count(*) FROM users"), "3\n");
 
-    // A large file stops at a wrong row, and goes on there when the table allows the row.
+    // A large import stops at a bad row and resumes there once the table accepts it.
     let rows: String = (0..20_000).map(|n| format!("{}\n", n % 19_999)).collect();
     write("large.csv", &format!("n\n{rows}"));
     cluster.replica(1).run("shop", "CREATE TABLE large(n INTEGER)");
@@ -252,9 +259,9 @@ fn files_are_imported_once() {
     assert_eq!(value(&cluster, "SELECT count(*) FROM large"), "20000\n");
 }
 
-/// As docs/backups.md says it.
+/// Follows the procedure in the backup guide.
 #[test]
-fn deleted_rows_are_copied_back_as_they_were() {
+fn import_restores_deleted_rows_exactly() {
     let cluster = one_replica();
     for db in ["before", "shop"] {
         cluster.create_with(db, "t(id INTEGER PRIMARY KEY, x CHECK(x IS NOT 7))");
@@ -269,29 +276,29 @@ fn deleted_rows_are_copied_back_as_they_were() {
     assert_eq!(ctl(&cluster, 0, &import, &rows).out, "7 rows imported into t, 1 skipped\n");
     let all = cluster.replica(1).value("shop", "SELECT group_concat(quote(x), ' ') FROM t");
     assert_eq!(all, "X'00FF' X'' 5 '5' 2.0 9.0e+999 NULL 'new'");
-    // Other constraints still refuse a row.
+    // Other constraint violations still fail.
     ctl(&cluster, 1, &import, "{\"x\":7}");
 }
 
 #[test]
-fn a_dump_that_is_uploaded_and_a_vacuum_that_is_skipped_get_a_hint() {
+fn hints_for_uploaded_dump_and_skipped_vacuum() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(x)");
-    let said = ctl(&cluster, 1, &["upload", "new", "-"], "PRAGMA foreign_keys=OFF;");
-    assert!(said.errors.contains("d3bctl shell"), "{said:?}");
-    let said = ctl(&cluster, 0, &["query", "shop", "DELETE FROM t; VACUUM"], "");
-    assert!(said.errors.contains("VACUUM was skipped"), "{said:?}");
+    let printed = ctl(&cluster, 1, &["upload", "new", "-"], "PRAGMA foreign_keys=OFF;");
+    assert!(printed.errors.contains("d3bctl shell"), "{printed:?}");
+    let printed = ctl(&cluster, 0, &["query", "shop", "DELETE FROM t; VACUUM"], "");
+    assert!(printed.errors.contains("VACUUM was skipped"), "{printed:?}");
     assert_eq!(ctl(&cluster, 0, &["query", "shop", "VACUUM;"], "").errors, "");
 }
 
 #[test]
-fn a_file_with_statements_is_atomic() {
+fn sql_file_is_atomic() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(x)");
     let write = |name: &str, text: &str| {
         let path = cluster.directory().join(name);
-        std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-        std::fs::write(path, text).expect("a file");
+        std::fs::create_dir_all(path.parent().expect("directory I/O failed")).expect("directory I/O failed");
+        std::fs::write(path, text).expect("file I/O failed");
     };
     write("good.sql", "BEGIN;\nINSERT INTO t VALUES(1);\nINSERT INTO t VALUES(2);\nCOMMIT;\n");
     write("wrong.sql", "INSERT INTO t VALUES(3);\n\nINSERT INTO\n  tt VALUES(4);\n");
@@ -304,11 +311,11 @@ fn a_file_with_statements_is_atomic() {
 
     for text in ["7", "null", "blob:@/etc/passwd", "--yes", "-", "it's \"x\""] {
         let sql = "SELECT typeof(?1) || ' ' || ?1";
-        let said = ctl(&cluster, 0, &["query", "-o", "line", "--no-header", "--text", "shop", sql, "--", text], "");
-        assert_eq!(said.out, format!("text {text}\n"));
+        let printed = ctl(&cluster, 0, &["query", "-o", "line", "--no-header", "--text", "shop", sql, "--", text], "");
+        assert_eq!(printed.out, format!("text {text}\n"));
     }
 
-    // Migrations run once, also if several people run them at the same time.
+    // Migrations are applied once, even when run concurrently.
     write("m/1-users.sql", "CREATE TABLE users(id);\nINSERT INTO users VALUES(1);");
     write("m/2-more.sql", "INSERT INTO users VALUES(2);");
     std::thread::scope(|scope| {
@@ -329,7 +336,7 @@ fn a_file_with_statements_is_atomic() {
     assert_eq!(value(&cluster, "SELECT group_concat(id) FROM users"), "\"1,2,3\"\n");
 }
 
-/// A shell on a terminal.
+/// A shell running on a pseudoterminal.
 struct Terminal {
     shell: ChildProcess,
     keyboard: File,
@@ -341,44 +348,44 @@ impl Terminal {
         let mut master = -1;
         let mut slave = -1;
         let size = libc::winsize { ws_row: 24, ws_col: 60, ws_xpixel: 0, ws_ypixel: 0 };
-        // SAFETY: openpty writes two descriptors, which nothing else owns, and reads the size.
+        // SAFETY: openpty reads the size and returns two new descriptors that nothing else owns.
         let (keyboard, terminal) = unsafe {
             let null = std::ptr::null_mut();
             assert_eq!(libc::openpty(&raw mut master, &raw mut slave, null, std::ptr::null(), &raw const size), 0);
             (File::from_raw_fd(master), File::from_raw_fd(slave))
         };
-        let end = || Stdio::from(terminal.try_clone().expect("a descriptor"));
+        let end = || Stdio::from(terminal.try_clone().expect("failed to clone descriptor"));
         command.env("TERM", "xterm").env("XDG_STATE_HOME", home).env("NO_COLOR", "1").env("PAGER", "sed 's/^/paged /'");
         let shell = ChildProcess::spawn(command.stdin(end()).stdout(end()).stderr(end()));
         let screen = Arc::new(Mutex::new(String::new()));
-        let mut output = keyboard.try_clone().expect("a descriptor");
+        let mut output = keyboard.try_clone().expect("failed to clone descriptor");
         let text = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(read @ 1..) = output.read(&mut buffer) {
-                text.lock().expect("no panic").push_str(&String::from_utf8_lossy(&buffer[..read]));
+                text.lock().expect("a thread panicked").push_str(&String::from_utf8_lossy(&buffer[..read]));
             }
         });
         Terminal { shell, keyboard, screen }
     }
 
-    /// Waits until the screen shows a text, and forgets everything up to it.
+    /// Waits until `text` appears and discards the output up to and including it.
     #[track_caller]
     fn see(&self, text: &str) {
         wait_until(&format!("the terminal shows {text:?}"), || {
-            let mut screen = self.screen.lock().expect("no panic");
+            let mut screen = self.screen.lock().expect("a thread panicked");
             let found = screen.find(text).map(|at| at + text.len());
             found.inspect(|end| drop(screen.drain(..*end))).is_some()
         });
     }
 
     fn enter(&mut self, text: &str) {
-        self.keyboard.write_all(format!("{text}\r").as_bytes()).expect("the shell reads");
+        self.keyboard.write_all(format!("{text}\r").as_bytes()).expect("failed to write to terminal");
     }
 }
 
 #[test]
-fn an_unfinished_statement_shows_itself_and_swallows_nothing() {
+fn incomplete_statement_is_shown_and_preserves_input() {
     let cluster = one_replica();
     cluster.create_with("shop", "users(id, name)");
     let mut command = cluster.d3bctl();
@@ -394,13 +401,13 @@ fn an_unfinished_statement_shows_itself_and_swallows_nothing() {
         ("\\e", &["SELECT 50 + 2 AS n", " ...> "]),
         (";", &["52", "shop> "]),
         ("SELECT 'a", &["'...> "]),
-        ("\\q", &["within an open '", "'...> "]),
+        ("\\q", &["inside an unclosed '", "'...> "]),
         ("'", &[" ...> "]),
-        ("exit", &["exit is now a part of the unfinished statement", " ...> "]),
+        ("exit", &["exit was added to the unfinished statement", " ...> "]),
         ("\\r", &["shop> "]),
-        // Lines that are typed ahead.
+        // Type-ahead.
         ("SELECT 100\r+ 1;\rSELECT 200 + 2;", &["101", "202", "shop> "]),
-        // A pasted text ends at its first error.
+        // Pasted text stops at its first error.
         ("\x1b[200~SELECT x;\nDROP TABLE users;\x1b[201~", &["no such column", "were not run", "shop> "]),
         (&wide, &["column_40 = 40", "shop> "]),
         ("SELECT 'a' || 'b' \\g |tr a-z A-Z", &["AB", "shop> "]),
@@ -412,12 +419,12 @@ fn an_unfinished_statement_shows_itself_and_swallows_nothing() {
         terminal.enter(line);
         texts.iter().for_each(|text| terminal.see(text));
     }
-    assert!(terminal.shell.wait_for_end().success());
+    assert!(terminal.shell.wait_for_exit().success());
 }
 
 #[test]
-fn a_person_can_use_the_shell() {
-    let mut cluster = Cluster::with(ClusterOptions::default().environment(PAUSE));
+fn interactive_shell_session() {
+    let mut cluster = Cluster::with(ClusterOptions::default().environment(PAUSE_VARIABLE, PAUSE));
     cluster.create_with("shop", "users(id, name)");
     let home = cluster.directory().join("state");
     let mut command = cluster.d3bctl();
@@ -428,7 +435,7 @@ fn a_person_can_use_the_shell() {
     terminal.enter("VALUES(1, 'Ann');");
     terminal.see("1 row affected");
     terminal.see("shop> ");
-    // Tab completes a table.
+    // Tab completes a table name.
     terminal.enter("SELECT name, hex(zeroblob(99)) FROM use\t;");
     terminal.see("Ann");
     terminal.see("\u{2026}");
@@ -444,23 +451,23 @@ fn a_person_can_use_the_shell() {
     terminal.enter("SELECT 'password';");
     terminal.see("shop> ");
 
-    // Ctrl-C ends a statement, and not the shell.
+    // Ctrl-C interrupts the statement without exiting the shell.
     terminal
         .enter("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000000) SELECT max(i) FROM n;");
     wait_until("the statement is interrupted", || {
         terminal.shell.signal(libc::SIGINT);
-        terminal.screen.lock().expect("no panic").contains("interrupted")
+        terminal.screen.lock().expect("a thread panicked").contains("interrupted")
     });
     terminal.see("shop> ");
 
-    // The death of a replica is a notice.
+    // A replica failure only produces a notice.
     cluster.replica_mut(1).kill();
     terminal.enter("SELECT 'still ' || 'here';");
     terminal.see("notice: ");
     terminal.see("still here");
     terminal.see("shop> ");
     terminal.enter(".quit");
-    assert!(terminal.shell.wait_for_end().success());
-    let history = wait_for("there is a history", || std::fs::read_to_string(home.join("d3b/shell_history")).ok());
+    assert!(terminal.shell.wait_for_exit().success());
+    let history = wait_for("the history file exists", || std::fs::read_to_string(home.join("d3b/shell_history")).ok());
     assert!(history.contains("still") && !history.contains("password"), "{history}");
 }

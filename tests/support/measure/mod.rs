@@ -1,4 +1,4 @@
-//! What the benchmarks share: loads of d3b, the speed of the disk alone, the use of CPU and files, and medians.
+//! Benchmark helpers: workloads, a disk latency baseline, resource usage and summary statistics.
 
 mod gap;
 mod load;
@@ -14,10 +14,10 @@ pub use gap::{Acknowledged, Gap};
 pub use load::{prepare, settle};
 pub use probe::Probe;
 
-/// The median and the range of some samples.
+/// Median and range of a set of samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
-    /// Of an even number of samples: the mean of the middle two.
+    /// For an even number of samples, the mean of the middle two.
     pub median: f64,
     pub lowest: f64,
     pub highest: f64,
@@ -33,34 +33,33 @@ impl Spread {
     }
 }
 
-/// Whether this is a release build. Prints a warning if it is not.
+/// Whether this is a release build. Prints a warning otherwise.
 pub fn is_release(program: &str) -> bool {
     if cfg!(debug_assertions) {
-        eprintln!("{program}: this is no release build, and its figures tell nothing: cargo run --release ...");
+        eprintln!("{program}: results from a debug build are not meaningful; use cargo run --release");
     }
     !cfg!(debug_assertions)
 }
 
-/// Whether a name begins with one of the wanted beginnings, or there are none.
+/// Whether `name` starts with one of the prefixes in `only`. An empty list matches everything.
 pub fn is_wanted(only: &[String], name: &str) -> bool {
-    only.is_empty() || only.iter().any(|beginning| name.starts_with(beginning.as_str()))
+    only.is_empty() || only.iter().any(|prefix| name.starts_with(prefix.as_str()))
 }
 
 pub fn target(address: &str) -> LoadTarget {
     LoadTarget {
-        address: address.parse().expect("an address with its port"),
+        address: address.parse().expect("invalid socket address"),
         host: address.to_owned(),
         prefix: String::new(),
         tls: None,
     }
 }
 
-/// The addresses of all replicas.
 pub fn targets(cluster: &Cluster) -> Vec<LoadTarget> {
     cluster.ids().into_iter().map(|id| target(&cluster.replica(id).address().to_string())).collect()
 }
 
-/// A closed loop of clients in one thread. The clients begin at all targets in turn.
+/// A single-threaded closed-loop load whose clients are spread round-robin across the targets.
 pub fn plan(clients: usize) -> LoadPlan {
     LoadPlan {
         clients,
@@ -68,21 +67,21 @@ pub fn plan(clients: usize) -> LoadPlan {
         rate: None,
         warm_up: Duration::ZERO,
         duration: Duration::from_secs(1),
-        patience: Duration::from_secs(15),
+        timeout: Duration::from_secs(15),
         spread: true,
     }
 }
 
-/// The CPU time that some processes have used so far.
+/// Total CPU time used so far by the given processes.
 pub fn cpu_time(pids: &[u32]) -> Duration {
-    // SAFETY: the call only reads a constant of the system.
+    // SAFETY: the call only reads a system constant.
     let ticks_per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
     let ticks: u64 = pids
         .iter()
         .map(|pid| {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // The name, in parentheses, may contain any character; utime and stime are the 12th and 13th field after
-            // it.
+            // The parenthesized process name may contain any character. utime and stime are the 12th and 13th fields
+            // after it.
             let rest = stat.rsplit(')').next().unwrap_or_default();
             rest.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
         })
@@ -90,10 +89,10 @@ pub fn cpu_time(pids: &[u32]) -> Duration {
     Duration::from_secs_f64(ticks as f64 / ticks_per_second)
 }
 
-/// Raises this process's limit of open files to `count`, or to the hard limit.
+/// Raises this process's open file limit to `count`, capped at the hard limit.
 pub fn allow_files(count: u64) {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the structure outlives both calls. If the limit cannot be raised, connections fail, and that is reported.
+    // SAFETY: the struct outlives both calls. Errors are ignored here; they surface later as connection failures.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_cur.max(limit.rlim_max.min(count));
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_have_a_middle_and_two_ends() {
+    fn computes_median_and_range() {
         check(&[], 0.0, 0.0, 0.0);
         check(&[3.0], 3.0, 3.0, 3.0);
         check(&[5.0, 1.0], 3.0, 1.0, 5.0);

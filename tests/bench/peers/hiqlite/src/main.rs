@@ -1,12 +1,13 @@
-//! One node of hiqlite behind a minimal HTTP server. hiqlite is a library, and this is the program that a user of it would
-//! write. It has one route for each compared operation.
+//! A hiqlite node behind a minimal HTTP server. hiqlite is a library, so this is the kind of program its users would
+//! write, with one route per benchmarked operation.
 //!
-//! `hiqlite-peer ID HTTP DATA_DIR immediate|default RAFT1 API1 RAFT2 API2 RAFT3 API3`, all addresses as `127.0.0.1:PORT`.
+//! Usage: `hiqlite-peer ID HTTP DATA_DIR immediate|default RAFT1 API1 RAFT2 API2 RAFT3 API3`, with all addresses in the
+//! form `127.0.0.1:PORT`.
 //!
-//! * `GET /ready`: 200 when there is a leader.
+//! * `GET /ready`: returns 200 once there is a leader.
 //! * `POST /setup` with `[rows, "text"]`: creates the tables and the rows to read.
 //! * `POST /write` with `[client, number, "text"]`: inserts a row.
-//! * `POST /read` and `POST /stale` with `[id]`: the text of a row, by a consistent or a local query.
+//! * `POST /read` and `POST /stale` with `[id]`: returns a row's text using a consistent or a local query.
 
 use hiqlite::{Client, LogSync, Node, NodeConfig, Param, Row};
 use serde_json::Value;
@@ -25,7 +26,7 @@ async fn main() {
         addr_api: pair[1].clone(),
     });
     let mut config = NodeConfig {
-        node_id: id.parse().expect("an id"),
+        node_id: id.parse().expect("invalid node ID"),
         nodes: nodes.collect(),
         listen_addr_api: "127.0.0.1".into(),
         listen_addr_raft: "127.0.0.1".into(),
@@ -37,16 +38,16 @@ async fn main() {
     if sync == "immediate" {
         config.wal_sync = LogSync::Immediate;
     }
-    std::fs::create_dir_all(data_dir).expect("a directory for data");
-    let client = hiqlite::start_node(config).await.expect("the node starts");
-    let listener = TcpListener::bind(http).await.expect("a free port");
+    std::fs::create_dir_all(data_dir).expect("failed to create data directory");
+    let client = hiqlite::start_node(config).await.expect("failed to start node");
+    let listener = TcpListener::bind(http).await.expect("failed to bind");
     loop {
         let (stream, _) = listener.accept().await.expect("connections");
         tokio::spawn(serve(stream, client.clone()));
     }
 }
 
-/// Answers the requests of one connection, until it ends or sends something invalid.
+/// Serves one connection until it closes or sends an invalid request.
 async fn serve(mut stream: TcpStream, client: Client) {
     let _ = stream.set_nodelay(true);
     let mut bytes = Vec::with_capacity(4096);
@@ -64,19 +65,19 @@ async fn serve(mut stream: TcpStream, client: Client) {
             }
         }
         let body: Value = serde_json::from_slice(&bytes[head..head + length]).unwrap_or_default();
-        let (status, text) = match answer(&client, &path, &body).await {
+        let (status, text) = match handle(&client, &path, &body).await {
             Ok(text) => (200, text),
             Err(error) => (500, error.to_string()),
         };
         bytes.drain(..head + length);
-        let answer = format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{text}", text.len());
-        if stream.write_all(answer.as_bytes()).await.is_err() {
+        let response = format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{text}", text.len());
+        if stream.write_all(response.as_bytes()).await.is_err() {
             return;
         }
     }
 }
 
-/// The path in a complete head, the length of the head, and the length of the body.
+/// Parses a complete request head into its path, head length and body length.
 fn parse(bytes: &[u8]) -> Option<(String, usize, usize)> {
     let mut headers = [httparse::EMPTY_HEADER; 16];
     let mut request = httparse::Request::new(&mut headers);
@@ -87,7 +88,7 @@ fn parse(bytes: &[u8]) -> Option<(String, usize, usize)> {
     Some((path, head, length.unwrap_or(0)))
 }
 
-async fn answer(client: &Client, path: &str, body: &Value) -> Result<String, hiqlite::Error> {
+async fn handle(client: &Client, path: &str, body: &Value) -> Result<String, hiqlite::Error> {
     let number = |at: usize| body[at].as_i64().unwrap_or_default();
     let text = |at: usize| body[at].as_str().unwrap_or_default().to_owned();
     const SELECT: &str = "SELECT id, text FROM things WHERE id = $1";
