@@ -1,4 +1,4 @@
-//! Watches the disks of all replicas of the consensus core, and knows what no single replica knows: what is chosen.
+//! An omniscient observer of all replicas' disks that determines which values are chosen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,23 +10,23 @@ use d3b_paxos::types::{Ballot, Change, Configuration, Entry, Epoch, Payload, Rec
 use crate::consensus::MemoryLog;
 use crate::durability;
 
-/// An error names the broken rule, or says why the test cannot go on.
+/// The error describes the violated invariant or why the test cannot continue.
 pub type Checked<T = ()> = Result<T, String>;
 
-/// An error with this text, unless the condition holds.
-pub fn demand(holds: bool, violation: impl FnOnce() -> String) -> Checked {
+/// Returns the `violation` message as an error unless `holds` is true.
+pub fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(violation()) }
 }
 
 #[derive(Debug, Clone, Hash)]
 pub struct LogOracle {
-    /// The founding configuration in slot 0, and every later one in the slot that chose it.
+    /// Configurations by the slot they were chosen in. The founding configuration is in slot 0.
     configurations: BTreeMap<Slot, Configuration>,
     promised: BTreeMap<ReplicaId, Ballot>,
-    /// The value of each slot at each ballot, and the replicas that have it on disk.
+    /// The value accepted for each slot and ballot, and the replicas that have persisted it.
     accepted: BTreeMap<(Slot, Ballot), (Entry, BTreeSet<ReplicaId>)>,
     chosen: BTreeMap<Slot, Entry>,
-    /// The epoch of the configuration that a ballot belongs to, as far as the test tells.
+    /// The configuration epoch of each ballot, where the test has reported it.
     epochs: BTreeMap<Ballot, Epoch>,
 }
 
@@ -45,39 +45,38 @@ impl LogOracle {
         &self.chosen
     }
 
-    /// Every chosen configuration, in order. The founding one comes first.
+    /// All chosen configurations in order, starting with the founding one.
     pub fn configurations(&self) -> impl DoubleEndedIterator<Item = &Configuration> {
         self.configurations.values()
     }
 
     pub fn last_configuration(&self) -> &Configuration {
-        self.configurations().next_back().expect("the founding configuration stays")
+        self.configurations().next_back().expect("founding configuration is never removed")
     }
 
-    /// Notes the execution version with which the cluster has formed itself.
+    /// Records the execution version the cluster was bootstrapped with.
     pub fn forms(&mut self, configuration: &Configuration) {
         if let Some(founding) = self.configurations.get_mut(&configuration.slot).filter(|it| it.slot == Slot::ZERO) {
             founding.execution = configuration.execution;
         }
     }
 
-    /// Checks a configuration that a replica adopts.
+    /// Checks that a configuration adopted by a replica was chosen.
     pub fn adopts(&self, replica: ReplicaId, configuration: &Configuration) -> Checked {
         let chosen = self.configurations.get(&configuration.slot);
         let is_right = configuration.slot == Slot::ZERO || chosen == Some(configuration);
-        demand(is_right, || format!("{replica} adopts a configuration that was not chosen: {configuration:?}"))
+        ensure(is_right, || format!("{replica} adopted a configuration that was not chosen: {configuration:?}"))
     }
 
-    /// Takes note of what a replica has made durable. Returns the ballot of the value that is chosen by it, if there is
-    /// one.
+    /// Records a batch that a replica has persisted. If this causes a value to be chosen, returns its ballot.
     pub fn written(&mut self, replica: ReplicaId, batch: &PersistBatch) -> Checked<Option<Ballot>> {
         if let Some(configuration) = &batch.configuration {
             self.adopts(replica, configuration)?;
         }
         if let Some(promised) = batch.promised {
             let before = self.promised.insert(replica, promised).unwrap_or(Ballot::ZERO);
-            demand(promised >= before, || {
-                format!("the durable promise of {replica} fell from {before} to {promised}")
+            ensure(promised >= before, || {
+                format!("durable promise of {replica} decreased from {before} to {promised}")
             })?;
         }
         let mut chosen = None;
@@ -89,56 +88,56 @@ impl LogOracle {
         Ok(chosen)
     }
 
-    /// Notes an accepted record. Returns whether its value is chosen by that.
+    /// Records an acceptance. Returns whether it causes the value to be chosen.
     fn accepted(&mut self, replica: ReplicaId, record: &Record) -> Checked<bool> {
         let Record { slot, ballot, entry } = record;
         let (value, acceptors) =
             self.accepted.entry((*slot, *ballot)).or_insert_with(|| (entry.clone(), BTreeSet::new()));
-        demand(value == entry, || format!("ballot {ballot} has two values for slot {slot}"))?;
+        ensure(value == entry, || format!("ballot {ballot} has two values for slot {slot}"))?;
         acceptors.insert(replica);
         if !self.has_quorum(*slot, *ballot) {
             return Ok(false);
         }
         if let Some(chosen) = self.chosen.get(slot) {
-            demand(chosen == entry, || format!("two values are chosen in slot {slot}"))?;
+            ensure(chosen == entry, || format!("two values were chosen for slot {slot}"))?;
             return Ok(false);
         }
         let governing = self.governing(*slot);
-        // A new leader may propose again what an earlier one had left. Such a configuration is out of date, and no replica
+        // A new leader may re-propose a configuration left over from an earlier leader. It is outdated, and no replica
         // may adopt it.
         if let Payload::Configuration(configuration) = &entry.payload
             && configuration.epoch > governing.epoch
         {
             let next = Configuration { slot: *slot, ..(**configuration).clone() };
-            demand(is_step(governing, &next), || {
-                format!("slot {slot} changes the configuration at once from {governing:?} to {next:?}")
+            ensure(is_step(governing, &next), || {
+                format!("slot {slot} changes the configuration in more than one step, from {governing:?} to {next:?}")
             })?;
             let later = self.chosen.range(slot..).next();
-            demand(later.is_none(), || format!("a slot after {slot} was chosen before the configuration in {slot}"))?;
+            ensure(later.is_none(), || format!("a slot after {slot} was chosen before the configuration in {slot}"))?;
             self.configurations.insert(*slot, next);
         }
         self.chosen.insert(*slot, entry.clone());
         Ok(true)
     }
 
-    /// The newest configuration below a slot governs it.
+    /// Returns the configuration in effect for `slot`: the latest one chosen below it.
     fn governing(&self, slot: Slot) -> &Configuration {
         self.configurations.range(..slot).next_back().expect("slot 0 holds no record").1
     }
 
-    /// Whether a quorum has accepted a slot at a ballot. A ballot of an earlier configuration cannot choose anything.
+    /// Whether a quorum has accepted `slot` at `ballot`. Ballots from an earlier configuration cannot choose a value.
     fn has_quorum(&self, slot: Slot, ballot: Ballot) -> bool {
         let (governing, (_, acceptors)) = (self.governing(slot), &self.accepted[&(slot, ballot)]);
         self.epoch_of(ballot).is_none_or(|epoch| epoch >= governing.epoch)
             && acceptors.iter().filter(|id| governing.votes(**id)).count() >= governing.majority()
     }
 
-    /// Every value that was accepted from a slot on, by slot and ballot.
+    /// All values accepted at or after `slot`, ordered by slot and ballot.
     pub fn accepted_from(&self, slot: Slot) -> impl Iterator<Item = (Slot, Ballot, &Entry)> {
         self.accepted.range((slot, Ballot::ZERO)..).map(|((slot, ballot), (entry, _))| (*slot, *ballot, entry))
     }
 
-    /// How many commands are chosen.
+    /// Number of chosen commands.
     pub fn commands(&self) -> usize {
         self.chosen.values().filter(|entry| matches!(entry.payload, Payload::Command(_))).count()
     }
@@ -147,43 +146,42 @@ impl LogOracle {
         self.epochs.get(&ballot).copied()
     }
 
-    /// Notes the configuration in which a replica campaigns with a ballot.
+    /// Records the configuration epoch in which a ballot is used for an election.
     pub fn campaigns(&mut self, ballot: Ballot, epoch: Epoch) -> Checked {
-        demand(*self.epochs.entry(ballot).or_insert(epoch) == epoch, || {
+        ensure(*self.epochs.entry(ballot).or_insert(epoch) == epoch, || {
             format!("ballot {ballot} belongs to two configurations")
         })
     }
 
-    /// Checks that the chosen value of a slot stays at all later ballots, and that its log time fits its neighbours.
+    /// Checks that all higher ballots keep the slot's chosen value, and that its log time is ordered with its
+    /// neighbours'.
     pub fn check_slot(&self, slot: Slot) -> Checked {
         let Some(chosen) = self.chosen.get(&slot) else { return Ok(()) };
         let ballots = self.accepted_from(slot).take_while(|(at, ..)| *at == slot);
         for (_, ballot, entry) in ballots.skip_while(|(_, ballot, _)| !self.has_quorum(slot, *ballot)) {
-            demand(entry == chosen, || {
-                format!("ballot {ballot} has another value than the chosen one in slot {slot}")
-            })?;
+            ensure(entry == chosen, || format!("ballot {ballot} differs from the chosen value in slot {slot}"))?;
         }
         check_rising(self.chosen.range(slot.previous()..=slot.next()))
     }
 
-    /// Forgets the promise of a replica that has lost its disk.
+    /// Discards the promise of a replica that lost its disk.
     pub fn wiped(&mut self, replica: ReplicaId) {
         self.promised.remove(&replica);
     }
 
-    /// Checks a record that a replica applies.
+    /// Checks that a record applied by a replica was chosen.
     pub fn applies(&self, replica: ReplicaId, record: &Record) -> Checked {
         let is_chosen = self.chosen.get(&record.slot) == Some(&record.entry);
-        demand(is_chosen, || format!("{replica} applies in slot {} what is not chosen", record.slot))
+        ensure(is_chosen, || format!("{replica} applied an unchosen value in slot {}", record.slot))
     }
 
-    /// Checks that a message claims no more than the sender's disk holds.
+    /// Checks that a message claims only state that is durable on the sender's disk.
     pub fn sends(&self, envelope: &Envelope, log: &MemoryLog, applied: Slot) -> Checked {
         durability::check(&envelope.message, log, applied, |slot| self.chosen.get(&slot))
-            .map_err(|error| format!("a message of {}: {error}", envelope.from))
+            .map_err(|error| format!("message from {}: {error}", envelope.from))
     }
 
-    /// Checks that log time rises from each chosen slot to the next.
+    /// Checks that log time strictly increases across chosen slots.
     pub fn check_log_time(&self) -> Checked {
         check_rising(self.chosen.iter())
     }
@@ -194,12 +192,12 @@ fn check_rising<'a>(chosen: impl Iterator<Item = (&'a Slot, &'a Entry)> + Clone)
         let time = entry.stamp.time_ms;
         let later = later.stamp.time_ms;
         let rises = *next != slot.next() || later > time;
-        demand(rises, || format!("slot {next} is dated {later}, and slot {slot} before it {time}"))?;
+        ensure(rises, || format!("log time {later} of slot {next} does not exceed that of slot {slot} ({time})"))?;
     }
     Ok(())
 }
 
-/// Whether two configurations differ by one change. Then any two of their majorities have a member in common.
+/// Whether two configurations differ by a single change, which guarantees that their majorities intersect.
 fn is_step(before: &Configuration, after: &Configuration) -> bool {
     let members = &before.members;
     let added = after.members.iter().filter(|(id, _)| !members.contains_key(id)).map(|(id, member)| Change::Add {
@@ -213,7 +211,7 @@ fn is_step(before: &Configuration, after: &Configuration) -> bool {
     let promoted = promoted.map(|(id, _)| Change::Promote { id: *id });
     let risen = (before.execution != after.execution).then_some(Change::Execution { version: after.execution });
     let voided = after.voided.slots().filter(|slot| !before.voided.contains(*slot)).map(|slot| Change::Void { slot });
-    let d3b_paxos::types::CountingRelease { release, source, exact, .. } = after.sqlite;
+    let d3b_paxos::types::ActiveSqlite { release, source, exact, .. } = after.sqlite;
     let updated = (before.sqlite != after.sqlite).then_some(Change::Sqlite { release, source, exact });
     let changes: Vec<Change> = added.chain(removed).chain(promoted).chain(risen).chain(updated).chain(voided).collect();
     let follows = |change: &Change| {

@@ -1,5 +1,4 @@
-//! The state of a replica whose consensus core runs. It is dropped as a whole when the replica is quarantined or leaves
-//! the cluster.
+//! The state of a replica whose consensus core is running. It is dropped when the replica is quarantined or evicted.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,41 +9,42 @@ use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Now, PersistId, ProposalId, Ticks};
 use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
-use crate::apply::batching::Gathering;
+use crate::apply::batching::Batching;
 use crate::peers::leadership::Leadership;
 use crate::requests::offers::Offers;
 use crate::requests::reads::Reads;
 use crate::requests::turns::{TurnRequests, Turns};
 use crate::requests::writes::{Source, Writes};
-use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Start};
+use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, SqliteUpgrade, Start};
 
-/// The consensus core, and the requests that are under way.
+/// The consensus core and all in-flight requests.
 pub(crate) struct Active<S> {
     pub(crate) core: Replica<S>,
-    /// Why this replica is no member any more; set when it adopts a configuration without itself. Its core keeps
-    /// running, to tell other replicas of that configuration.
+    /// The reason that this replica was removed, set when it adopts a configuration that excludes it. The core keeps
+    /// running so that it can inform other replicas of that configuration.
     pub(crate) removed: Option<String>,
     pub(crate) leadership: Leadership,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
     pub(crate) offers: Offers,
-    /// The turns that this replica gives while it leads.
+    /// The write locks that this replica grants while it is the leader.
     pub(crate) turns: Turns,
     pub(crate) turn_requests: TurnRequests,
-    /// Proposals that the core has not answered yet, and where each came from.
+    /// Proposals awaiting a reply from the core, with their origins.
     pub(crate) proposals: BTreeMap<ProposalId, Source>,
     last_proposal: u64,
-    /// Messages that must wait until a batch of the log is durable.
+    /// Messages that must not be sent until their log batch is durable.
     pub(crate) dependent: BTreeMap<PersistId, Vec<Envelope>>,
-    /// When the log began the write that is under way; `None` while there is none.
+    /// When the current log write started, or `None` if the log is idle.
     pub(crate) writing_since: Option<Ticks>,
-    /// Chosen entries that the engine has not been given yet.
+    /// Chosen entries that have not been dispatched to the engine yet.
     pub(crate) to_apply: Option<RangeInclusive<Slot>>,
-    pub(crate) gathering: Gathering,
-    /// The end of the last range that the engine has taken. It gets the next one when this equals `handed`.
-    pub(crate) taken: Slot,
-    /// The last slot that the engine was given, or that was applied before this process started.
-    pub(crate) handed: Slot,
+    pub(crate) batching: Batching,
+    /// The end of the last range that the engine has consumed. The next range is dispatched once this equals
+    /// `dispatched`.
+    pub(crate) consumed: Slot,
+    /// The last slot that was dispatched to the engine, or applied before this process started.
+    pub(crate) dispatched: Slot,
 }
 
 /// The part of [`Local`](crate::Local) that the methods of [`Active`] can access.
@@ -54,7 +54,7 @@ pub(crate) struct Context<'a, D> {
     pub(crate) applied: Slot,
     pub(crate) failed: &'a [FailedEntry],
     pub(crate) disks: &'a Disks,
-    pub(crate) releases: &'a Releases,
+    pub(crate) upgrade: &'a SqliteUpgrade,
     pub(crate) peers: &'a mut Peers,
     pub(crate) effects: &'a mut Vec<Effect<D>>,
 }
@@ -85,9 +85,9 @@ impl<S: Storage> Active<S> {
             dependent: BTreeMap::new(),
             writing_since: None,
             to_apply: None,
-            gathering: Gathering::default(),
-            taken: applied,
-            handed: applied,
+            batching: Batching::default(),
+            consumed: applied,
+            dispatched: applied,
         }
     }
 
@@ -96,7 +96,7 @@ impl<S: Storage> Active<S> {
         ProposalId(self.last_proposal)
     }
 
-    /// Turns what the core wants done into effects. Returns its replies.
+    /// Converts the core's output into effects, and returns the core's replies.
     pub(crate) fn handle_ready<D>(&mut self, ctx: &mut Context<'_, D>, ready: Ready) -> Vec<Reply> {
         let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
         for envelope in send_now {
@@ -113,7 +113,7 @@ impl<S: Storage> Active<S> {
         }
         if let Some(range) = apply {
             let start = self.to_apply.as_ref().map_or(*range.start(), |waiting| {
-                debug_assert_eq!(waiting.end().next(), *range.start(), "entries are applied without gaps");
+                debug_assert_eq!(waiting.end().next(), *range.start(), "ranges to apply must be contiguous");
                 *waiting.start()
             });
             self.to_apply = Some(start..=*range.end());
@@ -140,8 +140,7 @@ impl<S: Storage> Active<S> {
         Ok(self.core.configuration().epoch != epoch)
     }
 
-    /// Follows the core's view of the leader. When the leader changes, writes that the last one was given are handed
-    /// over again.
+    /// Syncs with the core's view of the leader. After a leader change, pending writes are resent.
     pub(crate) fn update_leadership<D>(&mut self, ctx: &mut Context<'_, D>) {
         if self.leadership.update(&self.core, ctx.me(), ctx.now.ticks) {
             self.writes.leader_changed();
@@ -149,7 +148,7 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// Passes a message to the core, unless its sender claims to be another replica.
+    /// Passes a message to the core, unless its sender field does not match the connection.
     pub(crate) fn handle_paxos<D>(
         &mut self,
         ctx: &mut Context<'_, D>,
@@ -157,17 +156,17 @@ impl<S: Storage> Active<S> {
         envelope: Envelope,
     ) -> Result<(), StorageError> {
         let dropped = self.core.dropped();
-        let speaks_for_itself = envelope.from == from;
-        if speaks_for_itself {
-            // The core forgets this when it stops leading.
+        let sender_matches = envelope.from == from;
+        if sender_matches {
+            // Tracked here because the core discards it when it steps down.
             if let Message::Accepted { applied, .. } = envelope.message {
-                ctx.peers.note_held(from, applied);
+                ctx.peers.record_held(from, applied);
             }
             self.core.step(ctx.now, Input::Message(envelope))?;
         }
-        let makes_sense = speaks_for_itself && self.core.dropped() == dropped;
-        if !makes_sense && ctx.peers.may_complain(from, ctx.now.ticks) {
-            tracing::warn!(peer = %from, "dropped a consensus message that makes no sense");
+        let is_valid = sender_matches && self.core.dropped() == dropped;
+        if !is_valid && ctx.peers.should_warn(from, ctx.now.ticks) {
+            tracing::warn!(peer = %from, "dropped an invalid consensus message");
         }
         Ok(())
     }

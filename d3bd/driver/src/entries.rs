@@ -1,11 +1,11 @@
-//! Translates records of the log for the engine and for the blob store.
+//! Converts log records for the engine and the blob store.
 
 use d3b::command;
 use d3b::entry::ChosenEntry;
 use d3b::{BlobReference, Operation};
 use d3b_paxos::types::{Payload, Record};
 
-/// The record as the engine takes it. If it is `voided`, the engine refuses it instead of executing it.
+/// Converts a record into the engine's input. The engine rejects a `voided` entry instead of executing it.
 #[must_use]
 pub fn chosen_entry(record: &Record, voided: bool) -> ChosenEntry<'_> {
     let stamp = record.entry.stamp;
@@ -24,16 +24,16 @@ pub fn chosen_entry(record: &Record, voided: bool) -> ChosenEntry<'_> {
     }
 }
 
-/// When a blob must be on a replica's disk.
+/// When a blob must be available locally.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needed {
-    /// Before the entry that names it can be applied.
+    /// Before the entry that references it can be applied.
     ToApply,
     /// When a client reads it.
     Later,
 }
 
-/// The operation of a record if it may name a file, or leave one without a reference.
+/// Decodes a record's operation if it may add or remove a file reference.
 #[must_use]
 pub fn operation_on_files(record: &Record) -> Option<Operation> {
     match &record.entry.payload {
@@ -44,13 +44,13 @@ pub fn operation_on_files(record: &Record) -> Option<Operation> {
     }
 }
 
-/// The blob that a record's operation names, see [`blob_named_by`].
+/// Returns the blob that a record references. See [`blob_named_by`].
 #[must_use]
 pub fn blob_of(record: &Record) -> Option<(Needed, BlobReference)> {
     blob_named_by(&operation_on_files(record)?)
 }
 
-/// The blob that an operation names. Replicas keep its bytes as long as they may still apply the operation.
+/// Returns the blob that an operation references. Replicas retain it for as long as they may still apply the operation.
 #[must_use]
 pub fn blob_named_by(operation: &Operation) -> Option<(Needed, BlobReference)> {
     let needed = if operation.needs_blob_to_apply() { Needed::ToApply } else { Needed::Later };

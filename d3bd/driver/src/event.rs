@@ -1,5 +1,5 @@
-//! The driver's inputs (events) and outputs (effects). They are plain values, so that the daemon and the simulator can
-//! both carry them out.
+//! The driver's inputs (events) and outputs (effects). They are plain data, so the daemon and the simulator can both
+//! execute them.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -12,122 +12,122 @@ use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Ticks};
 use serde::{Deserialize, Serialize};
 
-use crate::health::disk_space::DiskRoom;
+use crate::health::disk_space::DiskReport;
 use crate::message::{MemberFailure, MemberRequest, PeerMessage, Turn};
 
-/// An input of the driver. `D` proves that a batch of the log is durable.
+/// An input to the driver. `D` is the proof that a log batch is durable.
 #[derive(Debug)]
 pub enum Event<D> {
     /// A message from a peer.
     Peer { from: ReplicaId, message: PeerMessage },
-    /// A connection to a peer ended or was refused: the peer's process may be dead.
+    /// A connection to a peer was closed or refused, so the peer may have crashed.
     ConnectionReset(ReplicaId),
-    /// An attempt to open the connection for messages to a peer has ended.
+    /// An outgoing connection attempt has completed.
     Dialed {
         peer: ReplicaId,
         address: String,
-        /// Why it failed; `None` if it succeeded.
+        /// The error, or `None` on success.
         failure: Option<String>,
     },
-    /// The log has written a batch.
+    /// A log batch is durable.
     Durable(D),
-    /// The log has written the configuration that formed the cluster.
+    /// The initial configuration is durable.
     ConfigurationPersisted(Configuration),
-    /// The log has written the ids of the starts of replicas, by which members recognise an old copy of a disk.
+    /// The start IDs used for disk rollback detection are durable.
     StartsPersisted(Box<Starts>),
     /// The engine has applied entries.
     Applied(ApplyReport),
-    /// The entry at a slot cannot be applied, because no member gives the file that it needs.
+    /// The entry in this slot cannot be applied, because no member can provide the file that it needs.
     FileUnavailable(Slot),
-    /// A blob that a peer offered is on this replica's disk now, or could not be fetched.
+    /// A blob offered by a peer is now stored locally, or could not be fetched.
     BlobFetched { from: ReplicaId, reference: BlobReference, result: Result<(), String> },
-    /// A blob that a peer offers is being fetched already.
-    BlobUnderWay { from: ReplicaId, reference: BlobReference },
-    /// A client wants to write.
+    /// A blob offered by a peer is already being fetched.
+    BlobFetching { from: ReplicaId, reference: BlobReference },
+    /// A client write.
     Write(WriteRequest),
-    /// A client wants a linearizable read.
+    /// A linearizable client read.
     Read(ReadRequest),
-    /// A client reads without a read index, or follows changes. Once in half of [`CLIENTS_STAY`](crate::CLIENTS_STAY) is enough.
+    /// A client is doing stale reads or following a change feed. It is enough to report this once per half
+    /// [`CLIENT_ACTIVITY_WINDOW`](crate::CLIENTS_STAY).
     LocalRead,
-    /// A transaction wants to write without conflicts. Answered by [`Effect::TurnDone`].
+    /// A transaction requests the write lock. Completed by [`Effect::TurnDone`].
     Turn(TurnRequest),
-    /// A transaction has ended that asked for a turn, or needs it no more.
+    /// A transaction that requested the write lock has ended, or no longer needs it.
     TurnEnd {
         turn: Turn,
-        /// Whether its client has committed it.
+        /// Whether the client committed the transaction.
         committed: bool,
     },
-    /// The replica is about to stop: if it leads, it hands the leadership over.
-    HandOver,
-    /// An operator wants to change the members or the leader. Answered by [`Effect::MemberRequestDone`].
+    /// The replica is shutting down, and should transfer leadership if it is the leader.
+    TransferLeadership,
+    /// An operator requests a membership change or leadership transfer. Completed by [`Effect::MemberRequestDone`].
     MemberRequest {
         ticket: Ticket,
         request: MemberRequest,
-        /// When the operator's request times out.
+        /// When the request times out.
         deadline: Ticks,
     },
-    /// How many files this replica should hold and does not have yet; `None` while that is not known.
+    /// The number of files that this replica still has to fetch, or `None` if unknown.
     MissingFiles(Option<u64>),
-    /// How much room the disk of this replica has.
-    Disk(DiskRoom),
-    /// A snapshot for a peer has been taken, or could not be. Holds its slot and its manifest, which is the blob that
-    /// lists its files.
+    /// A new measurement of local free disk space.
+    Disk(DiskReport),
+    /// The result of taking a snapshot for a peer: its slot and its manifest, the blob that lists its files.
     SnapshotTaken { to: ReplicaId, result: Result<(Slot, BlobReference), String> },
-    /// More bytes of a snapshot have been fetched.
+    /// Progress of a snapshot download.
     SnapshotProgress {
         manifest: Digest,
         /// Bytes fetched so far.
         here: u64,
-        /// Bytes of the whole snapshot.
+        /// The total snapshot size, in bytes.
         of: u64,
     },
-    /// A snapshot has been fetched and can be installed, or could not be fetched. Holds its slot.
+    /// The result of a snapshot download: the slot of the snapshot, which is ready to install.
     SnapshotStaged { manifest: Digest, result: Result<Slot, String> },
-    /// An operator wants this replica to be rebuilt from a peer.
+    /// An operator requests that this replica be rebuilt from a peer.
     Rebuild {
-        /// Rebuild it even if it is not quarantined.
+        /// Rebuild even if the replica is not quarantined.
         force: bool,
     },
-    /// The scrubber has read a whole database.
+    /// The scrubber has finished reading a database.
     ContentRead {
         database: DatabaseId,
-        /// The last slot that had changed the database.
+        /// The last slot that modified the database.
         slot: Slot,
-        /// The database's chain after that slot. A database that was not written since the process started has no other
-        /// source for it.
+        /// The database's hash chain as of that slot. This is the only source for a database that has not been written
+        /// since the process started.
         chain: [u8; 16],
-        /// A digest of the whole content.
+        /// A digest of the database's contents.
         digest: [u8; 16],
     },
-    /// The scrubber cannot read a database, or finds the structure of its file broken.
-    DatabaseBroken {
+    /// The scrubber cannot read a database, or found its file structure corrupt.
+    DatabaseCorrupt {
         database: DatabaseId,
-        /// The last slot that had changed the database; zero if that cannot be read either.
+        /// The last slot that modified the database, or zero if that is unreadable too.
         slot: Slot,
-        problem: String,
+        reason: String,
     },
-    /// The engine serves all databases but these, because they are corrupt or keep failing.
+    /// The complete set of databases that are out of service because they are corrupt or keep failing.
     Corrupt(BTreeSet<DatabaseId>),
-    /// The engine repeatedly fails to apply these entries, and no others.
+    /// The complete list of entries that the engine repeatedly fails to apply.
     FailedEntries(Vec<FailedEntry>),
-    /// The engine has applied the change of accounts or tokens at this slot.
+    /// The engine has applied an account or token change in this slot.
     AccountsChanged(Slot),
-    /// A copy of a peer has taken the place of a damaged database, or could not. Holds the last slot that had changed the copy,
-    /// and the chain after it.
+    /// The result of replacing a corrupt database with a peer's copy: the last slot that modified the copy, and its
+    /// hash chain as of that slot.
     DatabaseRepaired { database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure> },
-    /// The answer to [`Effect::ReadChains`]; `None` if the files cannot be listed.
+    /// The result of [`Effect::ReadChains`]. `found` is `None` if the database files cannot be listed.
     ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, FingerprintRead)>> },
-    /// The log has become too large or too old. It may drop the records below this slot, which are all durably applied.
-    CutDue(Slot),
+    /// The log has exceeded its size or age limit. Records below this slot are durably applied and may be compacted.
+    CompactionDue(Slot),
 }
 
 #[derive(Debug)]
 pub struct WriteRequest {
     pub ticket: Ticket,
-    /// The encoded command, as every replica stores it. If it is empty, nothing is proposed: the request is done when a
-    /// majority holds the blob.
+    /// The encoded command to replicate. If it is empty, nothing is proposed, and the request completes once a majority
+    /// has stored the blob.
     pub command: Bytes,
-    /// The blob that a majority must hold before the command is proposed.
+    /// A blob that a majority must store before the command is proposed.
     pub blob: Option<BlobReference>,
     /// When the request times out.
     pub deadline: Ticks,
@@ -144,27 +144,28 @@ pub struct ReadRequest {
 pub struct TurnRequest {
     pub ticket: Ticket,
     pub turn: Turn,
-    /// When the transaction goes on without its turn.
+    /// When the transaction stops waiting and proceeds without the lock.
     pub deadline: Ticks,
 }
 
-/// What the engine did with a range of entries.
+/// The engine's progress on a range of entries.
 #[derive(Debug)]
 pub struct ApplyReport {
     /// Every entry up to this slot is applied, or deferred until a read or a checkpoint needs it.
     pub applied: Slot,
-    /// The fingerprints of all entries up to this slot are in this report or an earlier one. It may lag.
+    /// Fingerprints for all entries up to this slot are in this report or an earlier one. May lag behind `applied`.
     pub executed: Slot,
-    /// Outcomes of the commands that this process took from its clients.
+    /// Outcomes of commands that this process received from its own clients.
     pub own: Vec<OwnOutcome>,
-    /// The fingerprint of a database after each entry that concerned it, in order of slots.
+    /// The database's fingerprint after each entry that affected it, in slot order.
     pub fingerprints: Vec<(DatabaseId, Slot, [u8; 16])>,
-    /// Whether the engine has taken the whole range of [`Effect::Apply`]. Results may follow in later reports.
+    /// Whether the engine has consumed the whole range of the [`Effect::Apply`]. Results may still follow in later
+    /// reports.
     pub finished: bool,
 }
 
 impl ApplyReport {
-    /// The report for the driver of one process. It leaves out the outcomes of commands that other processes took.
+    /// Builds the report for `process`, omitting the outcomes of commands that originated elsewhere.
     #[must_use]
     pub fn new(process: Process, applied: Slot, entries: Vec<Applied>, finished: bool) -> ApplyReport {
         let mut report =
@@ -173,9 +174,9 @@ impl ApplyReport {
             if let (Some(database), Some(fingerprint)) = (entry.database, entry.fingerprint) {
                 report.fingerprints.push((database, entry.slot, fingerprint));
             }
-            let ours =
+            let is_local =
                 |origin: &d3b::Origin| origin.replica == process.replica && origin.incarnation == process.incarnation;
-            if let (Some(origin), Some(outcome)) = (entry.origin.filter(ours), entry.outcome) {
+            if let (Some(origin), Some(outcome)) = (entry.origin.filter(is_local), entry.outcome) {
                 report.own.push(OwnOutcome { ticket: origin.ticket, slot: entry.executed_at, outcome });
             }
         }
@@ -183,193 +184,197 @@ impl ApplyReport {
     }
 }
 
-/// Identifies one process of a replica. Commands carry it, so that an outcome finds the client that waits for it.
+/// Identifies one process of a replica. Commands carry it so that each outcome can be routed to the waiting client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     pub replica: ReplicaId,
-    /// Random; every process has another one.
+    /// A random value, unique to each process.
     pub incarnation: u64,
 }
 
-/// The outcome of a command that this process took from a client.
+/// The outcome of a command that this process received from a client.
 #[derive(Debug)]
 pub struct OwnOutcome {
     pub ticket: Ticket,
-    /// The slot at which the command was executed. A command that was proposed twice is executed once.
+    /// The slot in which the command was executed. A command that is proposed twice is executed only once.
     pub slot: Slot,
     pub outcome: Outcome,
 }
 
-/// An output of the driver: something to do. The owner carries effects out in the order in which they are emitted.
+/// An action requested by the driver. The caller must execute effects in the order in which they are returned.
 #[derive(Debug)]
 pub enum Effect<D> {
-    /// Write a batch to the log; answered by [`Event::Durable`].
+    /// Write a batch to the log. Completed by [`Event::Durable`].
     Persist(PersistBatch),
-    /// Write the configuration that forms the cluster; answered by [`Event::ConfigurationPersisted`].
+    /// Persist the initial configuration. Completed by [`Event::ConfigurationPersisted`].
     PersistConfiguration(Configuration),
-    /// Write the known starts of replicas; answered by [`Event::StartsPersisted`].
+    /// Persist the known start IDs. Completed by [`Event::StartsPersisted`].
     PersistStarts(Box<Starts>),
-    /// Send a message. It may be lost.
+    /// Send a message. Delivery is best-effort.
     Send { to: ReplicaId, message: PeerMessage },
-    /// Send messages that depend on a batch of the log, which is durable now.
+    /// Send messages that were waiting for a log batch, which is now durable.
     SendDependent { proof: D, messages: Vec<(ReplicaId, PeerMessage)> },
-    /// Apply entries. Answered by [`Event::Applied`].
+    /// Apply entries. Completed by [`Event::Applied`].
     Apply {
-        /// Slots of the entries, which are all chosen and on this replica's disk.
+        /// The slots to apply. All of them are chosen and locally durable.
         range: RangeInclusive<Slot>,
-        /// Slots of the range whose entries are voided: the engine refuses them instead of executing them.
+        /// The voided slots in the range, which the engine rejects instead of executing.
         voided: Vec<Slot>,
     },
-    /// Reject an entry of [`Event::FailedEntries`] instead of executing it: the cluster has voided it.
+    /// Reject an entry from [`Event::FailedEntries`] instead of executing it, because the cluster has voided it.
     Void(FailedEntry),
-    /// Fetch a blob from the peer that offered it. Answered by [`Event::BlobFetched`], and by [`Event::BlobUnderWay`]
-    /// if it is being fetched already.
+    /// Fetch a blob from the peer that offered it. Completed by [`Event::BlobFetched`], or by [`Event::BlobFetching`]
+    /// if it is already being fetched.
     FetchBlob { from: ReplicaId, reference: BlobReference },
-    /// Write to disk that this replica is quarantined, and why: after a restart it must not vote either.
+    /// Persist the quarantine and its reason, so that the replica does not vote after a restart either.
     PersistQuarantine(String),
-    /// Write the mark to disk, durably, before any later effect.
-    PersistReleaseMark(ReleaseMark),
-    /// Read the chains of some databases from their files, or of all. Answered by [`Event::ChainsRead`].
+    /// Persist the marker. It must be durable before any later effect is executed.
+    PersistUpgradeMarker(UpgradeMarker),
+    /// Read the hash chains of the given databases from disk, or of all databases if `None`. Completed by
+    /// [`Event::ChainsRead`].
     ReadChains { asker: ReplicaId, databases: Option<Vec<DatabaseId>> },
-    /// Stop serving a database: its file is broken here and another member has it whole, or a majority holds other data.
-    StopServing { database: DatabaseId, problem: String },
-    /// Put the copy of a peer in the place of a database that is not served. Answered by [`Event::DatabaseRepaired`].
+    /// Take a database out of service, because it is corrupt and another member has an intact copy, or because it has
+    /// diverged from the majority.
+    StopServing { database: DatabaseId, reason: String },
+    /// Replace an out-of-service database with a peer's copy. Completed by [`Event::DatabaseRepaired`].
     RepairDatabase { database: DatabaseId, from: ReplicaId },
-    /// Let clients read what is left of a database that is damaged on every voter. They must accept old data.
+    /// Allow stale reads from whatever remains of a database that is corrupt on every voter.
     ServeRemains { database: DatabaseId },
-    /// Have the scrubber read a database soon. It is broken on a peer, which must know whether this replica has it whole.
+    /// Scrub a database soon. It is corrupt on a peer, which needs to know whether the local copy is intact.
     CheckDatabase { database: DatabaseId },
-    /// Connect with the members of this configuration. It has been adopted here, or the log will bring it.
+    /// Connect to the members of this configuration, which is either adopted or about to arrive through the log.
     Connect(Configuration),
-    /// Write a newer configuration to disk, which other members have adopted, and restart the replica with it.
-    StartOver(Configuration),
-    /// Take a snapshot for a peer. Answered by [`Event::SnapshotTaken`].
+    /// Persist a newer configuration that other members have adopted, and restart the replica with it.
+    RestartWith(Configuration),
+    /// Take a snapshot for a peer. Completed by [`Event::SnapshotTaken`].
     TakeSnapshot {
         to: ReplicaId,
-        /// The configuration in effect here. The snapshot must not end before the slot of this configuration.
+        /// The current configuration. The snapshot must include this configuration's slot.
         configuration: Configuration,
-        /// The snapshot must end after this slot to be of use to the peer.
+        /// The snapshot is only useful to the peer if it ends after this slot.
         above: Slot,
     },
-    /// Fetch a snapshot from a peer. Answered by [`Event::SnapshotProgress`] now and then, and by
-    /// [`Event::SnapshotStaged`] at the end.
+    /// Download a snapshot from a peer. Produces periodic [`Event::SnapshotProgress`] events, and is completed by
+    /// [`Event::SnapshotStaged`].
     FetchSnapshot {
         from: ReplicaId,
-        /// The blob that lists the files of the snapshot.
+        /// The blob that lists the snapshot's files.
         manifest: BlobReference,
     },
-    /// Restart the replica with a snapshot that has been fetched.
+    /// Restart the replica from a downloaded snapshot.
     InstallSnapshot { manifest: Digest },
-    /// A request to change the members or the leader has ended.
+    /// Complete a membership change or leadership transfer request.
     MemberRequestDone {
         ticket: Ticket,
-        /// The slot of the change if it was chosen; else why nothing was changed.
+        /// The slot in which the change was proposed, or the reason that nothing was changed.
         result: Result<Slot, MemberFailure>,
     },
-    /// Drop the log's records below this slot: the core will not read them again.
-    CutLog(Slot),
-    /// A client's write has ended.
+    /// Delete log records below this slot. The core will not read them again.
+    CompactLog(Slot),
+    /// Complete a client write.
     WriteDone {
         ticket: Ticket,
-        /// The slot and the outcome, or why there is no outcome.
+        /// The slot and outcome, or the reason that there is no outcome.
         result: Result<(Slot, Outcome), WriteFailure>,
     },
-    /// A transaction has its turn, or must go on without.
+    /// Complete a write lock request.
     TurnDone {
         ticket: Ticket,
-        /// With its turn, the transaction should look at the database after this slot. A leader that was replaced may have
-        /// named a slot that does not come for long.
+        /// If the lock was granted, the slot that the transaction should wait for before reading. A deposed leader may
+        /// return a slot that is not reached for a long time. If `None`, the transaction proceeds without the lock.
         result: Option<Slot>,
     },
-    /// A client's read has its read index, or has failed. The read then waits for its database, outside of the driver.
+    /// Complete a read-index request. The read then waits for its database outside the driver.
     ReadDone {
         ticket: Ticket,
-        /// The read index, or why there is none.
+        /// The read index, or the reason that there is none.
         result: Result<Slot, Unavailable>,
     },
 }
 
-/// What the disk of a replica remembers of updates of SQLite.
+/// The persistent state of a SQLite upgrade on one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReleaseMark {
-    /// The release that has used the databases last; `None` if that is not known.
+pub struct UpgradeMarker {
+    /// The SQLite version that last used the databases, or `None` if unknown.
     pub release: Option<SqliteVersion>,
-    /// The entries up to this slot have the right effects here, also if that release applies some of them again.
+    /// The local effects of all entries up to this slot are correct, even if that version reapplies some of them.
     pub exact: Slot,
-    /// Whether later entries may have had other effects here than those that clients were told.
+    /// Whether later entries are unverified: their local effects may differ from the results that clients received.
     pub doubts: bool,
 }
 
-impl ReleaseMark {
-    /// The mark of a disk that has none.
-    pub const FIRST: ReleaseMark =
-        ReleaseMark { release: Some(SqliteVersion::FIRST), exact: Slot::ZERO, doubts: false };
+impl UpgradeMarker {
+    /// The default for a disk without a stored marker.
+    pub const FIRST: UpgradeMarker =
+        UpgradeMarker { release: Some(SqliteVersion::FIRST), exact: Slot::ZERO, doubts: false };
 }
 
-/// Why a write has no outcome.
+/// The reason that a write has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteFailure {
     /// The write was never proposed, so it has no effect.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// Too many writes are under way here or at the leader. This one was never proposed.
-    #[error("too many writes are under way")]
+    /// The local or the leader's write queue is full. The write was never proposed.
+    #[error("too many writes in flight")]
     Overloaded,
-    /// The write timed out, and may have been proposed: it may take effect.
-    #[error("the write was handed to the group, and its outcome did not come back in time")]
+    /// The write may have been proposed, so it may still take effect.
+    #[error("the write was submitted to the cluster, but timed out before its outcome was known")]
     OutcomeUnknown,
-    /// No majority holds the file of the write, so it was never proposed.
-    #[error("no majority of replicas has confirmed to hold the file")]
+    /// The write was never proposed, because a majority did not store its file.
+    #[error("the file could not be replicated to a majority of replicas")]
     BlobNotHeld,
 }
 
-/// Why a damaged database has not got the copy of a peer.
+/// The reason that a corrupt database could not be replaced with a peer's copy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RepairFailure {
-    /// The peer does not have it whole, either.
-    #[error("it is damaged there, too: {0}")]
+    /// The peer's copy is also corrupt.
+    #[error("the peer's copy is also corrupt: {0}")]
     Corrupt(String),
     #[error("{0}")]
     Other(String),
 }
 
-/// Why this replica cannot answer for the cluster.
+/// The reason that this replica cannot serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
-    /// No leader with a majority was found in time.
+    /// No leader with a quorum was found before the deadline.
     #[error("no majority of replicas could be reached in time")]
     NoQuorum,
-    /// The cluster is still being formed.
+    /// The cluster is still forming.
     #[error("{}", waiting_for(.missing))]
     Forming {
-        /// The founding members that this replica has not met yet.
+        /// The initial members that this replica has not heard from.
         missing: Vec<ReplicaId>,
     },
-    /// This disk belongs to no member of the cluster.
+    /// This replica is no longer a member of the cluster.
     #[error("{reason}")]
     Evicted { reason: String },
-    /// This replica holds other data than the majority.
+    /// This replica's data has diverged from the majority.
     #[error("this replica is quarantined: {reason}")]
     Quarantined { reason: String },
-    /// The entry at this slot killed the processes that applied it, so this replica applies nothing from there on.
-    #[error("this replica is stalled at slot {slot}: the entry there ended its processes")]
+    /// The entry in this slot repeatedly crashed the replica, which has stopped applying entries.
+    #[error("this replica is stalled at slot {slot}: the entry repeatedly crashed the process")]
     Stalled { slot: Slot },
-    /// The disk of this replica has no room, so the replica applies nothing.
-    #[error("the disk of this replica is full, and it applies nothing until there is room")]
+    /// The local disk is full, so the replica has stopped applying entries.
+    #[error("this replica's disk is full; it cannot apply entries until space is freed")]
     DiskFull,
-    /// This replica is no witness: SQLite may have computed other values here than those that count.
-    #[error("SQLite is being updated, and the databases of this replica do not count now")]
-    Release,
-    /// Too many reads wait.
-    #[error("too many reads are waiting")]
+    /// This replica is not authoritative: its SQLite version may have produced different results than the active
+    /// version.
+    #[error("a SQLite upgrade is in progress, and this replica's databases have not been verified yet")]
+    SqliteUpgrade,
+    /// The read queue is full.
+    #[error("too many reads in flight")]
     Overloaded,
 }
 
-/// What a replica without a cluster waits for, given the founding members that it has not met.
+/// Describes what a replica without a configuration is waiting for. `missing` lists the initial members that it has not
+/// heard from.
 pub(crate) fn waiting_for(missing: &[ReplicaId]) -> String {
     if missing.is_empty() {
-        return "this replica is no member yet: waiting for the cluster to form, or to add it".to_owned();
+        return "this replica is not a member yet: waiting for the cluster to form or to add it".to_owned();
     }
     let ids: Vec<_> = missing.iter().map(ToString::to_string).collect();
-    format!("the cluster is being formed: waiting for replica {}", ids.join(", "))
+    format!("the cluster is forming: waiting for replica {}", ids.join(", "))
 }

@@ -1,9 +1,16 @@
-//! The driver: one deterministic state machine that makes every decision of a replica. Events go in, effects come out.
-//! It owns no thread, socket, file or clock, so the daemon and the simulator run the same code.
+//! The driver: a deterministic state machine that makes all of a replica's decisions. It consumes [`Event`]s and
+//! produces [`Effect`]s. It owns no threads, sockets, files or clocks, so the daemon and the simulator run the same
+//! code.
 //!
-//! A replica is [`Phase::Forming`] until it knows the configuration of its cluster. Then it runs the consensus core.
-//! The driver keeps what the core does not know: which client waits for which request, which messages must wait until a
-//! batch of the log is durable, which entries the engine is applying, and which peers hold which blob.
+//! A replica is [`Phase::Forming`] until it has a cluster configuration, and then starts the consensus core. The driver
+//! tracks the state around the core:
+//!
+//! - `requests`: client writes, reads and write locks, and blob replication.
+//! - `apply`: dispatching chosen entries to the engine.
+//! - `membership`: bootstrap, membership changes, disk rollback detection and SQLite upgrades.
+//! - `health`: divergence, corruption, poison entries and disk space.
+//! - `log`: retention and snapshot catch-up.
+//! - `peers`: peer liveness, connectivity and the current leader.
 
 mod active;
 mod apply;
@@ -26,96 +33,96 @@ use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks};
 use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
 
-pub use apply::batching::CLIENTS_STAY;
+pub use apply::batching::CLIENT_ACTIVITY_WINDOW;
 pub use event::{
-    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, ReleaseMark, RepairFailure, TurnRequest, Unavailable,
-    WriteFailure, WriteRequest,
+    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, RepairFailure, TurnRequest, Unavailable,
+    UpgradeMarker, WriteFailure, WriteRequest,
 };
-pub use health::crash_loop::{Deaths, Found, Stall};
-pub use health::disk_space::{DiskRoom, Need, Waits, need};
+pub use health::crash_loop::{CrashEvidence, CrashHistory, Stall};
+pub use health::disk_space::{Blocked, DiskReport, Need, need};
 pub use health::fingerprints::Divergence;
 pub use health::quarantine::Repair;
 pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::catch_up::CatchUp;
 pub use log::retention::Retention;
-pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};
+pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Turn, UpgradeStatus};
 pub use requests::serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
 use active::Active;
 use health::disk_space::Disks;
-use health::quarantine::{Health, Quarantine, Sums};
+use health::quarantine::{FingerprintStore, Health, Quarantine};
 use health::repair::Repairs;
 use local::Local;
 use log::catch_up::Snapshots;
 use membership::formation::missing;
-use membership::sqlite_upgrade::Releases;
-use membership::starts::{StartBook, StartExchange};
+use membership::sqlite_upgrade::SqliteUpgrade;
+use membership::starts::{StartExchange, StartState};
 use membership::{MEMBERS_INTERVAL, Members, Membership};
 use peers::Peers;
 use peers::connectivity::PeerLinks;
 
-/// How often a forming replica says hello.
+/// The interval between hello messages while the cluster is forming.
 const HELLO_INTERVAL: Ticks = Ticks(200);
-/// How often a replica tells the other members its last applied slot and the fingerprints of its databases.
+/// The interval at which a replica gossips its applied slot and database fingerprints.
 const GOSSIP_INTERVAL: Ticks = Ticks(1_000);
-/// How long a refused request waits before it is sent again.
+/// The delay before a rejected request is resent.
 const RETRY_INTERVAL: Ticks = Ticks(20);
-/// A replica is settled only if it has heard from its leader within this time, and if no write of its log takes longer
-/// than this. See [`DriverStatus::settled_at`].
+/// A replica is settled only if it has heard from the leader within this time, and no log write has been pending for
+/// longer. See [`DriverStatus::settled_at`].
 const SETTLED_MAX: Ticks = Ticks(1_000);
 
-/// Proof that a batch of the log is durable. Only the log that wrote the batch can make one.
+/// Proof that a log batch is durable. Only the log that wrote the batch can construct one.
 pub trait DurabilityProof: std::fmt::Debug {
     fn id(&self) -> PersistId;
 }
 
-/// What the driver is told when a process starts: its settings, and what the disk holds.
+/// The settings and persistent state that the driver needs at startup.
 #[derive(Debug, Clone)]
 pub struct Start {
     pub settings: CoreSettings,
     /// The newest execution version that this build can apply.
     pub execution: u32,
-    /// The release of SQLite in this build.
+    /// The SQLite version in this build.
     pub sqlite: SqliteVersion,
-    pub release_mark: ReleaseMark,
-    /// Whether this replica joins a cluster that exists already.
+    pub upgrade_marker: UpgradeMarker,
+    /// Whether this replica is joining an existing cluster.
     pub joins: bool,
-    /// The replicas to greet while the cluster is being formed, or joined, with their peer addresses.
+    /// The replicas to contact when forming or joining the cluster, with their peer addresses.
     pub replicas: BTreeMap<ReplicaId, String>,
-    /// The configuration on disk; `None` in a fresh directory.
+    /// The stored configuration, or `None` for a new data directory.
     pub configuration: Option<Configuration>,
     /// See [`Restored::commit_durable`].
     pub commit_durable: Slot,
     /// The highest ballot that this replica has promised.
     pub promised: Ballot,
-    /// The first slot that the log holds.
+    /// The first slot in the log.
     pub base: Slot,
-    /// The last slot that the log holds.
+    /// The last slot in the log.
     pub last: Slot,
     /// Every entry up to this slot is durably applied.
     pub applied: Slot,
-    /// The starts of this replica and of others that this disk remembers. See [`d3b_paxos::starts`].
+    /// The stored start IDs of this replica and its peers. See [`d3b_paxos::starts`].
     pub starts: Starts,
-    /// How long a process uses one start before it takes another. Without a new start, the other members could not
-    /// recognise a copy of the disk that was made while the process ran. See [`d3b_paxos::starts`].
+    /// How often a process renews its start ID. Without renewal, other members could not detect a disk copy that was
+    /// made while the process was running. See [`d3b_paxos::starts`].
     pub start_lifetime: Ticks,
-    /// Whether this replica is quarantined, and whether it rebuilds itself.
+    /// The quarantine state and rebuild policy.
     pub repair: Repair,
-    /// The entry that killed earlier processes of this replica, if there is one.
+    /// The poison entry that crashed previous processes, if any.
     pub stall: Option<Stall>,
 }
 
 enum Stage<S> {
-    /// The replica waits until it has met every founding member.
+    /// Waiting to hear from all initial members.
     Forming(Box<Formation>),
-    /// The configuration is being written to disk.
+    /// Persisting the configuration.
     Adopting,
-    /// The consensus core runs.
+    /// The consensus core is running.
     Active(Box<Active<S>>),
-    /// This disk belongs to no member, so the replica never votes. Holds the reason.
+    /// The replica is not a member and never votes. Contains the reason.
     Evicted(String),
-    /// The replica holds other data than the majority. It neither votes nor answers until it is rebuilt.
+    /// The replica has diverged from the majority. It neither votes nor serves requests until it is rebuilt.
     Quarantined(Box<Quarantine>),
 }
 
@@ -129,41 +136,42 @@ impl<S> Stage<S> {
     }
 }
 
-/// When each periodic task is due next.
+/// The next deadline for each periodic task.
 struct Timers {
     hello_at: Ticks,
     gossip_at: Ticks,
     retry_at: Ticks,
 }
 
-/// Makes every decision of one replica. `S` reads its log, `D` proves that a batch of the log is durable.
+/// The decision logic of one replica. `S` reads the log, and `D` is the proof that a log batch is durable.
 ///
-/// The owner passes events to [`Driver::handle`]. Then it calls [`Driver::decide`] and carries out the effects, again
-/// and again until there are none.
+/// Pass events to [`Driver::handle`]. Then call [`Driver::decide`] and execute the returned effects, repeating until
+/// there are none.
 pub struct Driver<S, D> {
     local: Local<S, D>,
     storage: S,
     timers: Timers,
     members: Members,
-    starts: StartBook,
-    fingerprints: Sums,
+    starts: StartState,
+    fingerprints: FingerprintStore,
     repairs: Repairs,
-    /// The snapshot that this replica waits for, or fetches.
+    /// The snapshot that this replica has requested or is downloading.
     catch_up: Option<CatchUp>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    /// The driver of a process that has just started.
+    /// Creates the driver at process startup.
     ///
     /// # Errors
-    /// The log cannot be read.
+    ///
+    /// Fails if the log is unreadable or inconsistent.
     pub fn new(start: Start, storage: S, now: Now) -> Result<Driver<S, D>, StorageError> {
         let mut driver = Driver {
             storage,
             timers: Timers { hello_at: now.ticks, gossip_at: now.ticks, retry_at: now.ticks },
             members: Members::default(),
-            starts: StartBook::new(start.starts.clone()),
-            fingerprints: Sums::default(),
+            starts: StartState::new(start.starts.clone()),
+            fingerprints: FingerprintStore::default(),
             repairs: Repairs::default(),
             catch_up: None,
             local: Local {
@@ -173,7 +181,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 peers: Peers::default(),
                 links: PeerLinks::new(start.settings.id),
                 disks: Disks::default(),
-                releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
+                upgrade: SqliteUpgrade::new(start.settings.id, start.sqlite, start.upgrade_marker, start.applied),
                 applied: start.applied,
                 failed: Vec::new(),
                 start,
@@ -195,42 +203,44 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         Ok(driver)
     }
 
-    /// Decides which records and files this process keeps.
+    /// Creates the retention policy for this process's log records and files.
     #[must_use]
     pub fn retention(&self) -> Retention {
         Retention::new(self.local.me(), self.local.start.base, self.local.start.applied)
     }
 
-    /// Starts the core with the configuration on disk, unless that configuration knows this replica by another disk. A
-    /// replica that was removed starts its core as well: it may be the only one that can tell others of the new
-    /// configuration.
+    /// Starts the core with the stored configuration, unless it lists a different disk for this replica. A removed
+    /// replica also starts its core, because it may be the only one that can inform others of the new configuration.
     fn run(&mut self, configuration: Configuration) -> Result<(), StorageError> {
         let me = self.local.me();
         if let Some(reason) = self.starts.outdated().cloned() {
-            tracing::error!(reason, "this replica takes no part");
+            tracing::error!(reason, "this replica is evicted");
             self.local.stage = Stage::Evicted(reason);
             return Ok(());
         }
         let own_disk = configuration.members.get(&me).map(|member| member.disk);
         let quarantined = self.local.start.repair.quarantined.is_some();
-        let foreign =
+        let is_evicted =
             own_disk.map_or(quarantined, |disk| disk != self.local.start.settings.disk) && !mutant!(WipedDiskVotes);
-        if foreign {
+        if is_evicted {
             let reason = match own_disk {
-                Some(_) => format!("the cluster knows replica {me} with another disk than this one, so it never votes"),
+                Some(_) => format!("replica {me} is registered with a different disk, so it cannot vote"),
                 None => format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0),
             };
             self.local.stage = Stage::Evicted(reason);
             return Ok(());
         }
         if let Some(reason) = self.local.start.repair.quarantined.clone() {
-            tracing::error!(reason, "this replica is quarantined: it does not vote or answer (see d3b-recovery(7))");
+            tracing::error!(
+                reason,
+                "this replica is quarantined and will not vote or serve requests (see d3b-recovery(7))"
+            );
             self.local.stage =
                 Stage::Quarantined(Box::new(Quarantine { reason, configuration, base: self.local.start.base }));
-            self.snapshots().rebuild_by_itself();
+            self.snapshots().rebuild_if_automatic();
             return Ok(());
         }
-        self.local.releases.review(&configuration, None, self.local.now.ticks, &mut self.local.effects);
+        self.local.upgrade.review(&configuration, None, self.local.now.ticks, &mut self.local.effects);
         let restored = Restored {
             configuration,
             commit_durable: self.local.start.commit_durable,
@@ -244,18 +254,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         if let Some(Stall { slot, .. }) = self.local.stalled() {
             tracing::error!(
                 %slot,
-                "this replica is stalled: the entry at this slot ended its processes, and it applies nothing from there on (see \
-                 d3b-recovery(7))"
+                "this replica is stalled: the entry in this slot repeatedly crashed it, so it has stopped \
+                 applying entries (see d3b-recovery(7))"
             );
         }
         self.start_exchange().begin_start()
     }
 
-    /// Takes one event. [`Driver::decide`] decides what follows from it. The owner may pass several events before it
-    /// calls that.
+    /// Handles one event. Call [`Driver::decide`] afterwards to collect the effects; several events may be handled
+    /// first.
     ///
     /// # Errors
-    /// The log cannot be read: the replica must stop.
+    ///
+    /// Fails if the log is unreadable or inconsistent. The replica must stop.
     pub fn handle(&mut self, now: Now, event: Event<D>) -> Result<(), StorageError> {
         self.local.now = now;
         match event {
@@ -266,9 +277,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.with_active(|active, _| active.lose_turns(peer));
                 self.local.step(Input::ConnectionReset(peer))?;
             }
-            Event::Dialed { peer, address, failure } => self.local.links.note_dial(peer, address, failure, now.ticks),
+            Event::Dialed { peer, address, failure } => self.local.links.record_dial(peer, address, failure, now.ticks),
             Event::Durable(proof) => {
-                // A new configuration can have members that must know of this start, too.
+                // A new configuration may add members that also need to record the start ID.
                 if self.local.try_with_active(|active, ctx| active.handle_durable(ctx, proof))? {
                     self.start_exchange().review_start()?;
                 }
@@ -277,19 +288,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
             Event::Applied(report) => self.handle_applied(report)?,
             Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
-            Event::BlobFetched { from, reference, result } => self.local.answer_offer(from, reference, result),
-            Event::BlobUnderWay { from, reference } => {
-                let message = PeerMessage::BlobUnderWay { digest: reference.digest };
+            Event::BlobFetched { from, reference, result } => self.local.reply_to_offer(from, reference, result),
+            Event::BlobFetching { from, reference } => {
+                let message = PeerMessage::BlobFetching { digest: reference.digest };
                 self.local.effects.push(Effect::Send { to: from, message });
             }
             Event::Write(request) => self.local.begin_write(request),
             Event::Read(request) => self.local.begin_read(&request),
-            Event::LocalRead => self.local.with_active(|active, _| active.gathering.hurry(now.ticks)),
+            Event::LocalRead => self.local.with_active(|active, _| active.batching.suspend(now.ticks)),
             Event::Turn(request) => self.local.ask_turn(request),
             Event::TurnEnd { turn, committed } => {
                 self.local.with_active(|active, ctx| active.end_turn(ctx, turn, committed))
             }
-            Event::HandOver => self.local.step(Input::Transfer(None))?,
+            Event::TransferLeadership => self.local.step(Input::Transfer(None))?,
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
             Event::Corrupt(databases) => self.health().handle_corrupt(&databases),
             Event::FailedEntries(entries) => self.local.handle_failed(entries),
@@ -297,47 +308,48 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
             Event::ChainsRead { .. } if self.local.core().is_none() => {}
             Event::ChainsRead { asker, found } => {
-                self.local.effects.extend(self.local.releases.handle_read(asker, found, &self.fingerprints.chains));
+                self.local.effects.extend(self.local.upgrade.handle_read(asker, found, &self.fingerprints.chains));
             }
-            // It was read before the database left service.
+            // The result predates the database going out of service.
             Event::ContentRead { database, .. } if self.repairs.has(database) => {}
             Event::ContentRead { database, slot, chain, digest } => {
                 self.fingerprints.record_chain(database, slot, chain);
                 self.fingerprints.record_content(database, slot, digest);
             }
-            Event::DatabaseBroken { database, slot, problem } => {
-                self.fingerprints.record_broken(database, slot, problem);
+            Event::DatabaseCorrupt { database, slot, reason } => {
+                self.fingerprints.record_corrupt(database, slot, reason);
             }
             Event::MemberRequest { ticket, request, deadline } => {
                 self.membership().begin_member_request(ticket, request, deadline)?
             }
             Event::MissingFiles(count) => self.local.disks.missing_files = count,
             Event::Disk(disk) => self.local.handle_disk(disk),
-            Event::SnapshotTaken { to, result } => self.snapshots().answer_snapshot_request(to, result),
+            Event::SnapshotTaken { to, result } => self.snapshots().reply_to_snapshot_request(to, result),
             Event::SnapshotProgress { manifest, here, of } => {
                 self.snapshots().handle_snapshot_progress(manifest, here..of)
             }
             Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
-            // A quarantined replica does not cut its log: the snapshot that it is rebuilt from must not end before the
-            // log begins. Its log does not grow meanwhile.
-            Event::CutDue(_) if matches!(self.local.stage, Stage::Quarantined(_)) => {}
-            Event::CutDue(base) => {
+            // A quarantined replica does not compact its log, because the rebuild snapshot must not end before the log
+            // starts. The log does not grow during a quarantine.
+            Event::CompactionDue(_) if matches!(self.local.stage, Stage::Quarantined(_)) => {}
+            Event::CompactionDue(base) => {
                 let is_useful =
                     |bound: &Slot| *bound == base || self.local.core().is_some_and(|core| core.status().base < *bound);
-                let Some(base) = self.local.releases.bound_cut(base).filter(is_useful) else { return Ok(()) };
-                // Tell the core first: from here on it refers members that need older records to a snapshot.
-                self.local.step(Input::Cut(base))?;
-                self.local.effects.push(Effect::CutLog(base));
+                let Some(base) = self.local.upgrade.limit_compaction(base).filter(is_useful) else { return Ok(()) };
+                // Notify the core first, so that it directs members that need older records to a snapshot.
+                self.local.step(Input::Compact(base))?;
+                self.local.effects.push(Effect::CompactLog(base));
             }
         }
         Ok(())
     }
 
-    /// Runs the timers that are due, and returns the effects to carry out, in order. The caller carries them out and
-    /// calls again, until there are none.
+    /// Runs expired timers and returns the effects to execute, in order. Execute them and call this again until the
+    /// result is empty.
     ///
     /// # Errors
-    /// The log cannot be read: the replica must stop.
+    ///
+    /// Fails if the log is unreadable or inconsistent. The replica must stop.
     pub fn decide(&mut self, now: Now) -> Result<Vec<Effect<D>>, StorageError> {
         self.local.now = now;
         if now.ticks >= self.next_deadline() {
@@ -347,27 +359,27 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         self.local.try_with_active(Active::route_requests)?;
         if let Stage::Active(active) = &mut self.local.stage {
             let ready = active.core.ready()?;
-            if self.local.releases.review(
+            if self.local.upgrade.review(
                 active.core.configuration(),
                 active.leadership.leader,
                 now.ticks,
                 &mut self.local.effects,
             ) {
-                self.local.tell_about();
+                self.local.broadcast_about();
             }
             self.follow_core(ready);
         }
-        self.membership().notice_configuration();
+        self.membership().handle_new_configuration();
         self.local.with_active(|active, ctx| {
             active.update_leadership(ctx);
             active.leadership.settle(&active.core, active.writing_since, now.ticks);
-            // The engine stops before a stalled entry. If the cluster has voided that entry since, it can go on.
+            // The engine stops before a poison entry, and can resume if the cluster has since voided it.
             active.apply_next(ctx);
         });
         Ok(std::mem::take(&mut self.local.effects))
     }
 
-    /// When to call [`Driver::decide`] next if no event comes before.
+    /// Returns when [`Driver::decide`] is next due, assuming no further events.
     #[must_use]
     pub fn next_deadline(&self) -> Ticks {
         let Timers { hello_at, gossip_at, retry_at } = self.timers;
@@ -375,13 +387,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         match &self.local.stage {
             Stage::Active(active) => {
                 let Active { core, writes, reads, turns, turn_requests, leadership, .. } = &**active;
-                let retries = writes.has_routable() || reads.has_arrived() || self.starts.is_waiting();
-                let leads = leadership.leader == Some(self.local.me());
+                let retries = writes.has_routable() || reads.has_queued() || self.starts.is_waiting();
+                let is_leader = leadership.leader == Some(self.local.me());
                 let own = [
                     retries.then_some(retry_at),
-                    leads.then_some(self.members.look_at),
-                    self.local.releases.next_deadline(),
-                    active.to_apply.as_ref().map(|_| active.gathering.until).filter(|at| *at > self.local.now.ticks),
+                    is_leader.then_some(self.members.next_check_at),
+                    self.local.upgrade.next_deadline(),
+                    active.to_apply.as_ref().map(|_| active.batching.until).filter(|at| *at > self.local.now.ticks),
                 ];
                 let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
                 let turns = [turns.next_deadline(), turn_requests.next_deadline()];
@@ -399,34 +411,34 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         self.local.with_active(Active::expire_requests);
         self.membership().expire_member_requests();
         self.snapshots().expire_catch_up();
-        if now.ticks >= self.members.look_at {
-            self.members.look_at = Ticks(now.ticks.0 + MEMBERS_INTERVAL.0);
-            self.membership().tell_silent_members();
-            self.membership().look_after_members()?;
+        if now.ticks >= self.members.next_check_at {
+            self.members.next_check_at = Ticks(now.ticks.0 + MEMBERS_INTERVAL.0);
+            self.membership().notify_unresponsive_members();
+            self.membership().propose_automatic_change()?;
         }
         if now.ticks >= self.timers.retry_at {
             self.timers.retry_at = Ticks(now.ticks.0 + RETRY_INTERVAL.0);
             self.local.with_active(Active::retry_writes);
             if self.starts.is_waiting() {
-                self.start_exchange().tell_start();
+                self.start_exchange().announce_start();
                 self.start_exchange().review_start()?;
             }
         }
         if now.ticks >= self.timers.hello_at {
             self.timers.hello_at = Ticks(now.ticks.0 + HELLO_INTERVAL.0);
-            self.say_hello();
+            self.send_hellos();
         }
         if now.ticks >= self.timers.gossip_at {
             self.timers.gossip_at = Ticks(now.ticks.0 + GOSSIP_INTERVAL.0);
-            self.local.releases.forget_silent(now.ticks);
+            self.local.upgrade.expire_peers(now.ticks);
             self.health().gossip();
             self.health().repair_next();
-            self.local.find_least_room();
-            self.local.tell_about();
+            self.local.update_limiting_disk();
+            self.local.broadcast_about();
             self.start_exchange().renew_start();
-            self.start_exchange().tell_start();
-            self.tell_stalled();
-            self.local.tell_failed();
+            self.start_exchange().announce_start();
+            self.broadcast_stall();
+            self.local.broadcast_failed();
             self.local.links.report(self.local.unavailable().is_none(), now.ticks);
         }
         Ok(())
@@ -447,11 +459,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     // Peers.
 
     fn handle_peer(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), StorageError> {
-        self.local.links.note_message(from, self.local.now.ticks);
-        if self.local.peers.hear(from, self.local.now.ticks) {
-            self.local.tell_about_to(from);
+        self.local.links.record_message(from, self.local.now.ticks);
+        if self.local.peers.observe(from, self.local.now.ticks) {
+            self.local.send_about(from);
             self.starts.meet(from);
-            self.start_exchange().tell_start();
+            self.start_exchange().announce_start();
         }
         if let Stage::Active(active) = &mut self.local.stage
             && active.leadership.leader == Some(from)
@@ -483,11 +495,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::BlobHeld { digest } => {
                 self.local.with_active(|active, ctx| active.handle_blob_held(ctx, from, &digest))
             }
-            PeerMessage::BlobUnderWay { digest } => {
-                self.local.with_active(|active, ctx| active.writes.blob_under_way(&digest, ctx.now.ticks));
+            PeerMessage::BlobFetching { digest } => {
+                self.local.with_active(|active, ctx| active.writes.extend_blob_deadline(&digest, ctx.now.ticks));
             }
-            PeerMessage::BlobRefused { digest, reason } => {
-                tracing::warn!(peer = %from, %digest, reason, "a peer could not fetch a blob");
+            PeerMessage::BlobFetchFailed { digest, reason } => {
+                tracing::warn!(peer = %from, %digest, reason, "peer failed to fetch a blob");
             }
             PeerMessage::Gossip { applied, fingerprints } => self.health().handle_gossip(from, applied, &fingerprints),
             PeerMessage::Contents { digests } => self.health().handle_contents(from, &digests),
@@ -500,7 +512,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::SnapshotReady { slot, digest, size, vouched } => {
                 self.snapshots().handle_snapshot_ready(from, slot, BlobReference { digest, size }, vouched);
             }
-            PeerMessage::SnapshotRefused { reason } => self.snapshots().handle_snapshot_refused(from, &reason),
+            PeerMessage::SnapshotUnavailable { reason } => self.snapshots().handle_snapshot_unavailable(from, &reason),
             PeerMessage::Start { message, checksum } => {
                 self.start_exchange().handle_start_message(from, message, checksum)?
             }
@@ -511,27 +523,27 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::AccountsChanged(slot) => self.local.peers.entry(from).accounts_changed = slot,
             PeerMessage::ChainsRequest(_) if self.local.core().is_none() => {}
             PeerMessage::ChainsRequest(databases) => {
-                self.local.effects.extend(self.local.releases.handle_request(from, databases))
+                self.local.effects.extend(self.local.upgrade.handle_request(from, databases))
             }
-            PeerMessage::Chains(told) => self.health().handle_chains(from, &told),
+            PeerMessage::Chains(chains) => self.health().handle_chains(from, &chains),
         }
         Ok(())
     }
 
-    /// The core has answered a proposal, a change of the configuration or a read, or has news for the driver.
+    /// Routes a reply from the core to the proposal, membership change or read that it belongs to.
     pub(crate) fn handle_reply(&mut self, reply: Reply) {
         let (id, result) = match reply {
-            Reply::Proposed { id, slot, .. } if self.members.is_ours(id) => {
+            Reply::Proposed { id, slot, .. } if self.members.owns_proposal(id) => {
                 return self.membership().end_change(id, Ok(slot));
             }
-            Reply::NotLeader { id, .. } | Reply::Overloaded { id } if self.members.is_ours(id) => {
+            Reply::NotLeader { id, .. } | Reply::Overloaded { id } if self.members.owns_proposal(id) => {
                 return self.membership().end_change(id, Err(MemberFailure::NoLeader));
             }
-            Reply::Refused { id, error: ChangeError::UnderWay } => {
-                return self.membership().end_change(id, Err(MemberFailure::UnderWay));
+            Reply::Rejected { id, error: ChangeError::InProgress } => {
+                return self.membership().end_change(id, Err(MemberFailure::InProgress));
             }
-            Reply::Refused { id, error } => {
-                return self.membership().end_change(id, Err(MemberFailure::Refused(error)));
+            Reply::Rejected { id, error } => {
+                return self.membership().end_change(id, Err(MemberFailure::Rejected(error)));
             }
             Reply::Behind { peer, .. } => return self.snapshots().begin_catch_up(peer, false),
             Reply::Superseded { configuration } => return self.membership().handle_superseded(&configuration),
@@ -544,7 +556,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         self.local.with_active(|active, ctx| active.end_proposal(ctx, id, result));
     }
 
-    // The parts. Each borrows only the state that it may change.
+    // Subsystem views. Each borrows only the state that it may modify.
 
     fn snapshots(&mut self) -> Snapshots<'_, S, D> {
         Snapshots { local: &mut self.local, catch_up: &mut self.catch_up }

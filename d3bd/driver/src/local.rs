@@ -1,4 +1,4 @@
-//! What every part of the driver needs: the stage of this replica, the time, what the peers have said, and the effects.
+//! State shared by all driver subsystems: the current stage, the time, peer state and pending effects.
 
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot};
@@ -9,9 +9,9 @@ use d3b_paxos::{Input, Replica, Storage, StorageError};
 use crate::active::{Active, Context};
 use crate::message::About;
 use crate::peers::connectivity::PeerLinks;
-use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Stage, Start, Unavailable, missing};
+use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, SqliteUpgrade, Stage, Start, Unavailable, missing};
 
-/// This replica, as all parts of the driver see it.
+/// The local replica's shared state.
 pub(crate) struct Local<S, D> {
     pub(crate) start: Start,
     pub(crate) stage: Stage<S>,
@@ -20,7 +20,7 @@ pub(crate) struct Local<S, D> {
     pub(crate) peers: Peers,
     pub(crate) links: PeerLinks,
     pub(crate) disks: Disks,
-    pub(crate) releases: Releases,
+    pub(crate) upgrade: SqliteUpgrade,
     /// Every entry up to this slot is applied or deferred.
     pub(crate) applied: Slot,
     /// The entries that the engine repeatedly fails to apply, in slot order.
@@ -30,13 +30,12 @@ pub(crate) struct Local<S, D> {
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Borrows the active stage together with its context. Returns `None` in any other stage.
     pub(crate) fn active(&mut self) -> Option<(&mut Active<S>, Context<'_, D>)> {
-        let Local {
-            stage: Stage::Active(active), start, now, applied, failed, disks, releases, peers, effects, ..
-        } = self
+        let Local { stage: Stage::Active(active), start, now, applied, failed, disks, upgrade, peers, effects, .. } =
+            self
         else {
             return None;
         };
-        Some((active, Context { start, now: *now, applied: *applied, failed, disks, releases, peers, effects }))
+        Some((active, Context { start, now: *now, applied: *applied, failed, disks, upgrade, peers, effects }))
     }
 
     /// Calls `f` if the replica is active.
@@ -68,7 +67,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         });
     }
 
-    /// Whether a replica is a reader. This one knows that of itself before it is a member.
+    /// Returns whether `id` is a read replica. The local replica can tell from its disk ID even before it is a member.
     pub(crate) fn is_reader(&self, id: ReplicaId) -> bool {
         match &self.stage {
             Stage::Active(active) => active.core.configuration().is_reader(id),
@@ -95,12 +94,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         matches!(&self.stage, Stage::Active(active) if active.removed.is_some())
     }
 
-    /// Whether this replica has heard from another one lately, and can connect to it.
+    /// Returns whether a peer was heard from recently and accepts connections.
     pub(crate) fn is_reachable(&self, id: ReplicaId) -> bool {
         self.peers.is_reachable(id, self.now.ticks) && !self.links.is_broken(id)
     }
 
-    /// Why this replica takes no requests; `None` if it does.
+    /// Returns the reason that this replica does not accept requests, if any.
     pub(crate) fn unavailable(&self) -> Option<Unavailable> {
         match &self.stage {
             Stage::Active(active) => active.removed.clone().map(|reason| Unavailable::Evicted { reason }),
@@ -111,34 +110,35 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
     }
 
-    /// Tells a replica the configuration in effect.
-    pub(crate) fn tell_configuration(&mut self, to: ReplicaId) {
+    /// Sends the current configuration to a replica.
+    pub(crate) fn send_configuration(&mut self, to: ReplicaId) {
         let Some(replica) = self.core() else { return };
         let hello = Hello { disk: self.start.settings.disk, formed: Some(replica.configuration().clone()) };
         self.effects.push(Effect::Send { to, message: PeerMessage::Formation(hello) });
     }
 
-    /// Stops taking part, for good.
+    /// Permanently evicts this replica.
     pub(crate) fn leave(&mut self, reason: String) {
-        tracing::error!(reason, "this replica takes no part any more");
+        tracing::error!(reason, "this replica has been evicted");
         self.end_active(Stage::Evicted(reason));
     }
 
-    /// What this replica's build can do, and what it has on its disk.
+    /// Builds the message that describes this replica's capabilities and disk state.
     pub(crate) fn about(&self) -> PeerMessage {
         let Disks { missing_files, disk, .. } = self.disks;
-        // A leader of an earlier build takes a reader for a learner. It would promote one that says it has all files.
+        // A leader on an older build mistakes a read replica for a learner, and would promote it if it reported no
+        // missing files.
         let missing_files = missing_files.filter(|count| *count > 0 || !self.is_reader(self.me()));
         PeerMessage::About(About {
             execution: self.start.execution,
             missing_files,
             disk,
-            sqlite: self.releases.standing(),
+            sqlite: self.upgrade.standing(),
         })
     }
 
-    /// Sends [`Local::about`] to a peer whose connection is new, so that it need not wait for the next round.
-    pub(crate) fn tell_about_to(&mut self, to: ReplicaId) {
+    /// Sends [`Local::about`] to a newly connected peer without waiting for the next gossip round.
+    pub(crate) fn send_about(&mut self, to: ReplicaId) {
         if self.core().is_some_and(|replica| replica.configuration().members.contains_key(&to)) {
             let message = self.about();
             self.effects.push(Effect::Send { to, message });
@@ -146,14 +146,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     /// Sends [`Local::about`] to the other members.
-    pub(crate) fn tell_about(&mut self) {
-        self.disks.disk_told = self.disks.disk;
+    pub(crate) fn broadcast_about(&mut self) {
+        self.disks.disk_reported = self.disks.disk;
         let message = self.about();
         self.send_to_members(|_| true, &message);
     }
 
-    /// Replaces the active stage by another one. Requests that are under way get an answer, and the state of the active
-    /// stage is dropped.
+    /// Leaves the active stage, failing all in-flight requests.
     pub(crate) fn end_active(&mut self, next: Stage<S>) {
         let Stage::Active(mut active) = std::mem::replace(&mut self.stage, next) else { return };
         let Some(unavailable) = self.unavailable() else { return };

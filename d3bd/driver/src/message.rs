@@ -1,4 +1,4 @@
-//! Messages between replicas. Those of the consensus protocol are one variant.
+//! Messages between replicas, including the wrapped consensus messages.
 
 use bytes::Bytes;
 use d3b::entry::FailedEntry;
@@ -9,245 +9,250 @@ use d3b_paxos::starts::StartMessage;
 use d3b_paxos::types::{Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
-use crate::health::disk_space::DiskRoom;
+use crate::health::disk_space::DiskReport;
 
-/// One message. Any message may be lost or late. [`PeerMessage::Forward`] and its reply arrive at most once, because
-/// connections deliver a frame at most once: a command that the leader has refused must not be proposed after all, by a
-/// duplicate. All other messages may be duplicated.
+/// A message between replicas. Any message may be lost or delayed.
+///
+/// [`PeerMessage::Forward`] and its reply arrive at most once, because connections never duplicate a frame. This is
+/// required: a duplicate could cause the leader to propose a command that it has already rejected. All other messages
+/// tolerate duplication.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// A message of the consensus protocol.
+    /// A consensus message.
     Paxos(Envelope),
-    /// A message for forming the cluster.
+    /// A cluster bootstrap message.
     Formation(Hello),
-    /// A client's command, which the leader is to propose.
+    /// A client command for the leader to propose.
     Forward {
         ticket: Ticket,
         /// The encoded command.
         command: Bytes,
     },
-    /// The answer to [`PeerMessage::Forward`].
+    /// The response to [`PeerMessage::Forward`].
     ForwardReply { ticket: Ticket, result: ForwardResult },
-    /// A transaction at the sender asks the leader for a turn.
+    /// Requests a write lock from the leader.
     TurnRequest {
         ticket: Ticket,
         turn: Turn,
-        /// For how many milliseconds the transaction will wait.
+        /// How long the transaction will wait, in milliseconds.
         timeout_ms: u64,
     },
-    /// The answer to [`PeerMessage::TurnRequest`].
+    /// The response to [`PeerMessage::TurnRequest`].
     TurnReply {
         ticket: Ticket,
-        /// The last slot that the leader had proposed when the turn began; `None` if there is no turn to be had.
+        /// The last slot that the leader had proposed when it granted the lock, or `None` if the lock was not granted.
         slot: Option<Slot>,
     },
-    /// A transaction has ended that asked for a turn, or needs it no more.
+    /// A transaction that requested the write lock has ended, or no longer needs it.
     TurnEnd {
         turn: Turn,
-        /// Whether its client has committed it.
+        /// Whether the client committed the transaction.
         committed: bool,
     },
-    /// The sender holds this blob durably, and asks the receiver to fetch it.
+    /// The sender has durably stored this blob, and asks the receiver to fetch it.
     BlobOffer {
         digest: Digest,
-        /// Its length in bytes.
+        /// The blob size, in bytes.
         size: u64,
     },
-    /// The sender holds the blob that the receiver offered, durably.
+    /// The sender has durably stored the offered blob.
     BlobHeld { digest: Digest },
-    /// The sender could not fetch the blob that the receiver offered.
-    BlobRefused {
+    /// The sender failed to fetch the offered blob.
+    BlobFetchFailed {
         digest: Digest,
-        /// Why, for the log.
+        /// A description for the log.
         reason: String,
     },
-    /// How far the sender has applied the log, and the chains of some of its databases. Only replicas that take part
-    /// send it.
+    /// The sender's applied slot, and the hash chains of some of its databases. Only active members send this.
     Gossip {
         /// The last slot that the sender has applied.
         applied: Slot,
-        /// A database, a slot, and the database's chain after that slot.
+        /// Each database's hash chain as of the given slot.
         fingerprints: Vec<(DatabaseId, Slot, [u8; 16])>,
     },
-    /// The sender is still fetching the blob that the receiver offered.
-    BlobUnderWay { digest: Digest },
-    /// What the sender's build can do, and what it has on its disk.
+    /// The sender is still fetching the offered blob.
+    BlobFetching { digest: Digest },
+    /// The sender's capabilities and disk state.
     About(About),
-    /// An operator has asked the sender to change the members or the leader.
+    /// Forwards an operator's membership change or leadership transfer to the leader.
     MemberRequest { ticket: Ticket, request: MemberRequest },
-    /// The answer to [`PeerMessage::MemberRequest`].
+    /// The response to [`PeerMessage::MemberRequest`].
     MemberReply {
         ticket: Ticket,
-        /// The slot of the change, or why nothing was changed.
+        /// The slot of the change, or the reason that nothing was changed.
         result: Result<Slot, MemberFailure>,
     },
-    /// The sender needs a snapshot, because the receiver's log no longer holds the records that it lacks, or because it
-    /// is to be rebuilt.
+    /// Requests a snapshot, because the receiver has compacted records that the sender needs, or because the sender is
+    /// being rebuilt.
     SnapshotRequest,
-    /// The sender has a snapshot. The receiver begins with fetching this blob, which lists the others.
+    /// A snapshot is available. The receiver first fetches this blob, the manifest, which lists the others.
     SnapshotReady {
         /// The snapshot contains every entry up to this slot.
         slot: Slot,
         digest: Digest,
-        /// The length of the blob in bytes.
+        /// The manifest size, in bytes.
         size: u64,
-        /// The sender's release of SQLite, if it has taken the snapshot as a witness.
+        /// The sender's SQLite version, if the sender was authoritative when it took the snapshot.
         vouched: Option<SqliteVersion>,
     },
-    /// The sender has no snapshot to give.
-    SnapshotRefused {
-        /// Why, for the log.
+    /// The sender cannot provide a snapshot.
+    SnapshotUnavailable {
+        /// A description for the log.
         reason: String,
     },
-    /// Digests of what some of the sender's databases hold.
+    /// Content digests for some of the sender's databases.
     Contents {
-        /// A database, a slot, and a digest of all rows after that slot.
+        /// A digest of each database's rows as of the given slot.
         digests: Vec<(DatabaseId, Slot, [u8; 16])>,
     },
-    /// A message about starts of replicas. See [`d3b_paxos::starts`].
+    /// A message for disk rollback detection. See [`d3b_paxos::starts`].
     Start {
         message: StartMessage,
-        /// [`PeerMessage::checksum_of`] the message. Such a message can keep a replica from voting for good, and a bit
-        /// that the network flipped must not do that.
+        /// See [`PeerMessage::checksum_of`]. These messages can permanently evict a replica, so they must be protected
+        /// against bit flips in transit.
         checksum: u64,
     },
-    /// The sender is stalled: an entry killed its processes, and it does not apply that entry.
+    /// The sender is stalled at a poison entry.
     Stalled {
-        /// The slot of the entry.
+        /// The slot of the poison entry.
         slot: Slot,
-        /// Whether it is certain that the sender never applied it.
+        /// Whether the sender has definitely never applied it.
         certain: bool,
     },
-    /// The sender doubts these databases, and asks a witness for their chains.
+    /// Requests the hash chains of the sender's unverified databases from an authoritative replica.
     ChainsRequest(Vec<DatabaseId>),
-    /// The answer of a witness: a database, a slot, and the database's chain after that slot.
+    /// An authoritative replica's response: each database's hash chain as of the given slot.
     Chains(Vec<(DatabaseId, Slot, [u8; 16])>),
     /// The entries that the sender repeatedly fails to apply. Repeated with every gossip round while there are any.
     FailedEntries(Vec<FailedEntry>),
-    /// The sender has applied the change of accounts or tokens at this slot, even if earlier writes are still running.
+    /// The sender has applied the account or token change in this slot, even if earlier writes are still running.
     AccountsChanged(Slot),
 }
 
 impl PeerMessage {
-    /// A message about starts, with its checksum.
+    /// Wraps a start message and adds its checksum.
     #[must_use]
     pub fn start(message: StartMessage) -> PeerMessage {
         let checksum = PeerMessage::checksum_of(&message);
         PeerMessage::Start { message, checksum }
     }
 
-    /// The checksum of a message about starts.
+    /// Computes the checksum of a start message.
     #[must_use]
     pub fn checksum_of(message: &StartMessage) -> u64 {
-        xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(message).expect("plain data can be written"))
+        xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(message).expect("start messages are always serializable"))
     }
 }
 
-/// A transaction that is to write to a database.
+/// Identifies a transaction that holds or requests a database's write lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
     pub db: DatabaseName,
-    /// The key of its commit, by which the leader recognises that.
+    /// The idempotency key of the transaction's commit, which lets the leader recognize that commit.
     pub key: IdempotencyKey,
-    /// Clients have their turns one after another, however many transactions each of them has.
+    /// Locks are granted round-robin between clients, regardless of how many transactions each one has.
     pub client: Client,
 }
 
-/// What a member says about its build and its disk.
+/// A member's capabilities and disk state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
     /// The newest execution version that the member can apply.
     pub execution: u32,
-    /// How many files the member has yet to fetch; `None` while it does not know.
+    /// The number of files that the member still has to fetch, or `None` if unknown.
     pub missing_files: Option<u64>,
-    /// The room on its disk; `None` until it has looked.
-    pub disk: Option<DiskRoom>,
-    pub sqlite: Standing,
+    /// The member's disk space, or `None` before its first measurement.
+    pub disk: Option<DiskReport>,
+    pub sqlite: UpgradeStatus,
 }
 
-/// Where a member stands in an update of SQLite.
+/// A member's SQLite upgrade status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct UpgradeStatus {
     pub release: SqliteVersion,
-    /// Whether its release counts, and its databases hold what clients were told. Only then it answers them.
-    pub is_witness: bool,
-    /// The last slot that it has applied or deferred.
+    /// Whether the member runs the active version and its databases match the results that clients received. Only then
+    /// does it execute requests.
+    pub is_authoritative: bool,
+    /// The last slot that the member has applied or deferred.
     pub applied: Slot,
-    /// It has executed and committed every entry up to this slot.
+    /// The member has executed and committed every entry up to this slot.
     pub executed: Slot,
-    /// Its databases are known to be right up to this slot.
+    /// The member's databases are verified up to this slot.
     pub exact: Slot,
-    /// The leader is about to make this release count. New requests wait on replicas with another one.
+    /// The version that the leader is about to activate. Replicas on any other version pause new requests.
     pub pause_for: Option<SqliteVersion>,
 }
 
-impl Standing {
-    /// Whether the member begins to answer new requests.
+impl UpgradeStatus {
+    /// Returns whether the member accepts new requests.
     #[must_use]
     pub fn takes_requests(&self) -> bool {
-        self.is_witness && self.pause_for.is_none_or(|next| next == self.release)
+        self.is_authoritative && self.pause_for.is_none_or(|next| next == self.release)
     }
 }
 
-/// What an operator can request of the cluster's membership.
+/// An operator request that affects cluster membership or leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRequest {
     /// Change the configuration.
     Change(Change),
-    /// Hand the leadership over to this replica, or to the one that is best prepared.
+    /// Transfer leadership to the given replica, or to the most up-to-date voter if `None`.
     Transfer(Option<ReplicaId>),
 }
 
-/// Why the members or the leader were not changed.
+/// The reason that a membership change or leadership transfer failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MemberFailure {
-    /// The replica that was asked does not lead, or knows no leader.
+    /// The replica that received the request is not the leader, or does not know of one.
     #[error("there is no leader")]
     NoLeader,
-    /// The leader itself is to be removed, and hands the leadership over first. The operator may ask again.
-    #[error("the leader hands over first")]
-    HandingOver,
-    /// Another change is under way, or the leader is too new. The operator may ask again.
-    #[error("another change is under way")]
-    UnderWay,
-    /// The configuration does not allow the change.
+    /// The leader itself is being removed, and must transfer leadership first. The request can be retried.
+    #[error("the leader is transferring leadership before its removal")]
+    TransferringLeadership,
+    /// Another change is in progress, or the leader was only just elected. The request can be retried.
+    #[error("another membership change is in progress")]
+    InProgress,
+    /// The change is invalid for the current configuration.
     #[error("{0}")]
-    Refused(ChangeError),
-    /// After the change, too few of the voters would be reachable.
-    #[error("only {reachable} of the {voters} replicas that would vote then can be reached, and {needed} are needed")]
+    Rejected(ChangeError),
+    /// Too few voters would be reachable after the change.
+    #[error(
+        "the change would lose quorum: only {reachable} of {voters} voters would be reachable, and {needed} are \
+         needed"
+    )]
     Quorum {
-        /// Voters after the change that can be reached.
+        /// The number of reachable voters after the change.
         reachable: usize,
-        /// Voters after the change.
+        /// The total number of voters after the change.
         voters: usize,
-        /// A majority of them.
+        /// The quorum size after the change.
         needed: usize,
     },
-    /// Too many requests are under way.
-    #[error("too many changes are asked for")]
+    /// Too many requests are pending.
+    #[error("too many pending membership changes")]
     Overloaded,
-    /// The entry cannot be voided: a member has applied it, and may have answered its client.
-    #[error("replica {0} has applied slot {1}; replicas that are stalled there take a snapshot from it")]
+    /// The entry cannot be voided, because a member has applied it and may have responded to its client.
+    #[error("replica {0} has applied slot {1}; stalled replicas will recover from its snapshot")]
     Applied(ReplicaId, Slot),
-    /// The entry cannot be voided: no member is stalled at it.
+    /// The entry cannot be voided, because no member is stalled at it.
     #[error("no replica is known to be stalled at slot {0}")]
     NotStalled(Slot),
-    /// The entry cannot be voided: a member may still apply it, and answer its client.
-    #[error("replica {0} is on its way to slot {1}: it will apply the entry there, or be stalled as well")]
-    OnItsWay(ReplicaId, Slot),
-    /// Only the replica that is to be removed is known to have all media files.
-    #[error("no other replica is known to have all media files that replica {0} has")]
+    /// The entry cannot be voided, because a member may still apply it and respond to its client.
+    #[error("replica {0} has not reached slot {1} yet; wait until it either applies the entry or stalls")]
+    NotReached(ReplicaId, Slot),
+    /// The replica being removed is the only one known to have all media files.
+    #[error("replica {0} is the only replica known to have all media files")]
     Files(ReplicaId),
 }
 
-/// What the leader did with a forwarded command.
+/// The leader's response to a forwarded command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForwardResult {
-    /// The command was proposed. It will be chosen in this slot if the leader stays.
+    /// The command was proposed. It will be chosen in this slot unless the leader changes.
     Proposed { slot: Slot },
-    /// The receiver does not lead, and did not propose the command.
+    /// The receiver is not the leader, and did not propose the command.
     NotLeader {
-        /// The leader that the receiver knows.
+        /// The current leader, if the receiver knows it.
         leader: Option<ReplicaId>,
     },
     /// The leader's queue is full, so it did not propose the command.

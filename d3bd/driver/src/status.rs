@@ -1,4 +1,4 @@
-//! The driver's status, for operators and for the parts of the daemon around the driver.
+//! Driver status, for operators and for the rest of the daemon.
 
 use std::collections::BTreeSet;
 
@@ -11,32 +11,32 @@ use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
 use crate::active::Active;
 use crate::event::waiting_for;
-use crate::health::disk_space::DiskRoom;
+use crate::health::disk_space::DiskReport;
 use crate::health::quarantine::Quarantine;
-use crate::message::Standing;
+use crate::message::UpgradeStatus;
 
-/// Whether a replica takes part, and in which role.
+/// A replica's lifecycle phase and consensus role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
-    /// It waits until it has met every founding member.
+    /// Waiting to hear from all initial members.
     Forming {
-        /// The founding members that it has not met yet.
+        /// The initial members that have not been heard from.
         missing: Vec<ReplicaId>,
     },
-    /// It takes part as a follower.
+    /// Following a leader, or waiting for one.
     Follower,
-    /// It campaigns to become the leader.
+    /// Campaigning for leadership.
     Candidate,
-    /// It leads.
+    /// Leading the cluster.
     Leader,
-    /// Its disk belongs to no member, so it never votes.
+    /// No longer a member, and permanently barred from voting.
     Evicted { reason: String },
-    /// It holds other data than the majority, and neither votes nor answers until it is rebuilt.
+    /// Diverged from the majority. The replica neither votes nor serves requests until it is rebuilt.
     Quarantined { reason: String },
 }
 
 impl Phase {
-    /// The name of the phase in the API.
+    /// Returns the phase's name in the API.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -50,43 +50,43 @@ impl Phase {
     }
 }
 
-/// One member as this replica sees it.
+/// The local view of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub id: ReplicaId,
-    /// The address at which peers reach it.
+    /// The member's peer address.
     pub peer: String,
-    /// Its disk; `None` while the cluster is being formed.
+    /// The member's disk ID, or `None` while the cluster is forming.
     pub disk: Option<DiskId>,
-    /// Whether it votes. If not, it is a learner or a reader.
+    /// Whether the member is a voter, as opposed to a learner or read replica.
     pub votes: bool,
-    /// Whether it never votes.
+    /// Whether the member is a read replica.
     pub is_reader: bool,
-    /// The member that it replaces: the leader removes that member when this one votes and has all files.
+    /// The member that this one replaces. The leader removes it once this one is a voter and has all files.
     pub replaces: Option<ReplicaId>,
-    /// How many files it has yet to fetch; `None` if it has not said so.
+    /// The number of files that the member still has to fetch, or `None` if it has not reported.
     pub missing_files: Option<u64>,
-    /// The last slot that it has applied, as far as this replica knows.
+    /// The member's last known applied slot.
     pub applied: Option<Slot>,
-    /// How many databases are known to be the same there and here. There may be more.
+    /// A lower bound on the number of databases that match the local copies.
     pub compared: usize,
-    /// Whether a message from it has come lately, and this replica can connect to it.
+    /// Whether the member was heard from recently and accepts connections.
     pub reachable: bool,
     pub link: Option<LinkProblem>,
-    /// The slot at which it is stalled: the entry there killed its processes, and it does not apply that entry.
+    /// The slot of the poison entry at which the member is stalled.
     pub stalled: Option<Slot>,
-    /// The slots of entries that it repeatedly fails to apply. Only their databases are out of service there.
+    /// The slots of entries that the member repeatedly fails to apply. Only the affected databases are out of service.
     pub failed: Vec<Slot>,
-    /// The last change of accounts or tokens that it is known to have applied.
+    /// The last account or token change that the member is known to have applied.
     pub accounts_changed: Slot,
-    /// Whether writes are refused there or wait, because its disk is full.
+    /// Whether the member's disk is full, causing writes to be rejected or blocked.
     pub is_disk_full: bool,
-    /// `None` if it has said nothing lately.
-    pub sqlite: Option<Standing>,
+    /// The member's SQLite upgrade status, or `None` if it has not reported recently.
+    pub sqlite: Option<UpgradeStatus>,
 }
 
 impl MemberStatus {
-    /// The name of its role in the API.
+    /// Returns the member's role name in the API.
     #[must_use]
     pub fn role(&self) -> &'static str {
         match (self.votes, self.is_reader) {
@@ -97,66 +97,66 @@ impl MemberStatus {
     }
 }
 
-/// The status of a replica.
+/// A snapshot of a replica's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DriverStatus {
     pub phase: Phase,
-    /// The id of the cluster; `None` until it is formed.
+    /// The cluster ID, or `None` until the cluster is formed.
     pub cluster: Option<ClusterId>,
     /// The configuration's epoch.
     pub epoch: Epoch,
     /// The slot in which the configuration was chosen.
     pub configured_at: Slot,
-    /// The lowest id that no member ever had.
+    /// The next available replica ID.
     pub next_id: ReplicaId,
     /// The execution version that entries are stamped with.
     pub execution: u32,
-    /// The release of SQLite that counts.
+    /// The active SQLite version.
     pub release: SqliteVersion,
-    pub sqlite: Standing,
-    /// Whether it compares its databases with those of a witness, to become one.
+    pub sqlite: UpgradeStatus,
+    /// Whether this replica is verifying its databases against an authoritative replica.
     pub is_comparing: bool,
-    /// The voided entries, which every replica refuses instead of executing them.
+    /// The voided entries, which every replica rejects instead of executing.
     pub voided: Voided,
     pub disk: DiskId,
-    /// The snapshot that it waits for, or fetches.
+    /// The snapshot that this replica has requested or is downloading.
     pub catch_up: Option<CatchUp>,
-    /// The leader that it knows.
+    /// The current leader, if known.
     pub leader: Option<ReplicaId>,
-    /// The highest ballot that it has promised.
+    /// The highest promised ballot.
     pub ballot: Ballot,
-    /// The end of the contiguous chosen slots, as far as it knows.
+    /// The local commit index.
     pub commit: Slot,
-    /// The last slot that it has applied.
+    /// The last applied slot.
     pub applied: Slot,
-    /// The last slot of its log. On a leader, the last slot that it has proposed: after it there may be entries that
-    /// earlier leaders left.
+    /// The last slot in the log. On a leader, the last slot that it proposed; entries from earlier leaders may follow.
     pub last: Slot,
-    /// The first slot of its log.
+    /// The first slot in the log.
     pub base: Slot,
-    /// What the leader said last of log time, and when; `None` until it has heard a leader.
+    /// The log time last announced by a leader and when it was announced, or `None` if no leader has been heard from.
     pub log_time: Option<(LogTime, Ticks)>,
-    /// When it last heard from the leader. On the leader itself, when it last had a majority.
+    /// When the leader was last heard from. On the leader itself, when it last had a quorum.
     pub leader_heard_at: Option<Ticks>,
-    /// When this replica was last settled: in touch with a leader, with everything in its log that the leader knew to
-    /// be chosen, and with a log that writes without delay. Only a settled replica may conclude that no entry names a
-    /// file. On a replica that is cut off, waits for a snapshot, or has a disk that hangs, such an entry may still be
-    /// on its way.
+    /// When this replica was last *settled*: in contact with a leader, caught up to the leader's commit index, and
+    /// writing its log without delay.
+    ///
+    /// Only a settled replica may conclude that no entry references a file. If a replica is partitioned, is waiting for
+    /// a snapshot or has a hung disk, such an entry may still be in flight.
     pub settled_at: Option<Ticks>,
-    /// Whether enough members know of this replica's start. Until then it does not vote.
+    /// Whether enough members have recorded this replica's start ID. It does not vote until then.
     pub start_known: bool,
     pub members: Vec<MemberStatus>,
-    /// The databases that differ from those of a peer.
+    /// The databases that have diverged from a peer's copy.
     pub divergences: Vec<Divergence>,
-    /// Those of them for which no majority of voters is known to agree with this replica. Copies of them cannot be trusted.
+    /// The diverged databases for which no majority of voters is known to agree with this replica. Copies of them
+    /// cannot be trusted.
     pub disputed: BTreeSet<DatabaseId>,
     /// Increases whenever this process finds a divergence or a database returns to service. An earlier copy may be corrupt.
     pub incidents: u64,
-    /// The slot at which this replica is stalled: the entry there killed its processes, and it does not apply that
-    /// entry.
+    /// The slot of the poison entry at which this replica is stalled.
     pub stalled: Option<Slot>,
-    /// The disk that limits the writes of this replica's clients, and its replica.
-    pub least_room: Option<(ReplicaId, DiskRoom)>,
+    /// The member whose disk limits writes from local clients.
+    pub limiting_disk: Option<(ReplicaId, DiskReport)>,
 }
 
 impl DriverStatus {
@@ -170,7 +170,7 @@ impl DriverStatus {
         self.voided = configuration.voided.clone();
     }
 
-    /// The part of the status whose changes are reported at once.
+    /// Returns the fields whose changes are published immediately.
     #[must_use]
     pub fn outline(&self) -> Outline {
         let DriverStatus { leader, ballot, epoch, start_known, .. } = *self;
@@ -184,8 +184,9 @@ impl DriverStatus {
         }
     }
 
-    /// The other members, with those first that can be reached: asking one that does not answer costs a time-out. Readers
-    /// may be far away, so they come after the voters, and only if they can be reached.
+    /// Returns the other members in the order in which to contact them. Reachable members come first, because an
+    /// unreachable one costs a timeout. Read replicas may be remote, so they follow the voters, and are omitted if
+    /// unreachable.
     #[must_use]
     pub fn others(&self, than: ReplicaId) -> Vec<ReplicaId> {
         let mut others: Vec<&MemberStatus> = self.members.iter().filter(|member| member.id != than).collect();
@@ -194,9 +195,9 @@ impl DriverStatus {
         others.into_iter().map(|member| member.id).collect()
     }
 
-    /// Whether a replica has the role that it will keep: it is a voter or a reader.
+    /// Returns whether a replica has its final role, which is either voter or read replica.
     #[must_use]
-    pub fn has_its_role(&self, id: ReplicaId) -> bool {
+    pub fn has_final_role(&self, id: ReplicaId) -> bool {
         self.members.iter().any(|member| member.id == id && (member.votes || member.is_reader))
     }
 
@@ -211,7 +212,7 @@ impl DriverStatus {
     }
 }
 
-/// The part of the status whose changes are reported at once, because other parts of the daemon wait for them.
+/// The status fields whose changes are published immediately, because other parts of the daemon wait on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outline {
     phase: &'static str,
@@ -222,31 +223,31 @@ pub struct Outline {
     takes_requests: bool,
 }
 
-/// Work that is under way, and for whose end a new event may have to wait.
+/// In-flight work that a new event may have to wait for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pending {
     /// The log is writing a batch. New records go into the next batch.
     pub log: bool,
-    /// The core is asked for a read index. New reads share the next question.
+    /// A read-index request is outstanding. New reads are batched into the next one.
     pub round: bool,
 }
 
-/// How many requests and messages the driver keeps. Each number is bounded, and all are zero when no client waits.
+/// The sizes of the driver's queues. Each is bounded, and all are zero when no client is waiting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Writes of this replica's clients.
+    /// Writes from local clients.
     pub writes: usize,
-    /// Reads of this replica's clients.
+    /// Reads from local clients.
     pub reads: usize,
-    /// Proposals that the core has not answered yet, and writes that are held back, with those of peers.
+    /// Proposals awaiting a reply from the core, plus writes deferred by a write lock. Includes forwarded writes.
     pub proposals: usize,
-    /// Blobs that are offered to peers.
+    /// Blobs on offer to peers.
     pub offers: usize,
-    /// Transactions that have a turn or wait for it.
+    /// Transactions that hold or are waiting for a write lock.
     pub turns: usize,
-    /// Requests to change the members or the leader.
+    /// Membership change and leadership transfer requests.
     pub members: usize,
-    /// Batches of the log with messages that must wait until the batch is durable.
+    /// Log batches that have messages waiting for them to become durable.
     pub batches: usize,
 }
 
@@ -265,7 +266,7 @@ impl<S: Storage> Active<S> {
     }
 
     fn pending(&self) -> Pending {
-        Pending { log: self.writing_since.is_some(), round: self.reads.is_asked() }
+        Pending { log: self.writing_since.is_some(), round: self.reads.has_in_flight() }
     }
 }
 
@@ -281,12 +282,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         self.local.stage.as_active().map(Active::pending).unwrap_or_default()
     }
 
-    /// The outline of [`Driver::status`], at less cost.
+    /// Returns the same result as [`DriverStatus::outline`], without building the full status.
     #[must_use]
     pub fn outline(&self) -> Outline {
         let ballot = self.local.start.promised;
         let start_known = !self.starts.is_waiting();
-        let takes_requests = self.local.releases.standing().takes_requests();
+        let takes_requests = self.local.upgrade.standing().takes_requests();
         let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
         match &self.local.stage {
             Stage::Active(active) => Outline {
@@ -303,7 +304,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    /// The end of the chosen slots that are known here, and the last applied slot.
+    /// Returns the commit index and the last applied slot.
     #[must_use]
     pub fn progress(&self) -> (Slot, Slot) {
         (self.local.core().map_or(self.local.applied, |core| core.commit()), self.local.applied)
@@ -319,8 +320,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             next_id: ReplicaId(0),
             execution: self.local.start.execution,
             release: self.local.start.sqlite,
-            sqlite: self.local.releases.standing(),
-            is_comparing: self.local.core().is_some_and(|core| self.local.releases.is_comparing(core.configuration())),
+            sqlite: self.local.upgrade.standing(),
+            is_comparing: self.local.core().is_some_and(|core| self.local.upgrade.is_comparing(core.configuration())),
             voided: Voided::default(),
             disk: self.local.start.settings.disk,
             catch_up: self.catch_up.clone(),
@@ -341,7 +342,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }),
             incidents: self.fingerprints.incidents,
             stalled: self.local.stalled().map(|stall| stall.slot),
-            least_room: self.local.room_for_clients(),
+            limiting_disk: self.local.client_limiting_disk(),
         };
         match &self.local.stage {
             Stage::Active(active) => self.add_active(active, &mut status),
@@ -384,7 +385,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             let replaces = member.replaces;
             let disk = Some(member.disk);
             let member = MemberStatus { votes, replaces, disk, ..self.member(*id, &member.peer) };
-            // Followers acknowledge to the leader more often than they gossip.
+            // Followers acknowledge entries to the leader more often than they gossip.
             let acknowledged = core.peers.get(id).map(|peer| peer.applied).filter(|slot| *slot > Slot::ZERO);
             MemberStatus { applied: member.applied.max(acknowledged), ..member }
         });
@@ -413,7 +414,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             failed: self.local.failed_on(id).iter().map(|entry| entry.slot).collect(),
             accounts_changed: self.local.peers.get(id).map_or(Slot::ZERO, |peer| peer.accounts_changed),
             is_disk_full: self.local.is_disk_full(id),
-            sqlite: self.local.releases.standing_of(id),
+            sqlite: self.local.upgrade.status_of(id),
         }
     }
 }
@@ -427,25 +428,25 @@ fn phase(role: Role) -> Phase {
 }
 
 impl DriverStatus {
-    /// The replica's state in a sentence.
+    /// Returns a one-line summary of the replica's state.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = match &self.phase {
             Phase::Forming { missing } => waiting_for(missing),
             Phase::Follower => match self.leader {
-                Some(leader) => format!("follows replica {leader}"),
-                None => "has no leader".to_owned(),
+                Some(leader) => format!("following replica {leader}"),
+                None => "no leader".to_owned(),
             },
-            Phase::Candidate => "campaigns".to_owned(),
-            Phase::Leader => "leads".to_owned(),
-            Phase::Evicted { reason } => format!("takes no part: {reason}"),
-            Phase::Quarantined { reason } => format!("is quarantined: {reason}"),
+            Phase::Candidate => "campaigning".to_owned(),
+            Phase::Leader => "leading".to_owned(),
+            Phase::Evicted { reason } => format!("evicted: {reason}"),
+            Phase::Quarantined { reason } => format!("quarantined: {reason}"),
         };
         if let Some(slot) = self.stalled {
-            text.push_str(&format!("; is stalled at slot {slot}"));
+            text.push_str(&format!("; stalled at slot {slot}"));
         }
-        if !self.sqlite.is_witness {
-            text.push_str("; relays requests while SQLite is being updated");
+        if !self.sqlite.is_authoritative {
+            text.push_str("; relaying requests during a SQLite upgrade");
         }
         if let Some(catch_up) = &self.catch_up {
             text.push_str(&format!("; {}", catch_up.to_api()));

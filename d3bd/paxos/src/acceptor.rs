@@ -1,5 +1,5 @@
-//! The acceptor: the promise, the accepted records, and the run at the leader's ballot. The safety of the protocol
-//! rests on this file. The other files only decide when it is used.
+//! The acceptor: tracks the promise, the accepted records and the run at the leader's ballot. The protocol's safety
+//! depends on this module; the other modules only decide when to call it.
 
 use std::collections::BTreeMap;
 
@@ -16,66 +16,66 @@ pub(crate) struct AcceptRequest {
     /// The slot of the first entry.
     pub(crate) start: Slot,
     pub(crate) entries: Vec<Entry>,
-    /// The leader's commit.
+    /// The leader's commit index.
     pub(crate) commit: Slot,
     /// The leader's heartbeat round.
     pub(crate) round: u64,
 }
 
-/// A batch between [`crate::Ready`] and [`crate::Input::Persisted`].
+/// A batch that was returned in [`crate::Ready`] and awaits [`crate::Input::Persisted`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct PendingBatch {
-    /// Not compared: two replicas that wrote the same in different batches are equal.
+    /// Excluded from comparisons, so that replicas that wrote the same data in different batches are equal.
     id: Uncompared<PersistId>,
     /// The promise that becomes durable with this batch.
     promised: Ballot,
-    /// Storage does not return these records yet.
+    /// Kept in memory because storage cannot return them yet.
     records: BTreeMap<Slot, Record>,
-    /// The run when the batch began.
+    /// The run's ballot when the batch was started.
     run_ballot: Ballot,
     upto: Slot,
     /// The configuration that is adopted with this batch.
     configuration: Option<Configuration>,
 }
 
-/// What a durable batch contained.
+/// The contents of a batch that became durable.
 #[derive(Debug)]
 pub(crate) enum Persisted {
-    /// Nothing: it was not the batch in progress.
+    /// The ID does not match the batch in progress.
     Nothing,
     /// A promise or records.
     Records,
-    /// A configuration to adopt, among others.
+    /// A configuration to adopt, and possibly a promise or records.
     Adopted(Configuration),
 }
 
-/// An answer to Prepare that waits until the promise is durable.
+/// A response to Prepare that is deferred until the promise is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct OwedPromise {
+struct PendingPromise {
     to: ReplicaId,
     ballot: Ballot,
     from: Slot,
 }
 
-/// An answer to Accept that waits for the disk.
+/// A pending response to Accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum OwedAccepted {
+enum PendingAccepted {
     Nothing,
-    /// For entries: it is sent when they are durable.
+    /// Acknowledges entries. Sent once they are durable.
     Entries,
-    /// For a heartbeat round: it is sent at once, because the leader waits to hear that it still leads.
+    /// Acknowledges a heartbeat round. Sent immediately, because the leader is waiting to confirm its leadership.
     Round,
 }
 
-/// Answers, by when they may be sent.
-pub(crate) struct Answers {
-    /// Now: what they say is durable.
+/// Responses, grouped by when they may be sent.
+pub(crate) struct Responses {
+    /// May be sent immediately: they report only durable state.
     pub(crate) now: Vec<(ReplicaId, Message)>,
-    /// When the batch that was just begun is durable.
+    /// May be sent once the batch that was just started is durable.
     pub(crate) after: Vec<(ReplicaId, Message)>,
 }
 
-/// What a replica adds to its answers, and the limit for their size.
+/// Replica state to include in responses, and the response size limit.
 pub(crate) struct ReplyHeader {
     pub(crate) id: ReplicaId,
     pub(crate) clock_ms: u64,
@@ -83,22 +83,22 @@ pub(crate) struct ReplyHeader {
     pub(crate) bytes_max: usize,
 }
 
-/// The state of one acceptor. `check` asserts how its fields depend on each other. Besides, every slot of `base..=last`
-/// has a record, and the records up to `commit` are chosen.
+/// Acceptor state. `check` asserts the invariants between fields. In addition, every slot in `base..=last` has a
+/// record, and records up to `commit` are chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Acceptor<S> {
     pub(crate) storage: S,
-    /// The log base: the first slot that the log holds.
+    /// The first slot in the log.
     base: Slot,
-    /// Binding from the moment when a message raises it.
+    /// Binding as soon as a message raises it, even before it is durable.
     promised: Ballot,
     /// The promise that survives a crash.
     promised_durable: Ballot,
-    /// The last slot of the log, durable or not.
+    /// The last slot in the log, durable or not.
     last: Slot,
-    /// The last slot that storage returns.
+    /// The last slot that can be read from storage.
     last_durable: Slot,
-    /// The ballot of the run: of the last Accept that was taken.
+    /// The ballot of the most recent accepted Accept message.
     run_ballot: Ballot,
     /// The end of the run: every slot up to here is accepted at `run_ballot`, or committed.
     upto: Slot,
@@ -106,32 +106,32 @@ pub(crate) struct Acceptor<S> {
     upto_durable: Slot,
     /// The highest heartbeat round seen at `run_ballot`.
     round: u64,
-    /// The highest commit that any leader has told. It says nothing about what this replica holds.
+    /// The highest commit index announced by any leader. This replica may not have those entries.
     leader_commit: Slot,
-    /// The last slot that the leader assumed to be here when it sent its last Accept.
+    /// The slot just before the `start` of the last Accept, which the leader assumed this replica to have.
     accept_previous: Uncompared<Slot>,
-    /// Every slot up to here is chosen, and its chosen value is durable here.
+    /// Every slot up to this one is chosen, and its chosen value is durable locally.
     commit: Slot,
-    /// Accepted since the last batch began.
+    /// Records accepted since the last batch was started.
     unwritten: BTreeMap<Slot, Record>,
-    /// The sum of their sizes.
+    /// The total size of `unwritten`.
     unwritten_bytes: usize,
     /// The batch in progress.
     writing: Option<PendingBatch>,
     persist_id: Uncompared<PersistId>,
-    owed_promise: Option<OwedPromise>,
-    owed_accepted: OwedAccepted,
-    /// Configurations accepted at `run_ballot` and not adopted yet. The commit stops at the first one until it is
-    /// adopted, because it governs the slots that follow.
+    pending_promise: Option<PendingPromise>,
+    pending_accepted: PendingAccepted,
+    /// Configurations accepted at `run_ballot` but not yet adopted. The commit index stops at the first one until it is
+    /// adopted, because it governs the following slots.
     proposed: BTreeMap<Slot, Configuration>,
-    /// The epoch of the adopted configuration. Entries with configurations up to this epoch have no effect.
+    /// The epoch of the adopted configuration. Configuration entries at or below this epoch have no effect.
     epoch: Epoch,
 }
 
 impl<S: Storage> Acceptor<S> {
     pub(crate) fn new(restored: &Restored, storage: S) -> Acceptor<S> {
-        // The disk tells at which ballot each record was accepted, but not which records are chosen. Only the applied
-        // slots are known to be chosen, so the next run begins there.
+        // The log stores the ballot of each record, but not whether the record is chosen. Only applied slots are known
+        // to be chosen, so the next run starts there.
         let commit = restored.applied.max(restored.commit_durable);
         Acceptor {
             storage,
@@ -151,8 +151,8 @@ impl<S: Storage> Acceptor<S> {
             unwritten_bytes: 0,
             writing: None,
             persist_id: Uncompared(PersistId(0)),
-            owed_promise: None,
-            owed_accepted: OwedAccepted::Nothing,
+            pending_promise: None,
+            pending_accepted: PendingAccepted::Nothing,
             proposed: BTreeMap::new(),
             epoch: restored.configuration.epoch,
         }
@@ -166,7 +166,7 @@ impl<S: Storage> Acceptor<S> {
         self.promised_durable
     }
 
-    /// Whether the promise is not durable yet, so that no other replica knows it.
+    /// Returns whether the promise is not yet durable, and therefore unknown to other replicas.
     pub(crate) fn is_promising(&self) -> bool {
         self.promised_durable < self.promised
     }
@@ -191,12 +191,12 @@ impl<S: Storage> Acceptor<S> {
         self.commit
     }
 
-    /// The highest commit that a leader has told.
+    /// The highest commit index announced by any leader.
     pub(crate) fn leader_commit(&self) -> Slot {
         self.leader_commit
     }
 
-    /// The last slot that this replica should hold, by what its leader told it.
+    /// The last slot that this replica should have, according to its leader.
     pub(crate) fn expected_upto(&self) -> Slot {
         self.leader_commit.max(self.accept_previous.0)
     }
@@ -213,63 +213,65 @@ impl<S: Storage> Acceptor<S> {
         self.writing.as_ref().map(|writing| writing.id.0)
     }
 
-    /// The last slot that may be applied. Every slot up to it is chosen, and durable here at the ballot of the leader
-    /// that said so.
+    /// The last slot that may be applied. Every slot up to it is chosen, and is durable locally at the ballot of the
+    /// leader that announced the commit.
     pub(crate) fn applicable(&self) -> Slot {
         if mutant!(ApplyBeyondDurableUpto) {
             return self.commit.max(self.leader_commit.min(self.last_durable));
         }
-        // A configuration counts as applied when it is adopted. After a crash before that, it is adopted then.
+        // A configuration entry is considered applied once it is adopted. If the replica crashes first, it adopts the
+        // configuration after the restart.
         self.adoptable().map_or(self.commit, |configuration| self.commit.min(configuration.slot.previous()))
     }
 
-    /// Notes that the log is cut below this slot.
-    pub(crate) fn cut(&mut self, base: Slot) {
+    /// Records that the log was compacted below `base`.
+    pub(crate) fn compact(&mut self, base: Slot) {
         self.base = self.base.max(base.min(self.commit));
     }
 
     // Configurations.
 
-    /// Whether a configuration is accepted and not adopted yet.
+    /// Returns whether a configuration is accepted but not yet adopted.
     pub(crate) fn is_changing(&self) -> bool {
         !self.proposed.is_empty()
     }
 
-    /// The configuration that is chosen and not adopted yet. Until it is adopted this replica must not campaign: it
-    /// would ask the members of the old configuration about slots that the new one governs.
+    /// Returns the configuration that is chosen but not yet adopted. The replica must not campaign until it has adopted
+    /// it: it would query the old members about slots that the new configuration governs.
     pub(crate) fn adoptable(&self) -> Option<&Configuration> {
         let unchosen = mutant!(ConfigurationAdoptedUnchosen);
         let first = self.proposed.first_key_value();
         first.filter(|(slot, _)| unchosen || **slot <= self.commit).map(|(_, configuration)| configuration)
     }
 
-    // Phase one.
+    // Phase 1.
 
-    /// Promises a ballot that is not below the current promise. It is binding at once, long before it is durable.
+    /// Promises `ballot`, which must not be lower than the current promise. The promise is binding immediately, before
+    /// it is durable.
     pub(crate) fn promise(&mut self, ballot: Ballot) {
-        assert!(ballot >= self.promised, "a promise never falls");
+        assert!(ballot >= self.promised, "the promised ballot must not decrease");
         self.promised = ballot;
-        if self.owed_promise.as_ref().is_some_and(|owed| owed.ballot < ballot) {
-            self.owed_promise = None;
+        if self.pending_promise.as_ref().is_some_and(|request| request.ballot < ballot) {
+            self.pending_promise = None;
         }
     }
 
-    /// Notes that a Prepare or PromiseMore for the promised ballot must be answered. Once Accepts of that ballot have
-    /// come, its phase one is over, and a late request needs no answer.
-    pub(crate) fn owe_promise(&mut self, to: ReplicaId, ballot: Ballot, from: Slot) {
+    /// Queues a response to a Prepare or PromiseMore for the promised ballot. Once an Accept for that ballot has
+    /// arrived, phase 1 is over and late requests are ignored.
+    pub(crate) fn queue_promise(&mut self, to: ReplicaId, ballot: Ballot, from: Slot) {
         if self.run_ballot != ballot {
-            self.owed_promise = Some(OwedPromise { to, ballot, from });
+            self.pending_promise = Some(PendingPromise { to, ballot, from });
         }
     }
 
-    // Phase two.
+    // Phase 2.
 
-    /// Whether Accepts of this ballot are refused for good.
-    pub(crate) fn refuses(&self, ballot: Ballot) -> bool {
+    /// Returns whether Accepts at `ballot` are permanently rejected.
+    pub(crate) fn rejects(&self, ballot: Ballot) -> bool {
         ballot < self.promised && !mutant!(NoPromiseCheck)
     }
 
-    /// Begins the run of a ballot at the commit, unless that run exists.
+    /// Starts a run for `ballot` at the commit index, unless it is already the current run.
     pub(crate) fn begin_run(&mut self, ballot: Ballot) {
         if self.run_ballot == ballot {
             return;
@@ -281,30 +283,32 @@ impl<S: Storage> Acceptor<S> {
         let commit = self.commit;
         self.proposed.retain(|slot, _| *slot <= commit);
         self.round = 0;
-        self.owed_accepted = OwedAccepted::Nothing;
-        self.owed_promise = None;
+        self.pending_accepted = PendingAccepted::Nothing;
+        self.pending_promise = None;
         self.check();
     }
 
-    /// Takes an Accept that is not refused. If `unwritten_bytes_max` bytes wait for the disk, the rest of the entries
-    /// is dropped as if it had been lost. No correct leader has that much in flight; another one would fill the memory.
+    /// Processes an Accept whose ballot is not rejected. Once `unwritten_bytes_max` bytes are waiting for the disk, the
+    /// remaining entries are dropped as if they were lost. A correct leader never has that much in flight; the limit
+    /// stops a faulty one from exhausting memory.
     ///
     /// # Errors
-    /// There is a gap between the run and the entries. The error is the slot that is needed next.
+    ///
+    /// Returns the next required slot if there is a gap between the run and the entries.
     pub(crate) fn accept(&mut self, request: AcceptRequest, unwritten_bytes_max: usize) -> Result<(), Slot> {
         self.begin_run(request.ballot);
         let new_round = request.round > self.round;
         self.round = self.round.max(request.round);
-        let hole = request.start > self.upto.next();
+        let has_gap = request.start > self.upto.next();
         self.accept_previous = Uncompared(request.start.previous());
-        if !hole {
+        if !has_gap {
             if new_round {
-                self.owed_accepted = OwedAccepted::Round;
-            } else if !request.entries.is_empty() && self.owed_accepted == OwedAccepted::Nothing {
-                self.owed_accepted = OwedAccepted::Entries;
+                self.pending_accepted = PendingAccepted::Round;
+            } else if !request.entries.is_empty() && self.pending_accepted == PendingAccepted::Nothing {
+                self.pending_accepted = PendingAccepted::Entries;
             }
             for (slot, entry) in (request.start.0..).map(Slot).zip(request.entries) {
-                // Up to the end of the run the entry is here already: a ballot has one value per slot.
+                // Entries within the run are already present: a ballot has only one value per slot.
                 if slot > self.upto {
                     if self.unwritten_bytes >= unwritten_bytes_max {
                         break;
@@ -314,10 +318,10 @@ impl<S: Storage> Acceptor<S> {
             }
         }
         self.learn_commit(request.commit);
-        if hole { Err(self.upto.next()) } else { Ok(()) }
+        if has_gap { Err(self.upto.next()) } else { Ok(()) }
     }
 
-    /// Accepts an entry in the slot after the run.
+    /// Accepts `entry` in the first slot after the run.
     pub(crate) fn append(&mut self, entry: Entry) -> Slot {
         let slot = self.upto.next();
         self.unwritten_bytes += entry.size();
@@ -334,8 +338,8 @@ impl<S: Storage> Acceptor<S> {
         slot
     }
 
-    /// A leader of `run_ballot`, or an earlier one, says that every slot up to `commit` is chosen. Only the records of
-    /// the run are known to be the chosen ones.
+    /// Learns from the leader of `run_ballot`, or an earlier leader, that every slot up to `commit` is chosen. Only
+    /// records in the run are known to hold the chosen values.
     pub(crate) fn learn_commit(&mut self, commit: Slot) {
         self.leader_commit = self.leader_commit.max(commit);
         let held = if mutant!(LeaderCommitUnchecked) { self.last } else { self.upto_durable };
@@ -348,30 +352,30 @@ impl<S: Storage> Acceptor<S> {
         self.check();
     }
 
-    /// Asserts the invariants. They hold whatever other replicas send, and whatever the disk had at the start.
+    /// Asserts the invariants. They hold for any peer input and any initial disk state.
     fn check(&self) {
         if mutant!(any PAXOS) {
             return;
         }
         let Acceptor { promised, promised_durable, run_ballot, commit, upto_durable, upto, last, .. } = *self;
-        assert!(promised_durable <= promised && run_ballot <= promised, "no ballot is above the promise");
-        assert!(commit <= upto_durable, "what counts as chosen here is durable here, at the ballot of the run");
-        assert!(upto_durable <= upto && upto <= last, "the run is a part of the log");
-        debug_assert!(commit <= self.leader_commit, "only a leader finds out what is chosen");
-        debug_assert!(self.last_durable <= last, "storage has no slot that the log does not have");
+        assert!(promised_durable <= promised && run_ballot <= promised, "a ballot exceeds the promise");
+        assert!(commit <= upto_durable, "committed entries must be durable at the run's ballot");
+        assert!(upto_durable <= upto && upto <= last, "the run extends past the end of the log");
+        debug_assert!(commit <= self.leader_commit, "the commit index exceeds the leader's");
+        debug_assert!(self.last_durable <= last, "storage extends past the end of the log");
         debug_assert!(
             self.proposed.keys().all(|slot| (commit..=upto).contains(slot)),
-            "the commit stops at a configuration until it is adopted"
+            "the commit index passed a configuration that is not yet adopted"
         );
     }
 
-    // The disk.
+    // Persistence.
 
-    /// Begins the next batch. `None` if there is nothing to write, or a batch is in progress.
+    /// Starts the next batch. Returns `None` if there is nothing to write or a batch is in progress.
     pub(crate) fn begin_batch(&mut self) -> Option<PersistBatch> {
-        let risen = self.promised > self.promised_durable;
+        let promise_raised = self.promised > self.promised_durable;
         let configuration = self.adoptable().cloned();
-        if self.writing.is_some() || (!risen && self.unwritten.is_empty() && configuration.is_none()) {
+        if self.writing.is_some() || (!promise_raised && self.unwritten.is_empty() && configuration.is_none()) {
             return None;
         }
         self.persist_id.0.0 += 1;
@@ -381,12 +385,12 @@ impl<S: Storage> Acceptor<S> {
             mutant!(any PAXOS)
                 || (records.values().filter(|record| self.commit < record.slot && record.slot <= self.upto))
                     .all(|record| record.ballot == self.run_ballot),
-            "the records of a run have its ballot"
+            "records in the run must have the run's ballot"
         );
         self.unwritten_bytes = 0;
         let batch = PersistBatch {
             id: self.persist_id.0,
-            promised: risen.then_some(self.promised),
+            promised: promise_raised.then_some(self.promised),
             records: records.values().cloned().collect(),
             configuration: configuration.clone(),
         };
@@ -395,7 +399,7 @@ impl<S: Storage> Acceptor<S> {
         Some(batch)
     }
 
-    /// Handles that a batch is durable.
+    /// Marks a batch as durable.
     pub(crate) fn persisted(&mut self, id: PersistId) -> Persisted {
         if self.outstanding() != Some(id) {
             return Persisted::Nothing;
@@ -410,55 +414,57 @@ impl<S: Storage> Acceptor<S> {
         }
         if let Some(configuration) = &writing.configuration {
             self.epoch = configuration.epoch;
-            // Rival proposals of the same epoch, which another leader left in later slots, have no effect any more.
+            // Competing configurations with the same epoch, left in later slots by another leader, no longer have any
+            // effect.
             self.proposed.retain(|_, other| other.epoch > configuration.epoch);
         }
         self.learn_commit(self.leader_commit);
         writing.configuration.map_or(Persisted::Records, Persisted::Adopted)
     }
 
-    /// The answers that are due. `began` says whether [`Acceptor::begin_batch`] has just begun a batch.
-    pub(crate) fn answers(&mut self, began: bool, header: &ReplyHeader) -> Result<Answers, StorageError> {
-        let mut answers = Answers { now: Vec::new(), after: Vec::new() };
-        if let Some(owed) = self.owed_promise.take() {
-            if owed.ballot <= self.promised_durable {
-                answers.now.push((owed.to, self.promise_chunk(&owed, header)?));
-            } else if began {
-                answers.after.push((owed.to, self.promise_chunk(&owed, header)?));
+    /// Returns the responses that are due. `started` indicates that [`Acceptor::begin_batch`] has just started a batch.
+    pub(crate) fn responses(&mut self, started: bool, header: &ReplyHeader) -> Result<Responses, StorageError> {
+        let mut responses = Responses { now: Vec::new(), after: Vec::new() };
+        if let Some(request) = self.pending_promise.take() {
+            if request.ballot <= self.promised_durable {
+                responses.now.push((request.to, self.promise_chunk(&request, header)?));
+            } else if started {
+                responses.after.push((request.to, self.promise_chunk(&request, header)?));
             } else {
-                self.owed_promise = Some(owed);
+                self.pending_promise = Some(request);
             }
         }
-        self.answer_accept(began, header, &mut answers);
-        Ok(answers)
+        self.respond_to_accept(started, header, &mut responses);
+        Ok(responses)
     }
 
-    fn answer_accept(&mut self, began: bool, header: &ReplyHeader, answers: &mut Answers) {
+    fn respond_to_accept(&mut self, started: bool, header: &ReplyHeader, responses: &mut Responses) {
         let to = self.run_ballot.replica;
         if to == header.id || self.run_ballot == Ballot::ZERO {
             return;
         }
         // A batch that extends the durable part of the run is always reported.
-        let news = |writing: &PendingBatch| writing.run_ballot == self.run_ballot && writing.upto > self.upto_durable;
+        let extends_run =
+            |writing: &PendingBatch| writing.run_ballot == self.run_ballot && writing.upto > self.upto_durable;
         let pending = self.promised_durable < self.run_ballot;
-        if began && (self.writing.as_ref().is_some_and(news) || pending) {
-            answers.after.push((to, self.accepted(self.upto, header)));
+        if started && (self.writing.as_ref().is_some_and(extends_run) || pending) {
+            responses.after.push((to, self.accepted(self.upto, header)));
         }
         if pending {
-            if began {
-                self.owed_accepted = OwedAccepted::Nothing;
+            if started {
+                self.pending_accepted = PendingAccepted::Nothing;
             }
             return;
         }
         let caught_up = self.upto == self.upto_durable;
         let upto = if mutant!(AckBeforeDurable) { self.upto } else { self.upto_durable };
-        match self.owed_accepted {
-            OwedAccepted::Nothing => return,
-            OwedAccepted::Entries if caught_up => answers.now.push((to, self.accepted(upto, header))),
-            OwedAccepted::Entries => {}
-            OwedAccepted::Round => answers.now.push((to, self.accepted(upto, header))),
+        match self.pending_accepted {
+            PendingAccepted::Nothing => return,
+            PendingAccepted::Entries if caught_up => responses.now.push((to, self.accepted(upto, header))),
+            PendingAccepted::Entries => {}
+            PendingAccepted::Round => responses.now.push((to, self.accepted(upto, header))),
         }
-        self.owed_accepted = OwedAccepted::Nothing;
+        self.pending_accepted = PendingAccepted::Nothing;
     }
 
     fn accepted(&self, upto: Slot, header: &ReplyHeader) -> Message {
@@ -467,12 +473,12 @@ impl<S: Storage> Acceptor<S> {
         Message::Accepted { ballot: self.run_ballot, upto, round: self.round, clock_ms, applied }
     }
 
-    fn promise_chunk(&self, owed: &OwedPromise, header: &ReplyHeader) -> Result<Message, StorageError> {
-        let from = owed.from.max(self.base);
+    fn promise_chunk(&self, request: &PendingPromise, header: &ReplyHeader) -> Result<Message, StorageError> {
+        let from = request.from.max(self.base);
         let records = self.read(from, self.last, header.bytes_max)?;
         let next = records.last().map(|record| record.slot.next()).filter(|next| *next <= self.last);
         Ok(Message::Promise {
-            ballot: owed.ballot,
+            ballot: request.ballot,
             commit: self.commit,
             log_start: self.base,
             from,
@@ -482,27 +488,28 @@ impl<S: Storage> Acceptor<S> {
         })
     }
 
-    // Reading.
+    // Reads.
 
     fn pending(&self, slot: Slot) -> Option<&Record> {
         let writing = || self.writing.as_ref().and_then(|writing| writing.records.get(&slot));
         self.unwritten.get(&slot).or_else(writing)
     }
 
-    /// The current records of `from..=upto`, durable or not: as many as fit into `bytes_max`, but at least one.
+    /// Reads the current records in `from..=upto`, durable or not. Returns as many as fit in `bytes_max`, but at least
+    /// one.
     pub(crate) fn read(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, StorageError> {
         let upto = upto.min(self.last);
         let mut records: Vec<Record> = Vec::new();
         let mut durable = Vec::new().into_iter().peekable();
         let mut bytes = 0;
         let mut slot = from;
-        let mut asked = false;
+        let mut queried_storage = false;
         while slot <= upto {
             let record = match self.pending(slot) {
                 Some(record) => record.clone(),
                 None => {
-                    if !asked {
-                        asked = true;
+                    if !queried_storage {
+                        queried_storage = true;
                         durable =
                             self.storage.read(slot, upto, bytes_max.saturating_sub(bytes))?.into_iter().peekable();
                     }
@@ -524,7 +531,7 @@ impl<S: Storage> Acceptor<S> {
         Ok(records)
     }
 
-    /// The record of a slot. `None` outside the log.
+    /// Returns the record in `slot`, or `None` if the slot is outside the log.
     pub(crate) fn record(&self, slot: Slot) -> Result<Option<Record>, StorageError> {
         if slot < self.base || slot > self.last {
             return Ok(None);
@@ -534,5 +541,5 @@ impl<S: Storage> Acceptor<S> {
 }
 
 fn missing(slot: Slot) -> StorageError {
-    StorageError { message: format!("the log has no record for slot {slot}, which it was said to hold") }
+    StorageError { message: format!("the log record for slot {slot} is missing") }
 }

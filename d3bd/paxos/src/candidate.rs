@@ -1,7 +1,7 @@
-//! The candidate: asks for pre-votes, then runs phase one.
+//! The candidate role: collects pre-votes, then runs phase 1.
 //!
-//! A pre-vote promises nothing and leaves no trace on any disk. Phase one collects a quorum of promises, together with
-//! everything that their senders have accepted above the candidate's commit.
+//! A pre-vote is not a promise and is never persisted. Phase 1 collects promises from a quorum, along with every record
+//! that those acceptors hold above the candidate's commit index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,60 +21,60 @@ pub(crate) struct PreCandidate {
     nonce: u64,
     /// The other voters that granted their pre-vote.
     grants: BTreeSet<ReplicaId>,
-    /// When to ask again, since messages get lost and members change their mind.
+    /// When to resend the request. Messages can be lost, and a voter's decision can change.
     pub(crate) repeat_at: Ticks,
     /// When the grants expire.
     pub(crate) deadline: Ticks,
 }
 
-/// What one member has promised so far.
+/// The promise chunks received from one member so far.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct MemberPromise {
     /// The first slot of the next chunk. `None` when the promise is complete.
     next: Option<Slot>,
-    /// The member's commit.
+    /// The member's commit index.
     pub(crate) commit: Slot,
     /// The member's wall clock.
     pub(crate) clock_ms: u64,
-    /// The last slot of the member's log, at any ballot.
+    /// The last slot in the member's log, at any ballot.
     pub(crate) last: Slot,
 }
 
-/// Collects promises: phase one.
+/// Collects promises (phase 1).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Candidate {
     ballot: Ballot,
-    /// The first slot that phase one asks about: the own commit plus one at the start of the campaign.
+    /// The first slot covered by phase 1: the local commit index plus one at the start of the campaign.
     from: Slot,
     promises: BTreeMap<ReplicaId, MemberPromise>,
-    /// For every slot from `from` on, the record with the highest ballot that any promise contained. It has no gaps,
-    /// because no member's log has any.
+    /// The highest-ballot record from any promise, for each slot starting at `from`. It has no gaps, because no
+    /// member's log has gaps.
     merged: Vec<Record>,
-    /// Whether to send a request to each member whose promise is not complete.
+    /// Whether to send a request to each member whose promise is incomplete.
     requests_due: bool,
-    /// When to ask again.
+    /// When to resend the requests.
     pub(crate) repeat_at: Ticks,
-    /// When the campaign has failed. Each sign of progress moves it.
+    /// When the campaign times out. Extended whenever it makes progress.
     pub(crate) deadline: Ticks,
 }
 
-/// The result of phase one, with which a leader begins.
+/// The result of phase 1, used to initialize the leader.
 #[derive(Debug)]
 pub(crate) struct PhaseOneResult {
     pub(crate) ballot: Ballot,
-    /// The values to propose again, by ascending slot and without gaps. They may begin below the own commit.
+    /// The values to re-propose, in slot order and without gaps. They may start below the local commit index.
     pub(crate) found: Vec<Record>,
     /// The complete promises of the other members.
     pub(crate) promises: BTreeMap<ReplicaId, MemberPromise>,
 }
 
-/// Merges a member's records into `merged`. For each slot the record of the higher ballot wins.
+/// Merges a member's records into `merged`, keeping the record with the highest ballot in each slot.
 fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: bool) {
     for record in records {
         let Some(index) = record.slot.0.checked_sub(from.0).and_then(|index| usize::try_from(index).ok()) else {
             continue;
         };
-        // Chunks arrive in order and without gaps, so a slot that is not there yet is the next one.
+        // Chunks arrive in order and without gaps, so a new slot is always the next one.
         if index == merged.len() {
             merged.push(record);
         } else if let Some(held) = merged.get_mut(index)
@@ -86,7 +86,7 @@ fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: boo
 }
 
 impl PreCandidate {
-    fn ask<S: Storage>(&self, common: &mut Common<S>) {
+    fn send_requests<S: Storage>(&self, common: &mut Common<S>) {
         let round = common.next_round();
         let commit = common.acceptor.commit();
         for id in common.voters() {
@@ -94,7 +94,7 @@ impl PreCandidate {
         }
     }
 
-    /// Handles the pre-candidate's timeouts. Returns whether to start over.
+    /// Handles timeouts. Returns whether to restart the pre-vote.
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         let now = common.now.ticks;
         if now >= self.deadline {
@@ -102,12 +102,12 @@ impl PreCandidate {
         }
         if now >= self.repeat_at {
             self.repeat_at = now.after(common.settings.heartbeat);
-            self.ask(common);
+            self.send_requests(common);
         }
         false
     }
 
-    /// Counts an answer. Returns whether a quorum has granted its pre-votes.
+    /// Records a pre-vote response. Returns whether a quorum has granted the pre-vote.
     pub(crate) fn on_pre_vote_reply<S: Storage>(
         &mut self,
         common: &Common<S>,
@@ -132,7 +132,7 @@ impl Candidate {
         self.ballot
     }
 
-    /// The requests that are due. They may only be sent when the own ballot is durable.
+    /// Returns the requests that are due. They must not be sent until the candidate's ballot is durable.
     pub(crate) fn requests<S: Storage>(&mut self, common: &Common<S>) -> Vec<Envelope> {
         if !std::mem::take(&mut self.requests_due) {
             return Vec::new();
@@ -153,8 +153,8 @@ impl Candidate {
         self.requests_due
     }
 
-    /// Handles the candidate's timeouts. Returns whether the campaign has failed. The time counts from when the own
-    /// ballot is durable, so that a slow disk does not make a replica campaign for ever.
+    /// Handles timeouts. Returns whether the campaign has failed. The timeout starts when the candidate's ballot is
+    /// durable, so that a slow disk cannot cause endless campaigns.
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         let now = common.now.ticks;
         if now >= self.repeat_at {
@@ -176,13 +176,13 @@ impl Candidate {
 impl<S: Storage> Replica<S> {
     // Pre-vote.
 
-    /// Asks the other voters whether they would promise. A single voter campaigns at once.
+    /// Asks the other voters for their pre-votes. A sole voter campaigns immediately.
     pub(crate) fn start_pre_vote(&mut self) -> Result<(), StorageError> {
         if !self.common.may_campaign() {
             self.follow(None);
             return Ok(());
         }
-        if self.common.is_alone() {
+        if self.common.is_sole_voter() {
             return self.start_campaign();
         }
         let deadline = self.common.election_deadline();
@@ -192,28 +192,30 @@ impl<S: Storage> Replica<S> {
         let repeat_at = now.after(self.common.settings.heartbeat);
         self.change_role(RoleState::PreCandidate(PreCandidate { nonce, grants: BTreeSet::new(), repeat_at, deadline }));
         if let RoleState::PreCandidate(pre) = &self.state {
-            pre.ask(&mut self.common);
+            pre.send_requests(&mut self.common);
         }
         Ok(())
     }
 
-    /// Answers a pre-vote request. A member with a higher commit refuses, so that an up-to-date candidate wins. It then
-    /// soon asks for pre-votes itself, since it may be the only one that notices that there is no leader. After a while
-    /// it grants its pre-vote to any candidate: the most up-to-date one may be cut off, and phase one brings any other
-    /// up to date.
+    /// Handles a pre-vote request.
+    ///
+    /// A member with a higher commit index rejects the request, so that an up-to-date candidate wins. It then starts
+    /// its own pre-vote early, since it may be the only other member to notice that there is no leader. After a longer
+    /// period without a leader it grants its pre-vote to any candidate: the most up-to-date replica may be partitioned,
+    /// and phase 1 brings any other up to date.
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, commit: Slot, nonce: u64) {
-        // A second campaign would only end the current one. With slow disks that could repeat for ever.
+        // A second campaign would only abort the current one. With slow disks, this could livelock.
         let busy = match &self.state {
             RoleState::Leader(_) => true,
             RoleState::Candidate(candidate) => self.common.now.ticks < candidate.deadline,
             RoleState::Follower(_) | RoleState::PreCandidate(_) => false,
         };
-        let quiet = !busy && !self.common.acceptor.is_promising() && self.common.welcomes_campaign(from);
+        let is_open = !busy && !self.common.acceptor.is_promising() && self.common.allows_campaign(from);
         let own = self.common.acceptor.commit();
-        let granted = quiet && (commit >= own || self.common.accepts_any_candidate());
+        let granted = is_open && (commit >= own || self.common.accepts_any_candidate());
         let promised = self.common.acceptor.promised();
         self.common.send(from, Message::PreVoteReply { nonce, granted, promised, commit: own });
-        if quiet && !granted {
+        if is_open && !granted {
             let soon = self.common.now.ticks.after(self.common.settings.heartbeat);
             if let RoleState::Follower(follower) = &mut self.state {
                 follower.deadline = follower.deadline.min(soon);
@@ -221,7 +223,7 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    // Phase one.
+    // Phase 1.
 
     pub(crate) fn start_campaign(&mut self) -> Result<(), StorageError> {
         let round = self.common.next_round();
@@ -246,9 +248,9 @@ impl<S: Storage> Replica<S> {
         self.lead_if_promised()
     }
 
-    /// Restarts the timeout of a campaign when this replica's promise has become durable. Only now can the own campaign
-    /// ask the others for promises, and only now does another candidate get this one.
-    pub(crate) fn begin_waiting(&mut self, durable_before: Ballot) {
+    /// Restarts the campaign timeout once the local promise is durable. Until then, a candidate cannot request promises
+    /// and a follower cannot send its promise.
+    pub(crate) fn restart_campaign_timeout(&mut self, durable_before: Ballot) {
         let promised = self.common.acceptor.promised();
         if durable_before >= promised || self.common.acceptor.is_promising() {
             return;
@@ -278,16 +280,16 @@ impl<S: Storage> Replica<S> {
             return Ok(());
         }
         if log_start > candidate.from {
-            // The member has cut slots that this replica does not have. They are chosen, so it must catch up before it
-            // leads.
+            // The member has compacted slots that this replica is missing. They are chosen, so this replica must catch
+            // up before it can lead.
             self.common.reply(Reply::Behind { peer: from, base: log_start });
             self.follow(None);
             return Ok(());
         }
         let expected = candidate.promises.get(&from).map_or(Some(candidate.from), |promised| promised.next);
         let end = start.previous().0 + records.len() as u64;
-        let whole = next.map_or(end >= commit.0, |next| next.0 == end + 1 && next > start);
-        if expected != Some(start) || !whole {
+        let is_valid = next.map_or(end >= commit.0, |next| next.0 == end + 1 && next > start);
+        if expected != Some(start) || !is_valid {
             return Ok(());
         }
         let lowest = mutant!(AnyValueInPhaseOne);
@@ -301,11 +303,11 @@ impl<S: Storage> Replica<S> {
         self.lead_if_promised()
     }
 
-    /// Leads if a quorum has promised. The own promise counts when it is durable.
+    /// Becomes the leader if a quorum has promised. The local promise counts only once it is durable.
     pub(crate) fn lead_if_promised(&mut self) -> Result<(), StorageError> {
         let RoleState::Candidate(candidate) = &self.state else { return Ok(()) };
         if self.common.acceptor.adoptable().is_some() {
-            // Another configuration was chosen meanwhile. It governs the slots of this campaign.
+            // A new configuration was chosen during the campaign, and governs the slots that the campaign covers.
             self.follow(None);
             return Ok(());
         }
@@ -316,7 +318,7 @@ impl<S: Storage> Replica<S> {
         }
         let Candidate { ballot, from, promises, mut merged, .. } = candidate.clone();
         let lowest = mutant!(AnyValueInPhaseOne);
-        merge(&mut merged, from, own_records(&self.common, from)?, lowest);
+        merge(&mut merged, from, local_records(&self.common, from)?, lowest);
         let promises = promises.into_iter().filter(|(_, promised)| promised.next.is_none()).collect();
         let leader = Leader::new(&mut self.common, PhaseOneResult { ballot, found: merged, promises })?;
         self.change_role(RoleState::Leader(leader));
@@ -324,8 +326,8 @@ impl<S: Storage> Replica<S> {
     }
 }
 
-/// Everything that this replica has accepted from a slot on.
-fn own_records<S: Storage>(common: &Common<S>, from: Slot) -> Result<Vec<Record>, StorageError> {
+/// Reads all locally accepted records starting at `from`.
+fn local_records<S: Storage>(common: &Common<S>, from: Slot) -> Result<Vec<Record>, StorageError> {
     let acceptor = &common.acceptor;
     let mut records: Vec<Record> = Vec::new();
     let mut slot = from;

@@ -1,4 +1,4 @@
-//! The part of a replica that outlives its roles: its acceptor, its clocks and its outgoing messages.
+//! Replica state shared by all roles: the acceptor, the clocks and the outbox.
 
 use std::cmp::Ordering;
 
@@ -9,25 +9,25 @@ use crate::interface::{ConfirmedRead, CoreSettings, Ready, Reply, Storage};
 use crate::message::{Envelope, Message, MessageKind};
 use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, Ticks, Uncompared, mix};
 
-/// When this replica last heard a leader, or a candidate that may win. Until an election timeout later it refuses
-/// pre-votes. Safety does not depend on it.
+/// When this replica last heard from a leader or a viable candidate. It rejects pre-votes for one election timeout
+/// afterwards. Safety does not depend on this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct LeaderContact {
-    /// `None` if this replica only promised, or has just started.
+    /// `None` if this replica has only made a promise, or has just started.
     pub(crate) leader: Option<ReplicaId>,
     pub(crate) at: Ticks,
-    /// Whether the leader has probably gone since: its connection broke.
-    pub(crate) over: bool,
+    /// Whether the connection to the leader has since been lost.
+    pub(crate) disconnected: bool,
 }
 
-/// A campaign waits at most 2 to the power of this times as long as the first one.
+/// The maximum number of times that the campaign backoff doubles.
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
-/// After this many election timeouts without a leader, a replica grants its pre-vote to a candidate with a lower
-/// commit, too.
+/// The number of election timeouts without a leader after which a replica also grants pre-votes to candidates with a
+/// lower commit index.
 const ANY_CANDIDATE_TIMEOUTS: u64 = 4;
 
-/// What steps have produced for the next [`crate::Replica::ready`].
+/// Output accumulated for the next [`crate::Replica::ready`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
     pub(crate) send_now: Vec<Envelope>,
@@ -35,12 +35,12 @@ pub(crate) struct Outbox {
     pub(crate) replies: Vec<Reply>,
 }
 
-/// What to do with a message.
+/// How to handle an incoming message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageAction {
     Accept,
     Drop,
-    /// Tell the sender about the newer configuration.
+    /// Send the newer configuration to the sender.
     Superseded,
 }
 
@@ -51,23 +51,23 @@ pub(crate) struct Common<S> {
     pub(crate) acceptor: Acceptor<S>,
     /// The clocks as of the last step.
     pub(crate) now: Now,
-    /// The highest round of any ballot seen. A campaign starts above it. A crash may lose it without harm.
+    /// The highest round seen in any ballot. Campaigns start above it. It is safe to lose this in a crash.
     pub(crate) round_seen: u64,
     pub(crate) contact: LeaderContact,
-    /// Campaigns in a row that did not get a quorum of promises. Back to 0 when there is a leader.
+    /// Consecutive campaigns that failed to gather a quorum of promises. Reset when there is a leader.
     pub(crate) campaigns_failed: u32,
     /// The last slot that the state machine has applied.
     pub(crate) applied: Slot,
-    /// The last slot that was handed out in [`crate::Ready::apply`].
-    pub(crate) apply_handed: Slot,
+    /// The last slot returned in [`crate::Ready::apply`].
+    pub(crate) apply_released: Slot,
     pub(crate) outbox: Outbox,
-    /// The state of the random generator for the jitter.
+    /// RNG state for timeout jitter.
     random: u64,
-    /// Whether this replica must not vote yet, because too few members have noted its start. It then sends no message
-    /// that could count as a vote.
-    pub(crate) silent: bool,
+    /// Set while too few members have recorded this replica's start ID. Suppresses every message that could count as a
+    /// vote.
+    pub(crate) voting_disabled: bool,
     pub(crate) dropped: Uncompared<u64>,
-    /// What the last leader said of log time, and when. It may have been this replica.
+    /// The log time last announced by a leader (possibly this replica), and when it was announced.
     pub(crate) log_time: Uncompared<Option<(LogTime, Ticks)>>,
 }
 
@@ -85,13 +85,13 @@ impl<S> Common<S> {
             acceptor,
             now,
             round_seen: 0,
-            contact: LeaderContact { leader: None, at: now.ticks, over: false },
+            contact: LeaderContact { leader: None, at: now.ticks, disconnected: false },
             campaigns_failed: 0,
             applied: Slot::ZERO,
-            apply_handed: Slot::ZERO,
+            apply_released: Slot::ZERO,
             outbox: Outbox::default(),
             random,
-            silent: false,
+            voting_disabled: false,
             dropped: Uncompared(0),
             log_time: Uncompared(None),
         }
@@ -105,17 +105,17 @@ impl<S> Common<S> {
         self.configuration.majority()
     }
 
-    /// Whether this replica is the only voter.
-    pub(crate) fn is_alone(&self) -> bool {
+    /// Returns whether this replica is the only voter.
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.configuration.voters().eq([self.settings.id])
     }
 
-    /// The other voters, by ascending id.
+    /// The other voters, in ID order.
     pub(crate) fn voters(&self) -> Vec<ReplicaId> {
         self.configuration.voters().filter(|id| *id != self.settings.id).collect()
     }
 
-    /// The other members, by ascending id.
+    /// The other members, in ID order.
     pub(crate) fn peers(&self) -> Vec<ReplicaId> {
         self.configuration.members.keys().copied().filter(|id| *id != self.settings.id).collect()
     }
@@ -125,7 +125,7 @@ impl<S> Common<S> {
         Envelope { cluster, epoch, from: self.settings.id, to, message }
     }
 
-    /// Sends a message that does not depend on anything being durable.
+    /// Queues a message that does not depend on a pending log write.
     pub(crate) fn send(&mut self, to: ReplicaId, message: Message) {
         let envelope = self.envelope(to, message);
         self.outbox.send_now.push(envelope);
@@ -144,43 +144,43 @@ impl<S> Common<S> {
         }
     }
 
-    pub(crate) fn note_ballot(&mut self, ballot: Ballot) {
+    pub(crate) fn observe_ballot(&mut self, ballot: Ballot) {
         self.round_seen = self.round_seen.max(ballot.round);
     }
 
-    /// A random duration from `min` to `max`.
+    /// Returns a random duration in `min..=max`.
     pub(crate) fn jitter(&mut self, min: Ticks, max: Ticks) -> Ticks {
         let Some(width) = max.0.checked_sub(min.0).filter(|width| *width > 0) else { return min };
         self.random = mix(self.random, &[1]);
         Ticks(min.0.saturating_add(self.random % width.saturating_add(1).max(1)))
     }
 
-    /// When to stop waiting for a leader, or for a campaign to succeed.
+    /// Returns a randomized deadline for hearing from a leader or winning a campaign.
     pub(crate) fn election_deadline(&mut self) -> Ticks {
         let span = self.jitter(self.settings.election_timeout_min, self.settings.election_timeout_max);
         self.now.ticks.after(span)
     }
 
-    /// How much longer than an election timeout a campaign waits for promises. The disks of the others may be slow, so
-    /// the wait doubles with each failed campaign, up to a limit.
+    /// Returns the extra time, beyond the election timeout, that a campaign waits for promises. Other replicas may have
+    /// slow disks, so it doubles with each failed campaign, up to a limit.
     pub(crate) fn campaign_backoff(&self) -> Ticks {
         let doublings = self.campaigns_failed.min(BACKOFF_DOUBLINGS_MAX);
         Ticks(self.settings.election_timeout_max.0.saturating_mul(1 << doublings))
     }
 
-    /// Whether this replica would support a campaign of `candidate`, as far as it knows of leaders. A leader that asks
-    /// has given up its own leadership.
-    pub(crate) fn welcomes_campaign(&self, candidate: ReplicaId) -> bool {
-        let LeaderContact { leader, at, over } = self.contact;
-        over || leader == Some(candidate) || self.now.ticks >= at.after(self.settings.election_timeout_min)
+    /// Returns whether recent leader contact permits a campaign by `candidate`. A leader that requests a pre-vote has
+    /// already stepped down.
+    pub(crate) fn allows_campaign(&self, candidate: ReplicaId) -> bool {
+        let LeaderContact { leader, at, disconnected } = self.contact;
+        disconnected || leader == Some(candidate) || self.now.ticks >= at.after(self.settings.election_timeout_min)
     }
 
-    /// Notes that this replica heard a leader, or that a candidate may win.
+    /// Records contact with a leader or a viable candidate.
     pub(crate) fn expect_leader(&mut self, leader: Option<ReplicaId>) {
-        self.contact = LeaderContact { leader, at: self.now.ticks, over: false };
+        self.contact = LeaderContact { leader, at: self.now.ticks, disconnected: false };
     }
 
-    /// Whether there has been no leader for so long that a candidate with a lower commit will do.
+    /// Returns whether the cluster has been leaderless long enough to support a candidate with a lower commit index.
     pub(crate) fn accepts_any_candidate(&self) -> bool {
         let span = self.settings.election_timeout_max.0.saturating_mul(ANY_CANDIDATE_TIMEOUTS);
         self.now.ticks >= self.contact.at.after(Ticks(span))
@@ -188,38 +188,38 @@ impl<S> Common<S> {
 }
 
 impl<S: Storage> Common<S> {
-    /// Whether a ballot is too far above all known ones to be genuine; see [`Ballot::LEAP_MAX`].
+    /// Returns whether `ballot` is implausibly far above all known ballots. See [`Ballot::LEAP_MAX`].
     pub(crate) fn is_too_far_ahead(&mut self, ballot: Ballot) -> bool {
         let known = self.round_seen.max(self.acceptor.promised().round);
         let furthest = known.saturating_add(Ballot::LEAP_MAX);
-        let leaps = ballot.round > furthest;
-        if leaps {
+        let is_too_far = ballot.round > furthest;
+        if is_too_far {
             self.round_seen = furthest.min(Ballot::ROUND_MAX);
         }
-        leaps
+        is_too_far
     }
 
-    /// Whether the configuration names this disk for this replica. A replica that lost its disk has forgotten its
-    /// promises and must not vote.
-    pub(crate) fn takes_part(&self) -> bool {
+    /// Returns whether the configuration lists this replica with its current disk ID. A replica that lost its disk has
+    /// lost its promises and must not vote.
+    pub(crate) fn is_participant(&self) -> bool {
         let named = self.configuration.members.get(&self.settings.id).map(|member| member.disk);
         named == Some(self.settings.disk) || mutant!(WipedDiskVotes)
     }
 
-    /// Whether this replica counts in quorums.
+    /// Returns whether this replica counts toward quorums.
     pub(crate) fn votes(&self) -> bool {
         let named = self.configuration.votes(self.settings.id);
-        self.takes_part() && (named || mutant!(WipedDiskVotes))
+        self.is_participant() && (named || mutant!(WipedDiskVotes))
     }
 
-    /// Whether this replica may campaign. It must adopt a chosen configuration first: until then it would ask the
-    /// members of the old configuration about slots that the new one governs.
+    /// Returns whether this replica may campaign. It must first adopt any chosen configuration, or it would query the
+    /// old members about slots that the new configuration governs.
     pub(crate) fn may_campaign(&self) -> bool {
-        self.votes() && !self.silent && self.acceptor.adoptable().is_none()
+        self.votes() && !self.voting_disabled && self.acceptor.adoptable().is_none()
     }
 
-    /// The round of the next campaign: above every ballot promised or seen. The own promise of it is durable before any
-    /// message names it, so no ballot is used twice, even after a restart.
+    /// Returns the round for the next campaign, which is above every ballot promised or seen. A candidate persists its
+    /// ballot before sending it, so no ballot is used twice, even across restarts.
     pub(crate) fn next_round(&self) -> u64 {
         let promised = self.acceptor.promised();
         let fresh = self.acceptor.run_ballot() == Ballot::ZERO && promised.replica == self.id();
@@ -231,14 +231,14 @@ impl<S: Storage> Common<S> {
 
     pub(crate) fn ready_to_apply(&mut self, ready: &mut Ready) {
         let upto = self.acceptor.applicable();
-        if upto > self.apply_handed {
-            ready.apply = Some(self.apply_handed.next()..=upto);
-            self.apply_handed = upto;
+        if upto > self.apply_released {
+            ready.apply = Some(self.apply_released.next()..=upto);
+            self.apply_released = upto;
         }
     }
 
-    /// Whether to handle a message. It must be valid, addressed to this replica, and of this cluster; and the
-    /// configurations of the sender and of this replica must allow it.
+    /// Decides how to handle a message. It must be well-formed, addressed to this replica and cluster, and permitted by
+    /// both the sender's and the receiver's configuration.
     pub(crate) fn admit(&self, envelope: &Envelope) -> MessageAction {
         let Configuration { cluster, epoch, members, .. } = &self.configuration;
         let own_ballot = match &envelope.message {
@@ -260,35 +260,37 @@ impl<S: Storage> Common<S> {
             && envelope.to == self.id()
             && envelope.from != self.id()
             && own_ballot
-            && envelope.message.is_sane();
+            && envelope.message.is_valid();
         if envelope.epoch.0 > epoch.0.saturating_add(Epoch::LEAP_MAX) {
             return MessageAction::Drop;
         }
         let known = members.contains_key(&envelope.from);
         let kind = (envelope.message.kind(), envelope.epoch.cmp(epoch));
-        if !valid || !self.takes_part() {
-            // A removed replica may be the only one that can tell of its removal.
+        if !valid || !self.is_participant() {
+            // A removed replica may be the only one that can report the new configuration.
             let removed = valid && !members.contains_key(&self.id());
-            let tells = removed && kind == (MessageKind::Request, Ordering::Less);
-            return if tells { MessageAction::Superseded } else { MessageAction::Drop };
+            let must_report = removed && kind == (MessageKind::Request, Ordering::Less);
+            return if must_report { MessageAction::Superseded } else { MessageAction::Drop };
         }
         let accepted = match kind {
-            // A response names its request, so it counts even if the sender does not know this configuration yet.
+            // A response identifies its request, so it is valid even if the sender has not adopted this configuration
+            // yet.
             (MessageKind::Response, order) => match &envelope.message {
                 Message::Superseded { .. } => known && order == Ordering::Greater,
                 _ => known,
             },
             (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
-            (MessageKind::Request, Ordering::Equal) => known && self.may_answer(&envelope.message),
-            // The sender is ahead of this replica, which will hear of the newer configuration. A leader never hands
-            // over to a replica that does not have its configuration.
+            (MessageKind::Request, Ordering::Equal) => known && self.may_respond(&envelope.message),
+            // The sender has a newer configuration, which this replica will learn later. Leadership is never
+            // transferred to a replica that lacks the leader's configuration.
             (MessageKind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
         };
         if accepted { MessageAction::Accept } else { MessageAction::Drop }
     }
 
-    /// Whether this replica may answer a request. One that does not vote answers only those that need no vote.
-    fn may_answer(&self, message: &Message) -> bool {
+    /// Returns whether this replica may respond to a request. A non-voter responds only to requests that do not need a
+    /// vote.
+    fn may_respond(&self, message: &Message) -> bool {
         let asks_for_vote = matches!(
             message,
             Message::PreVote { .. }
@@ -296,6 +298,6 @@ impl<S: Storage> Common<S> {
                 | Message::PromiseMore { .. }
                 | Message::TimeoutNow { .. }
         );
-        !asks_for_vote || (self.votes() && !self.silent)
+        !asks_for_vote || (self.votes() && !self.voting_disabled)
     }
 }

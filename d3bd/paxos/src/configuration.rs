@@ -1,73 +1,73 @@
-//! The members of the cluster, and how they change.
+//! Cluster membership and reconfiguration.
 //!
-//! A configuration is an entry of the log: the one in slot s governs the slots above s. Each change concerns one
-//! member, so every quorum before the change has a voter in common with every quorum after it.
+//! A configuration is a log entry: the configuration in slot s governs the slots above s. Each change affects at most
+//! one member, so quorums of consecutive configurations always intersect.
 
 use std::collections::BTreeMap;
 
-use d3b::{ClusterId, DiskId, Release, ReplicaId, Slot};
+use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion};
 use serde::{Deserialize, Serialize};
 
 use crate::voided::VOIDED_MAX;
 pub use crate::voided::Voided;
 
-/// How many voters a cluster may have.
+/// The maximum number of voters.
 pub const REPLICAS_MAX: usize = 9;
-/// How many voters and learners a cluster may have together.
+/// The maximum number of voters and learners combined.
 pub const MEMBERS_MAX: usize = 16;
-/// How many readers a cluster may have beside them. The leader sends every entry to each one.
+/// The maximum number of read replicas. The leader sends every entry to each of them.
 pub const READERS_MAX: usize = 100;
-/// How long a peer address may be, in bytes.
+/// The maximum length of a peer address, in bytes.
 const PEER_ADDRESS_MAX: usize = 300;
-/// The execution version of a cluster before its members have told theirs.
+/// The default execution version, used until the members have reported theirs.
 const FIRST_EXECUTION: u32 = 1;
 
-/// The members of the cluster, and the settings that all of them share.
+/// The cluster's members and cluster-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "StoredConfiguration", into = "StoredConfiguration")]
 pub struct Configuration {
     pub cluster: ClusterId,
     pub epoch: Epoch,
-    /// The slot of the entry that carries this configuration, which governs the slots above. Zero for the configuration
-    /// that formed the cluster.
+    /// The slot of this configuration's log entry, or zero for the initial configuration. It governs all later slots.
     pub slot: Slot,
-    /// 1 to 9 voters, the learners and the readers.
+    /// 1 to 9 voters, plus any learners and read replicas.
     pub members: BTreeMap<ReplicaId, Member>,
-    /// The lowest id that no member ever had. Ids are never used again.
+    /// The next available replica ID. IDs are never reused.
     pub next_id: ReplicaId,
-    /// The execution version that leaders stamp entries with. It rises when all but the readers support the next one.
+    /// The execution version that leaders stamp on entries. It is raised once all voters and learners support a newer
+    /// one.
     pub execution: u32,
-    pub sqlite: CountingRelease,
+    pub sqlite: ActiveSqlite,
     pub voided: Voided,
 }
 
-/// The release of SQLite whose results count. The core only carries it.
+/// The active SQLite version, whose results are authoritative. Opaque to the core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct CountingRelease {
-    pub release: Release,
-    /// It counts for the entries after this slot.
+pub struct ActiveSqlite {
+    pub release: SqliteVersion,
+    /// The version is active for entries after this slot.
     pub since: Slot,
-    /// The replica whose databases at `since` are those of the cluster.
+    /// The replica whose databases are authoritative as of `since`.
     pub source: ReplicaId,
-    /// The source had said that its databases are right up to this slot.
+    /// The slot up to which `source` reported its databases as verified.
     pub exact: Slot,
 }
 
-impl CountingRelease {
-    /// The release with which a cluster is formed.
+impl ActiveSqlite {
+    /// Returns the active version for a newly formed cluster.
     #[must_use]
-    pub fn founding(release: Release) -> CountingRelease {
-        CountingRelease { release, since: Slot::ZERO, source: ReplicaId(0), exact: Slot::ZERO }
+    pub fn founding(release: SqliteVersion) -> ActiveSqlite {
+        ActiveSqlite { release, since: Slot::ZERO, source: ReplicaId(0), exact: Slot::ZERO }
     }
 }
 
-/// A configuration on disk and on the wire.
+/// The on-disk and wire representation of a configuration.
 type StoredConfiguration = (ClusterId, Epoch, Slot, BTreeMap<ReplicaId, Member>, ReplicaId, StoredVersions, Voided);
 
 #[derive(Serialize, Deserialize)]
 enum StoredVersions {
-    Named(u32, CountingRelease),
-    /// The first format had only the execution version here. It was always 1, which is the number of this variant.
+    Named(u32, ActiveSqlite),
+    /// The original format stored only the execution version here. It was always 1, which is this variant's index.
     First,
 }
 
@@ -75,7 +75,7 @@ impl From<StoredConfiguration> for Configuration {
     fn from((cluster, epoch, slot, members, next_id, versions, voided): StoredConfiguration) -> Configuration {
         let (execution, sqlite) = match versions {
             StoredVersions::Named(execution, sqlite) => (execution, sqlite),
-            StoredVersions::First => (FIRST_EXECUTION, CountingRelease::founding(Release::FIRST)),
+            StoredVersions::First => (FIRST_EXECUTION, ActiveSqlite::founding(SqliteVersion::FIRST)),
         };
         Configuration { cluster, epoch, slot, members, next_id, execution, sqlite, voided }
     }
@@ -88,26 +88,26 @@ impl From<Configuration> for StoredConfiguration {
     }
 }
 
-/// The number of a configuration: 0 formed the cluster, and each change adds 1.
+/// A configuration's sequence number. The initial configuration is epoch 0, and each change increments it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// A message whose epoch is further ahead than this is dropped: no replica misses that many changes.
+    /// Messages whose epoch is further ahead than this are dropped: no replica misses that many changes.
     pub const LEAP_MAX: u64 = 1 << 20;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// The disk that the member votes with. A replica on another disk is not this member.
+    /// The member's disk ID. A replica running on any other disk is not this member.
     pub disk: DiskId,
-    /// The address for its peers, as `host:port`. The core only carries it.
+    /// The peer address, as `host:port`. Opaque to the core.
     pub peer: String,
-    /// Whether the member counts in quorums. A learner does not: it receives the log until it has caught up and is
-    /// promoted. A reader is never promoted.
+    /// Whether the member counts toward quorums. A learner receives the log without voting until it has caught up and
+    /// is promoted. A read replica is never promoted.
     pub votes: bool,
-    /// The member to remove once this one votes. The core only carries it.
+    /// The member to remove once this one becomes a voter. Opaque to the core.
     pub replaces: Option<ReplicaId>,
 }
 
@@ -117,70 +117,75 @@ impl Member {
         Member { disk, peer, votes: true, replaces: None }
     }
 
-    /// Whether the member only follows the log. Its disk votes only in a cluster that was recovered from it.
+    /// Returns whether the member is a read replica. A read replica's disk votes only in a cluster that was recovered
+    /// from it.
     #[must_use]
     pub fn is_reader(&self) -> bool {
         !self.votes && self.disk.is_for_reader()
     }
 }
 
-/// A change of the configuration.
+/// A configuration change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
-    /// Adds a replica with a fresh disk as a learner, or as a reader if the disk is for one.
+    /// Adds a replica with an empty disk as a learner, or as a read replica if its disk ID marks it as one.
     Add {
-        /// An id that no member ever had.
+        /// A replica ID that has never been used.
         id: ReplicaId,
         disk: DiskId,
-        /// The address for its peers, as `host:port`.
+        /// The peer address, as `host:port`.
         peer: String,
-        /// The member that the new one is to replace.
+        /// The member that the new one replaces.
         replaces: Option<ReplicaId>,
     },
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a learner that has caught up to a voter.
     Promote { id: ReplicaId },
-    /// Removes a member for good.
+    /// Permanently removes a member.
     Remove { id: ReplicaId },
-    /// Raises the execution version, which every voter and learner must support.
+    /// Raises the execution version. Every voter and learner must support the new version.
     Execution { version: u32 },
-    /// Voids a chosen slot: its entry stopped the replicas that executed it. The core only carries the list.
+    /// Voids a chosen poison entry, so that replicas reject it. The list of voided slots is opaque to the core.
     Void { slot: Slot },
-    /// Makes a release of SQLite count. See [`CountingRelease`].
-    Sqlite { release: Release, source: ReplicaId, exact: Slot },
+    /// Activates a SQLite version. See [`ActiveSqlite`].
+    Sqlite { release: SqliteVersion, source: ReplicaId, exact: Slot },
 }
 
-/// Why a change was refused.
+/// The reason that a configuration change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
-    /// The second id is the next free one.
-    #[error("the id {0} was used already, and ids are never used again; the next free one is {1}")]
+    /// Contains the requested ID and the next available ID.
+    #[error("replica ID {0} has already been used and cannot be reused; the next available ID is {1}")]
     IdUsed(ReplicaId, ReplicaId),
-    #[error("that disk belongs to replica {0} already")]
+    #[error("the disk already belongs to replica {0}")]
     DiskUsed(ReplicaId),
     #[error("replica {0} is not a member")]
     NotMember(ReplicaId),
-    #[error("replica {0} votes already")]
+    #[error("replica {0} is already a voter")]
     Votes(ReplicaId),
-    #[error("replica {0} is the only one that votes")]
+    #[error("replica {0} is the only voter")]
     LastVoter(ReplicaId),
     #[error(
-        "a cluster has at most {REPLICAS_MAX} replicas that vote, {MEMBERS_MAX} with the learners, and {READERS_MAX} readers"
+        "too many members: a cluster supports at most {REPLICAS_MAX} voters, {MEMBERS_MAX} voters and learners \
+         combined, and {READERS_MAX} read replicas"
     )]
     TooMany,
-    #[error("the execution version is {0} already")]
+    #[error("the execution version is already {0}")]
     Execution(u32),
-    #[error("another change is under way")]
-    UnderWay,
-    #[error("replica {0} leads; it must hand over first")]
-    Leads(ReplicaId),
-    #[error("slot {0} is voided already")]
+    #[error("another membership change is in progress")]
+    InProgress,
+    #[error("replica {0} is the leader; transfer leadership first")]
+    IsLeader(ReplicaId),
+    #[error("slot {0} is already voided")]
     Voided(Slot),
-    #[error("replica {0} is a reader: it never votes, and only readers replace each other")]
+    #[error(
+        "replica {0} is a read replica: it cannot vote, and can only replace or be replaced by another read \
+         replica"
+    )]
     Reader(ReplicaId),
 }
 
 impl Configuration {
-    /// The configuration that forms a cluster of these voters.
+    /// Creates the initial configuration for a cluster of the given voters.
     #[must_use]
     pub fn founding(cluster: ClusterId, members: BTreeMap<ReplicaId, Member>) -> Configuration {
         let next_id = ReplicaId(members.keys().next_back().map_or(0, |id| id.0).saturating_add(1));
@@ -191,7 +196,7 @@ impl Configuration {
             members,
             next_id,
             execution: FIRST_EXECUTION,
-            sqlite: CountingRelease::founding(Release::FIRST),
+            sqlite: ActiveSqlite::founding(SqliteVersion::FIRST),
             voided: Voided::default(),
         }
     }
@@ -210,20 +215,21 @@ impl Configuration {
         self.members.get(&id).is_some_and(Member::is_reader)
     }
 
-    /// The members on which the cluster may depend: the voters, and the learners, which will vote.
+    /// Returns the voters and learners, which are the members that the cluster may depend on.
     pub fn without_readers(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
         self.members.iter().filter(|(_, member)| !member.is_reader()).map(|(id, _)| *id)
     }
 
-    /// How many voters make a quorum.
+    /// Returns the quorum size.
     #[must_use]
     pub fn majority(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// Whether a cluster can have this configuration. Peers and disks may send others.
+    /// Returns whether the configuration is well-formed. Use this on configurations received from a peer or read from
+    /// disk.
     #[must_use]
-    pub fn is_sane(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let voters = self.voters().count();
         let without_readers = self.without_readers().count();
         (1..=REPLICAS_MAX).contains(&voters)
@@ -234,16 +240,17 @@ impl Configuration {
             && self.voided.slots.len() <= VOIDED_MAX
     }
 
-    /// The last slot at which a member has left the cluster. A former member may have applied the slots below.
+    /// Returns the slot of the most recent member removal. A former member may have applied earlier slots.
     #[must_use]
     pub fn left_at(&self) -> Slot {
         self.voided.left_at
     }
 
-    /// The configuration after a change, to be proposed in `slot`.
+    /// Returns the configuration that results from proposing `change` in `slot`.
     ///
     /// # Errors
-    /// The change does not fit this configuration.
+    ///
+    /// Returns a [`ChangeError`] if the change is invalid for this configuration or exceeds a membership limit.
     pub fn changed(&self, change: &Change, slot: Slot) -> Result<Configuration, ChangeError> {
         let mut next = self.clone();
         next.epoch = Epoch(self.epoch.0 + 1);
@@ -294,7 +301,7 @@ impl Configuration {
                 next.execution = *version;
             }
             &Change::Sqlite { release, source, exact } => {
-                next.sqlite = CountingRelease { release, since: slot, source, exact };
+                next.sqlite = ActiveSqlite { release, since: slot, source, exact };
             }
             Change::Void { slot: voided } => {
                 if !next.voided.slots.insert(*voided) {
@@ -305,7 +312,7 @@ impl Configuration {
                 }
             }
         }
-        if next.is_sane() { Ok(next) } else { Err(ChangeError::TooMany) }
+        if next.is_valid() { Ok(next) } else { Err(ChangeError::TooMany) }
     }
 }
 
@@ -327,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_is_a_learner_until_it_is_promoted() {
+    fn new_member_is_learner_until_promoted() {
         let three = cluster(3);
         let learning = three.changed(&add(4), Slot(9)).unwrap();
         assert_eq!((learning.majority(), learning.epoch, learning.slot), (2, Epoch(1), Slot(9)));
@@ -346,18 +353,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_never_votes_and_changes_places_with_readers_only() {
+    fn read_replica_cannot_vote_or_replace_voter() {
         let four = cluster(3).changed(&add_reader(4, None), Slot(1)).unwrap();
-        let refusal = |change: Change| four.changed(&change, Slot(2)).err();
-        assert_eq!(refusal(Change::Promote { id: ReplicaId(4) }), Some(ChangeError::Reader(ReplicaId(4))));
-        assert_eq!(refusal(add_reader(5, Some(3))), Some(ChangeError::Reader(ReplicaId(5))));
+        let rejection = |change: Change| four.changed(&change, Slot(2)).err();
+        assert_eq!(rejection(Change::Promote { id: ReplicaId(4) }), Some(ChangeError::Reader(ReplicaId(4))));
+        assert_eq!(rejection(add_reader(5, Some(3))), Some(ChangeError::Reader(ReplicaId(5))));
         let voter = Change::Add { id: ReplicaId(5), disk: disk(5), peer: String::new(), replaces: Some(ReplicaId(4)) };
-        assert_eq!(refusal(voter), Some(ChangeError::Reader(ReplicaId(4))));
-        assert_eq!(refusal(add_reader(5, Some(4))), None);
+        assert_eq!(rejection(voter), Some(ChangeError::Reader(ReplicaId(4))));
+        assert_eq!(rejection(add_reader(5, Some(4))), None);
     }
 
     #[test]
-    fn readers_leave_room_for_learners() {
+    fn read_replicas_do_not_count_toward_member_limit() {
         let ids = (10..).take(READERS_MAX);
         let full = ids.fold(cluster(9), |before, id| before.changed(&add_reader(id, None), Slot(1)).unwrap());
         assert_eq!(full.changed(&add_reader(200, None), Slot(2)), Err(ChangeError::TooMany));
@@ -365,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_disks_are_never_used_again() {
+    fn rejects_reused_id_or_disk() {
         let four = cluster(3).changed(&add(4), Slot(1)).unwrap();
         let three = four.changed(&Change::Remove { id: ReplicaId(4) }, Slot(2)).unwrap();
         assert_eq!(three.changed(&add(4), Slot(3)), Err(ChangeError::IdUsed(ReplicaId(4), ReplicaId(5))));
@@ -374,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_has_at_least_one_voter_and_at_most_nine() {
+    fn voter_count_stays_between_one_and_nine() {
         let one = cluster(1);
         let lone = ReplicaId(1);
         assert_eq!(one.changed(&Change::Remove { id: lone }, Slot(1)), Err(ChangeError::LastVoter(lone)));
@@ -383,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_is_no_longer_named_as_replaced() {
+    fn removal_clears_replaces() {
         let change = Change::Add { id: ReplicaId(4), disk: disk(4), peer: String::new(), replaces: Some(ReplicaId(2)) };
         let next = cluster(3).changed(&change, Slot(1)).unwrap();
         let next = next.changed(&Change::Remove { id: ReplicaId(2) }, Slot(2)).unwrap();
@@ -395,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_removal_raises_the_slot_at_which_a_member_may_have_left() {
+    fn only_removal_advances_left_at() {
         let voided = void(&void(&cluster(3), 7, 9), 8, 10);
         assert_eq!(voided.left_at(), Slot::ZERO);
         let removed = voided.changed(&Change::Remove { id: ReplicaId(3) }, Slot(12)).unwrap();
@@ -405,11 +412,11 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_voided_once_and_the_lowest_slots_are_dropped_first() {
+    fn voided_list_rejects_duplicates_and_drops_lowest_slot() {
         let error = void(&cluster(3), 7, 9).changed(&Change::Void { slot: Slot(7) }, Slot(10)).unwrap_err();
         assert_eq!(error, ChangeError::Voided(Slot(7)));
         let count = VOIDED_MAX as u64 + 1;
         let full = (1..=count).fold(cluster(3), |configuration, slot| void(&configuration, slot, slot + count));
-        assert!(full.is_sane() && !full.voided.contains(Slot(1)) && full.voided.contains(Slot(2)));
+        assert!(full.is_valid() && !full.voided.contains(Slot(1)) && full.voided.contains(Slot(2)));
     }
 }

@@ -1,5 +1,5 @@
-//! The follower: accepts entries from a leader, and campaigns when it hears none. A learner is a follower that never
-//! campaigns.
+//! The follower role: accepts entries from the leader, and campaigns if the leader times out. A learner is a follower
+//! that never campaigns.
 
 use d3b::{ReplicaId, Slot};
 
@@ -13,22 +13,22 @@ use crate::types::{Ballot, LogTime, ReadId, Ticks};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Follower {
-    /// The leader whose Accepts it takes, if any.
+    /// The current leader, if known.
     pub(crate) leader: Option<ReplicaId>,
-    /// When it stops waiting for a leader.
+    /// When the election timeout expires.
     pub(crate) deadline: Ticks,
-    /// The first slot of the last promise chunk that the candidate has asked for.
-    chunk_asked: Slot,
+    /// The first slot of the last promise chunk that the candidate requested.
+    chunk_requested: Slot,
     pub(crate) reads: FollowerReads,
 }
 
 impl Follower {
     pub(crate) fn new<S>(common: &mut Common<S>, leader: Option<ReplicaId>) -> Follower {
         let deadline = common.election_deadline();
-        Follower { leader, deadline, chunk_asked: Slot::ZERO, reads: FollowerReads::default() }
+        Follower { leader, deadline, chunk_requested: Slot::ZERO, reads: FollowerReads::default() }
     }
 
-    /// Fails the reads that wait for the former leader.
+    /// Fails the reads that are waiting for the former leader.
     pub(crate) fn leave<S>(self, common: &mut Common<S>) {
         for id in self.reads.into_ids() {
             common.reply(Reply::ReadFailed { id });
@@ -37,7 +37,7 @@ impl Follower {
 
     pub(crate) fn read<S>(&mut self, common: &mut Common<S>, id: ReadId) {
         match self.leader {
-            Some(_) => self.reads.ask(id),
+            Some(_) => self.reads.push(id),
             None => common.reply(Reply::ReadFailed { id }),
         }
     }
@@ -65,7 +65,7 @@ impl Follower {
         match index {
             Some(index) => common.outbox.reads.extend(ids.into_iter().map(|id| ConfirmedRead { id, index })),
             None => {
-                // The peer does not lead. Until another one is heard, there is no leader to ask.
+                // The peer is not the leader. Reads fail until a new leader is known.
                 self.leader = None;
                 for id in ids {
                     common.reply(Reply::ReadFailed { id });
@@ -74,7 +74,7 @@ impl Follower {
         }
     }
 
-    /// The leader has cut the slots that this replica needs.
+    /// Handles a notice that the leader has compacted slots that this replica needs.
     pub(crate) fn on_behind<S: Storage>(&self, common: &mut Common<S>, from: ReplicaId, ballot: Ballot, base: Slot) {
         if self.leader == Some(from) && common.acceptor.run_ballot() == ballot && base > common.acceptor.upto().next() {
             common.reply(Reply::Behind { peer: from, base });
@@ -92,14 +92,14 @@ impl Follower {
         reads.map_or(self.deadline, |reads| reads.min(self.deadline))
     }
 
-    /// Handles the follower's timeouts. Returns whether it has waited long enough for a leader.
+    /// Handles timeouts. Returns whether the election timeout has expired.
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         self.expire_reads(common);
         if common.now.ticks < self.deadline {
             return false;
         }
         if common.acceptor.is_promising() {
-            // The candidate gets the promise only when it is durable, so its time has not begun.
+            // The promise is sent only once it is durable, so the candidate has not had a chance to win yet.
             self.deadline = common.election_deadline();
             return false;
         }
@@ -108,17 +108,17 @@ impl Follower {
 }
 
 impl<S: Storage> Replica<S> {
-    /// Becomes a follower of this leader, or of none yet.
+    /// Becomes a follower of `leader`, which may be unknown.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaId>) {
         let follower = Follower::new(&mut self.common, leader);
         self.change_role(RoleState::Follower(follower));
     }
 
-    /// Handles an Accept. It is refused if a higher ballot is promised.
+    /// Handles an Accept, rejecting it if a higher ballot was promised.
     pub(crate) fn on_accept(&mut self, from: ReplicaId, request: AcceptRequest, time: LogTime) {
         let promised = self.common.acceptor.promised();
         let ballot = request.ballot;
-        if self.common.acceptor.refuses(ballot) {
+        if self.common.acceptor.rejects(ballot) {
             let want = self.common.acceptor.upto().next();
             let round = request.round;
             self.common.send(from, Message::Nack { ballot, promised, want, round });
@@ -145,7 +145,7 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// Handles a Prepare. It is refused if a higher ballot is promised.
+    /// Handles a Prepare, rejecting it if a higher ballot was promised.
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, start: Slot) {
         let promised = self.common.acceptor.promised();
         if ballot < promised {
@@ -156,36 +156,37 @@ impl<S: Storage> Replica<S> {
         }
         if ballot > promised {
             self.common.acceptor.promise(ballot);
-            // Only a higher promise is a sign of life. Otherwise a candidate that sends and does not receive could keep
-            // every other member from campaigning.
+            // Only a higher ballot resets the election timeout. Otherwise a candidate that can send but not receive
+            // could block all other campaigns.
             self.common.expect_leader(None);
             self.follow(None);
         }
-        self.common.acceptor.owe_promise(from, ballot, start);
+        self.common.acceptor.queue_promise(from, ballot, start);
     }
 
-    /// Handles the request for the next chunk of a promise. It must name the promised ballot.
+    /// Handles a request for the next chunk of a promise. Ignored unless it is for the promised ballot.
     pub(crate) fn on_promise_more(&mut self, from: ReplicaId, ballot: Ballot, start: Slot) {
         if ballot != self.common.acceptor.promised() {
             return;
         }
-        self.common.acceptor.owe_promise(from, ballot, start);
+        self.common.acceptor.queue_promise(from, ballot, start);
         let deadline = self.common.election_deadline();
         if let RoleState::Follower(follower) = &mut self.state
             && follower.leader.is_none()
-            && start > follower.chunk_asked
+            && start > follower.chunk_requested
         {
-            // The candidate has received the chunks before, so its campaign makes progress.
-            follower.chunk_asked = start;
+            // The candidate has received the previous chunks, so its campaign is making progress.
+            follower.chunk_requested = start;
             follower.deadline = deadline;
             self.common.expect_leader(None);
         }
     }
 
-    /// The process of a peer may have died. If it is the leader, this replica campaigns soon, after some jitter.
+    /// Handles a lost connection, which may mean that the peer has crashed. If the peer is the leader, campaigns after
+    /// a short random delay.
     pub(crate) fn on_leader_reset(&mut self, peer: ReplicaId) {
         if self.common.contact.leader == Some(peer) {
-            self.common.contact.over = true;
+            self.common.contact.disconnected = true;
         }
         let jitter = self.common.jitter(Ticks(0), self.common.settings.heartbeat);
         let soon = self.common.now.ticks.after(jitter);

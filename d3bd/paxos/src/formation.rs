@@ -1,78 +1,78 @@
-//! How a cluster is formed, once. The replicas tell each other their disks. When the replica with the lowest id has met
-//! all the others, it creates the cluster's id and the first configuration. Each replica writes that configuration to
-//! its disk before it votes for the first time.
+//! Cluster bootstrap. The replicas exchange disk IDs. Once the replica with the lowest ID has heard from all others, it
+//! generates the cluster ID and the initial configuration. Each replica persists that configuration before it first
+//! votes.
 //!
-//! A replica says that the cluster is formed only when the configuration is on its disk; its driver sends that answer.
-//! So the first replica may crash before its configuration is durable, and create another one after its restart: no
-//! other replica has seen the first one.
+//! A replica's driver announces the configuration only after it is durable. The first replica can therefore safely
+//! crash before persisting its configuration and generate a new one after restarting: no other replica has seen the old
+//! one.
 //!
-//! A replica that lost its disk finds that the cluster knows its id with another disk. It has forgotten its promises
-//! and must never vote again. It is an evicted replica.
+//! A replica that lost its disk finds that the cluster lists its ID with a different disk. It has lost its promises and
+//! must never vote again, so it is evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{ClusterId, DiskId, Release, ReplicaId};
+use d3b::{ClusterId, DiskId, ReplicaId, SqliteVersion};
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::REPLICAS_MAX;
-use crate::types::{Configuration, CountingRelease, Member, mix};
+use crate::types::{ActiveSqlite, Configuration, Member, mix};
 
-/// What a replica says while a cluster is formed. The encoding goes by position: never reorder fields.
+/// The bootstrap message. The encoding is positional: never reorder fields.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hello {
-    /// The sender's disk.
+    /// The sender's disk ID.
     pub disk: DiskId,
-    /// The configuration on the sender's disk.
+    /// The configuration stored on the sender's disk, if any.
     pub formed: Option<Configuration>,
 }
 
-/// The state of the formation, as one replica sees it.
+/// One replica's view of the bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum FormationState {
-    /// Some members were not met yet, or the replica with the lowest id has not answered with the configuration.
+    /// Some members have not been heard from, or the replica with the lowest ID has not sent the configuration yet.
     Waiting {
-        /// The members that were not met yet.
+        /// The members that have not been heard from.
         missing: BTreeSet<ReplicaId>,
     },
-    /// The cluster is formed without this replica, which waits to be added.
+    /// The cluster was formed without this replica, which is waiting to be added.
     Spare {
         /// The newest configuration seen.
         met: Configuration,
     },
-    /// The configuration to write to the disk. The replica takes part when it is durable.
+    /// The configuration to persist. The replica may participate once it is durable.
     Formed(Configuration),
-    /// This replica never votes.
+    /// This replica must never vote.
     Evicted {
-        /// An explanation for people.
+        /// A human-readable explanation.
         reason: String,
     },
 }
 
-/// The formation at a replica with a fresh disk.
+/// Bootstrap state for a replica with an empty disk.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Formation {
     id: ReplicaId,
     disk: DiskId,
-    /// The members to be and their peer addresses. The list is the same at every replica.
+    /// The initial members and their peer addresses. Must be identical on every replica.
     replicas: BTreeMap<ReplicaId, String>,
     seed: u64,
-    /// Whether this replica may form a cluster. False if it joins an existing one.
-    founds: bool,
-    /// The disks of the members met so far, this one included.
+    /// Whether this replica may form a new cluster. False if it is joining an existing one.
+    may_bootstrap: bool,
+    /// The disk IDs of the members heard from so far, including this one.
     met: BTreeMap<ReplicaId, DiskId>,
-    /// The newest execution version of each replica met so far, this one included.
+    /// The newest execution version supported by each replica heard from so far, including this one.
     executions: BTreeMap<ReplicaId, u32>,
-    /// The release of SQLite that counts if this replica forms the cluster.
-    sqlite: Release,
-    /// The newest configuration seen that does not name this replica.
-    without: Option<Configuration>,
-    /// The end of the formation, which never changes: the configuration, or why this replica is an evicted replica.
-    end: Option<Result<Configuration, String>>,
+    /// The SQLite version to activate if this replica forms the cluster.
+    sqlite: SqliteVersion,
+    /// The newest configuration seen that does not include this replica.
+    excluded_from: Option<Configuration>,
+    /// The final result: the configuration, or the reason that this replica is evicted.
+    result: Option<Result<Configuration, String>>,
 }
 
 impl Formation {
-    /// Begins at a replica with a fresh disk. `seed` must be fresh randomness, because the cluster's id is derived from
-    /// it. `execution` is the newest execution version that this replica supports.
+    /// Starts bootstrapping a new cluster. `seed` must be freshly random, because the cluster ID is derived from it.
+    /// `execution` is the newest execution version that this replica supports.
     #[must_use]
     pub fn new(
         id: ReplicaId,
@@ -80,24 +80,34 @@ impl Formation {
         replicas: BTreeMap<ReplicaId, String>,
         seed: u64,
         execution: u32,
-        sqlite: Release,
+        sqlite: SqliteVersion,
     ) -> Formation {
-        let end = if !replicas.contains_key(&id) {
+        let result = if !replicas.contains_key(&id) {
             Some(Err(format!("replica {id} is not in the list of replicas")))
         } else if replicas.len() > REPLICAS_MAX {
-            Some(Err(format!("a cluster has at most {REPLICAS_MAX} replicas, not {}", replicas.len())))
+            Some(Err(format!("a cluster supports at most {REPLICAS_MAX} replicas, but {} are listed", replicas.len())))
         } else {
             None
         };
         let met = BTreeMap::from([(id, disk)]);
         let executions = BTreeMap::from([(id, execution)]);
-        let mut formation =
-            Formation { id, disk, replicas, seed, founds: true, met, executions, sqlite, without: None, end };
+        let mut formation = Formation {
+            id,
+            disk,
+            replicas,
+            seed,
+            may_bootstrap: true,
+            met,
+            executions,
+            sqlite,
+            excluded_from: None,
+            result,
+        };
         formation.form_if_complete();
         formation
     }
 
-    /// Begins at a replica with a fresh disk that joins an existing cluster.
+    /// Starts joining an existing cluster with an empty disk.
     #[must_use]
     pub fn join(id: ReplicaId, disk: DiskId, replicas: BTreeMap<ReplicaId, String>) -> Formation {
         let met = BTreeMap::from([(id, disk)]);
@@ -107,23 +117,23 @@ impl Formation {
             disk,
             replicas,
             seed: 0,
-            founds: false,
+            may_bootstrap: false,
             met,
             executions,
-            sqlite: Release::FIRST,
-            without: None,
-            end: None,
+            sqlite: SqliteVersion::FIRST,
+            excluded_from: None,
+            result: None,
         }
     }
 
-    /// The message to send to every other replica, repeatedly, while this one waits.
+    /// Returns the message to send periodically to every other replica while waiting.
     #[must_use]
     pub fn hello(&self) -> Hello {
         Hello { disk: self.disk, formed: None }
     }
 
-    /// Notes the newest execution version of another replica, which tells it before its hello.
-    pub fn hear_execution(&mut self, from: ReplicaId, execution: u32) {
+    /// Records the newest execution version that another replica supports. Replicas send it before their hello.
+    pub fn record_execution(&mut self, from: ReplicaId, execution: u32) {
         if self.replicas.contains_key(&from) {
             self.executions.insert(from, execution);
         }
@@ -131,12 +141,12 @@ impl Formation {
 
     /// Handles a message from another replica.
     pub fn step(&mut self, from: ReplicaId, Hello { disk, formed }: Hello) {
-        if self.end.is_some() || from == self.id {
+        if self.result.is_some() || from == self.id {
             return;
         }
         match formed {
             Some(configuration) => self.on_configuration(from, disk, configuration),
-            // Founders vote, so a reader is never one of them.
+            // Initial members are voters, so a read replica cannot be one.
             None if self.replicas.contains_key(&from) && !disk.is_for_reader() => {
                 self.met.insert(from, disk);
                 self.form_if_complete();
@@ -145,32 +155,33 @@ impl Formation {
         }
     }
 
-    /// Handles a configuration from another replica. It counts only if it is valid and names the sender with its disk.
+    /// Handles a configuration from another replica. Ignored unless it is well-formed and lists the sender with its
+    /// disk ID.
     fn on_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: Configuration) {
         let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
-        if !is_member || !configuration.is_sane() {
+        if !is_member || !configuration.is_valid() {
             return;
         }
         match configuration.members.get(&self.id) {
-            Some(member) if member.disk == self.disk => self.end = Some(Ok(configuration)),
+            Some(member) if member.disk == self.disk => self.result = Some(Ok(configuration)),
             Some(_) => {
-                self.end = Some(Err(format!(
-                    "cluster {} is formed already and knows replica {} with another disk: this disk is fresh, and a \
-                     replica that has lost its disk never votes again; it must join under a new id",
+                self.result = Some(Err(format!(
+                    "cluster {} already exists and lists replica {} with a different disk; a replica that has \
+                     lost its disk cannot vote again and must join with a new ID",
                     configuration.cluster, self.id
                 )));
             }
             None if self.id < configuration.next_id => {
-                self.end = Some(Err(format!(
-                    "cluster {} is formed already, without replica {}, and that id is not free any more: join under \
-                     a new one, {} or higher",
+                self.result = Some(Err(format!(
+                    "cluster {} already exists without replica {}, and that ID is no longer available; join \
+                     with ID {} or higher",
                     configuration.cluster, self.id, configuration.next_id
                 )));
             }
             None => {
-                let newer = self.without.as_ref().is_none_or(|known| known.epoch < configuration.epoch);
+                let newer = self.excluded_from.as_ref().is_none_or(|known| known.epoch < configuration.epoch);
                 if newer {
-                    self.without = Some(configuration);
+                    self.excluded_from = Some(configuration);
                 }
             }
         }
@@ -178,10 +189,10 @@ impl Formation {
 
     #[must_use]
     pub fn state(&self) -> FormationState {
-        match &self.end {
+        match &self.result {
             Some(Ok(configuration)) => FormationState::Formed(configuration.clone()),
             Some(Err(reason)) => FormationState::Evicted { reason: reason.clone() },
-            None => match &self.without {
+            None => match &self.excluded_from {
                 Some(met) => FormationState::Spare { met: met.clone() },
                 None => {
                     let missing = self.replicas.keys().filter(|id| !self.met.contains_key(id)).copied().collect();
@@ -193,9 +204,9 @@ impl Formation {
 
     fn form_if_complete(&mut self) {
         let lowest = self.replicas.keys().next() == Some(&self.id);
-        if self.end.is_some()
-            || !self.founds
-            || self.without.is_some()
+        if self.result.is_some()
+            || !self.may_bootstrap
+            || self.excluded_from.is_some()
             || !lowest
             || self.met.len() < self.replicas.len()
         {
@@ -207,17 +218,17 @@ impl Formation {
         };
         let members = self.replicas.iter().filter_map(member).collect();
         let founding = Configuration::founding(self.cluster_id(), members);
-        // The message that tells the version may have been lost. The first leader raises it then.
+        // If a version report was lost, the first leader raises the version later.
         let execution = |id| self.executions.get(id).copied().unwrap_or(founding.execution);
         let execution = self.replicas.keys().map(execution).min().unwrap_or(founding.execution);
-        self.end = Some(Ok(Configuration { execution, sqlite: CountingRelease::founding(self.sqlite), ..founding }));
+        self.result = Some(Ok(Configuration { execution, sqlite: ActiveSqlite::founding(self.sqlite), ..founding }));
     }
 
-    /// Derives the cluster's id from the seed and the own disk's id. Both are random.
+    /// Derives the cluster ID from the seed and the local disk ID, both of which are random.
     fn cluster_id(&self) -> ClusterId {
         let mut id = [0; 16];
         for (half, bytes) in id.chunks_exact_mut(8).zip(self.disk.0.chunks_exact(8)) {
-            let word = u64::from_le_bytes(bytes.try_into().expect("chunks of eight bytes"));
+            let word = u64::from_le_bytes(bytes.try_into().expect("chunks are eight bytes long"));
             half.copy_from_slice(&mix(self.seed, &[word]).to_le_bytes());
         }
         ClusterId(id)
@@ -239,7 +250,7 @@ mod tests {
     }
 
     fn fresh(id: u8) -> Formation {
-        Formation::new(ReplicaId(u32::from(id)), disk(id), replicas(3), 7, 2, Release::FIRST)
+        Formation::new(ReplicaId(u32::from(id)), disk(id), replicas(3), 7, 2, SqliteVersion::FIRST)
     }
 
     fn formed(formation: &Formation) -> Configuration {
@@ -250,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_id_forms_the_cluster_when_it_has_met_every_member() {
+    fn lowest_id_forms_cluster_after_hearing_from_all() {
         let mut first = fresh(1);
         first.step(ReplicaId(2), fresh(2).hello());
         let missing = BTreeSet::from([ReplicaId(3)]);
@@ -263,21 +274,21 @@ mod tests {
         let mut second = fresh(2);
         second.step(ReplicaId(1), fresh(1).hello());
         second.step(ReplicaId(3), fresh(3).hello());
-        assert!(matches!(second.state(), FormationState::Waiting { .. }), "only the lowest id forms a cluster");
+        assert!(matches!(second.state(), FormationState::Waiting { .. }), "only the lowest ID forms a cluster");
         second.step(ReplicaId(1), Hello { disk: disk(1), formed: Some(configuration.clone()) });
         assert_eq!(formed(&second), configuration);
     }
 
     #[test]
-    fn the_cluster_begins_with_the_version_that_every_replica_has() {
-        let check = |told: &[(u32, u32)], expected: u32| {
+    fn cluster_starts_at_lowest_execution_version() {
+        let check = |reported: &[(u32, u32)], expected: u32| {
             let mut first = fresh(1);
-            for (id, execution) in told {
-                first.hear_execution(ReplicaId(*id), *execution);
+            for (id, execution) in reported {
+                first.record_execution(ReplicaId(*id), *execution);
             }
             first.step(ReplicaId(2), fresh(2).hello());
             first.step(ReplicaId(3), fresh(3).hello());
-            assert_eq!(formed(&first).execution, expected, "{told:?}");
+            assert_eq!(formed(&first).execution, expected, "{reported:?}");
         };
         check(&[(2, 2), (3, 2)], 2);
         check(&[(2, 3), (3, 2), (9, 1)], 2);
@@ -286,28 +297,28 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_replica_forms_at_once() {
-        let lone = Formation::new(ReplicaId(1), disk(1), replicas(1), 7, 2, Release::FIRST);
+    fn single_replica_forms_immediately() {
+        let lone = Formation::new(ReplicaId(1), disk(1), replicas(1), 7, 2, SqliteVersion::FIRST);
         assert_eq!((formed(&lone).members.len(), formed(&lone).execution), (1, 2));
     }
 
     #[test]
-    fn a_fresh_disk_that_meets_a_formed_cluster_is_an_evicted() {
+    fn wiped_replica_is_evicted() {
         let mut first = fresh(1);
         first.step(ReplicaId(2), fresh(2).hello());
         first.step(ReplicaId(3), fresh(3).hello());
         let configuration = formed(&first);
 
-        let mut wiped = Formation::new(ReplicaId(1), disk(9), replicas(3), 8, 2, Release::FIRST);
+        let mut wiped = Formation::new(ReplicaId(1), disk(9), replicas(3), 8, 2, SqliteVersion::FIRST);
         wiped.step(ReplicaId(2), Hello { disk: disk(2), formed: Some(configuration.clone()) });
         assert!(matches!(wiped.state(), FormationState::Evicted { .. }));
         wiped.step(ReplicaId(2), fresh(2).hello());
         wiped.step(ReplicaId(3), fresh(3).hello());
-        assert!(matches!(wiped.state(), FormationState::Evicted { .. }), "for good");
+        assert!(matches!(wiped.state(), FormationState::Evicted { .. }), "eviction is permanent");
     }
 
     #[test]
-    fn a_replica_that_joins_waits_until_it_is_added() {
+    fn joining_replica_waits_until_added() {
         use crate::types::Change;
 
         let mut first = fresh(1);
@@ -321,7 +332,7 @@ mod tests {
         let change = Change::Add { id: ReplicaId(4), disk: disk(4), peer: String::new(), replaces: None };
         let four = three.changed(&change, Slot(7)).unwrap();
         fourth.step(ReplicaId(2), Hello { disk: disk(9), formed: Some(four.clone()) });
-        assert!(matches!(fourth.state(), FormationState::Spare { .. }), "the sender is on another disk");
+        assert!(matches!(fourth.state(), FormationState::Spare { .. }), "the sender's disk ID does not match");
         fourth.step(ReplicaId(2), Hello { disk: disk(2), formed: Some(four.clone()) });
         assert_eq!(formed(&fourth), four);
 
@@ -331,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_replicas_and_repeated_hellos_do_not_count() {
+    fn ignores_unknown_replicas_and_duplicate_hellos() {
         let mut first = fresh(1);
         for _ in 0..3 {
             first.step(ReplicaId(2), fresh(2).hello());
@@ -341,10 +352,10 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_this_replica_or_with_too_many_is_refused() {
-        let absent = Formation::new(ReplicaId(4), disk(4), replicas(3), 7, 2, Release::FIRST);
+    fn rejects_invalid_replica_list() {
+        let absent = Formation::new(ReplicaId(4), disk(4), replicas(3), 7, 2, SqliteVersion::FIRST);
         assert!(matches!(absent.state(), FormationState::Evicted { .. }));
-        let many = Formation::new(ReplicaId(1), disk(1), replicas(10), 7, 2, Release::FIRST);
+        let many = Formation::new(ReplicaId(1), disk(1), replicas(10), 7, 2, SqliteVersion::FIRST);
         assert!(matches!(many.state(), FormationState::Evicted { .. }));
     }
 }

@@ -1,4 +1,4 @@
-//! The interface between the core and its driver: what goes in, and what comes out.
+//! Input and output types for the interface between the core and its driver.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,57 +10,58 @@ use d3b::{DiskId, ReplicaId, Slot};
 use crate::message::Envelope;
 use crate::types::{Ballot, Change, ChangeError, Configuration, PersistId, ProposalId, ReadId, Record, Ticks};
 
-/// Something that happened, for [`crate::Replica::step`].
+/// An event for [`crate::Replica::step`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Input {
     /// A message from a peer arrived.
     Message(Envelope),
-    /// Put a command into the log.
+    /// Appends a command to the log.
     Propose(Proposal),
     /// This batch is durable.
     Persisted(PersistId),
     /// The state machine has applied every slot up to this one.
     Applied(Slot),
-    /// Find an index at which this read is linearizable.
+    /// Requests a read index for a linearizable read.
     Read(ReadId),
-    /// The connection to a peer broke or was refused, so its process may be dead. Only a hint: the protocol works
-    /// without it.
+    /// The connection to a peer was lost or refused, so the peer may have crashed. This is only a hint: the protocol
+    /// works without it.
     ConnectionReset(ReplicaId),
-    /// Hand the leadership to this member, or to the most up-to-date one.
+    /// Transfers leadership to the given member, or to the most up-to-date voter if `None`.
     Transfer(Option<ReplicaId>),
-    /// Change the configuration.
+    /// Proposes a configuration change.
     Reconfigure { id: ProposalId, change: Change },
-    /// Whether this replica may vote; true after the start. While false, the replica still receives the log, but
-    /// acknowledges it only later.
+    /// Enables or disables voting, which is initially enabled. While it is disabled, the replica still receives the log
+    /// but defers its acknowledgements.
     Vote(bool),
-    /// The driver is about to cut the log below this slot, which is applied durably. The core reads no lower slot any
-    /// more.
-    Cut(Slot),
+    /// The driver is about to compact the log below this slot, which is durably applied. The core stops reading
+    /// earlier slots.
+    Compact(Slot),
 }
 
-/// A command to put into the log.
+/// A command to append to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Proposal {
     pub id: ProposalId,
     /// Opaque to the core.
     pub command: Bytes,
-    /// Fresh randomness. The entry's seed is derived from it.
+    /// A fresh random value from which the entry's seed is derived.
     pub seed: u64,
-    /// What the command may write. It goes into the entry's stamp.
+    /// Limits how much the command may write. Copied into the entry's stamp.
     pub budget: Option<WriteBudget>,
-    /// The entry gets no earlier log time, in milliseconds since 1970, unless that would be far ahead of the clocks of a quorum.
+    /// A lower bound for the entry's log time, in milliseconds since the Unix epoch. Capped if it is far ahead of the
+    /// quorum's clocks.
     pub earliest_ms: u64,
 }
 
-/// What the driver has to do. Every list is in order. The parts may be carried out concurrently, except where a field
-/// says otherwise.
+/// Work for the driver. Each list is ordered. The fields may be processed concurrently unless documented otherwise.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Ready {
-    /// Write and sync this batch, then report [`Input::Persisted`]. `None` while an earlier batch is not durable yet.
+    /// Write and sync this batch, then report [`Input::Persisted`]. Always `None` while an earlier batch is
+    /// outstanding.
     pub persist: Option<PersistBatch>,
     /// Send these messages now.
     pub send_now: Vec<Envelope>,
-    /// Send these messages when `persist` is durable, and never before. Empty if `persist` is `None`.
+    /// Send these messages only after `persist` is durable. Empty if `persist` is `None`.
     pub send_after_persist: Vec<Envelope>,
     /// Apply these slots. They are chosen, and durable on this replica's disk.
     pub apply: Option<RangeInclusive<Slot>>,
@@ -68,13 +69,14 @@ pub struct Ready {
     pub replies: Vec<Reply>,
 }
 
-/// What to write and sync atomically. A record replaces the older record of its slot. Records are never truncated.
+/// Data to write and sync atomically. A record replaces any older record in its slot. The end of the log is never
+/// compacted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PersistBatch {
     pub id: PersistId,
-    /// The promised ballot, if it has risen.
+    /// The promised ballot, if it has increased.
     pub promised: Option<Ballot>,
-    /// Accepted records, by ascending slot.
+    /// Accepted records, in slot order.
     pub records: Vec<Record>,
     /// The configuration to adopt. It is chosen, and this replica holds every slot up to it at the leader's ballot.
     pub configuration: Option<Configuration>,
@@ -88,101 +90,103 @@ pub struct ConfirmedRead {
     pub index: Slot,
 }
 
-/// An answer to a proposal, a read or a transfer, or news that the driver must act on.
+/// The result of a proposal, read or leadership transfer, or a notification that the driver must act on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Reply {
-    /// The command was proposed in this slot. It is chosen if this slot is applied with the entry of this ballot, or
-    /// with a later re-proposal of that entry. After a change of leaders another command may be chosen in the slot.
+    /// The command was proposed in `slot`. It is chosen if that slot is applied with this ballot's entry or a later
+    /// re-proposal of it. After a leader change, a different command may be chosen in the slot.
     Proposed { id: ProposalId, slot: Slot, ballot: Ballot },
-    /// Nothing was proposed: this replica does not lead, or is handing over.
+    /// Nothing was proposed: this replica is not the leader, or is transferring leadership or changing the
+    /// configuration.
     NotLeader {
         id: ProposalId,
-        /// The leader, if this replica knows it.
+        /// The current leader, if known.
         leader: Option<ReplicaId>,
     },
     /// Nothing was proposed: too many bytes are in flight, or the command is larger than
     /// [`crate::types::Entry::COMMAND_MAX`].
     Overloaded { id: ProposalId },
-    /// Nothing was proposed: the change does not fit the configuration.
-    Refused { id: ProposalId, error: ChangeError },
-    /// This replica needs slots that a peer has cut from its log. The driver must install a snapshot.
+    /// Nothing was proposed: the change is invalid for the current configuration.
+    Rejected { id: ProposalId, error: ChangeError },
+    /// This replica needs slots that a peer has compacted from its log. The driver must install a snapshot.
     Behind {
         peer: ReplicaId,
-        /// The first slot that the peer's log holds.
+        /// The first slot in the peer's log.
         base: Slot,
     },
-    /// A member of the cluster has a newer configuration than this replica, which may have been removed.
+    /// Another member has a newer configuration, which may no longer include this replica.
     Superseded { configuration: Box<Configuration> },
-    /// No leader confirmed the read. Ask again with a new id.
+    /// No leader confirmed the read. Retry with a new ID.
     ReadFailed { id: ReadId },
-    /// A transfer of the leadership has ended.
+    /// A leadership transfer has finished.
     TransferEnded {
-        /// Whether another replica leads now.
+        /// Whether this replica has given up leadership.
         handed_over: bool,
     },
 }
 
-/// The settings of a replica, fixed for the life of its process.
+/// Replica settings, fixed for the lifetime of the process.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CoreSettings {
     pub id: ReplicaId,
-    /// The disk that this replica runs on. It votes only if the configuration names this disk.
+    /// This replica's disk ID. The replica votes only if the configuration lists this disk.
     pub disk: DiskId,
-    /// How often a leader sends a heartbeat.
+    /// The leader's heartbeat interval.
     pub heartbeat: Ticks,
-    /// The shortest time without a leader after which a follower campaigns. For the same time after it heard a leader,
-    /// a member refuses pre-votes.
+    /// The lower bound of the randomized election timeout. A member also rejects pre-votes for this long after hearing
+    /// from a leader.
     pub election_timeout_min: Ticks,
-    /// The longest time without a leader after which a follower campaigns. A leader that hears no quorum for this time
-    /// steps down.
+    /// The upper bound of the randomized election timeout. A leader steps down if it does not hear from a quorum for
+    /// this long.
     pub election_timeout_max: Ticks,
-    /// Seeds the jitter and the ids of this process's read requests. It must be fresh randomness from the OS in every
-    /// process: with an old seed, an answer to the previous process could be taken for an answer to this one.
+    /// Seeds timeout jitter and read request IDs. Every process must draw a fresh seed from the OS; otherwise a
+    /// response to the previous process could be mistaken for a response to this one.
     pub seed: u64,
-    /// Limits the bytes of entries that are not yet both chosen and durable at the leader, and the bytes in flight to
-    /// one peer. Above it, proposals get [`Reply::Overloaded`].
+    /// Limits the total size of entries that are not yet both chosen and durable on the leader, and the bytes in flight
+    /// to each peer. Proposals beyond the limit fail with [`Reply::Overloaded`].
     pub inflight_bytes_max: usize,
-    /// Limits the bytes of entries in one Accept and of records in one chunk of a Promise. A larger entry is sent
-    /// alone.
+    /// Limits the size of the entries in one Accept, and of the records in one Promise chunk. A larger entry is sent on
+    /// its own.
     pub message_bytes_max: usize,
-    /// How far log time may run ahead of the clocks of a quorum, in milliseconds.
+    /// How far log time may run ahead of the quorum's clocks, in milliseconds.
     pub clock_ahead_ms_max: u64,
 }
 
-/// What a replica finds on its disk when its process starts.
+/// The persistent state that a replica loads at startup.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Restored {
-    /// The configuration that was adopted last.
+    /// The most recently adopted configuration.
     pub configuration: Configuration,
-    /// Every slot up to this one is chosen, and was durable here at the ballot of the leader that said so. It is the
-    /// configuration's slot if this replica adopted the configuration when it was chosen, and zero if it was told the
-    /// configuration when it joined.
+    /// Every slot up to this one is chosen, and was durable locally at the ballot of the leader that announced the
+    /// commit. This is the configuration's slot if the replica adopted it from the log, and zero if the replica
+    /// received it when joining.
     pub commit_durable: Slot,
     /// The highest durable promise, or [`Ballot::ZERO`].
     pub promised: Ballot,
-    /// The log base: the first slot that the log holds. It is 1 until the log is cut.
+    /// The first slot in the log. It is 1 until the log is first compacted.
     pub base: Slot,
     /// The last slot with a record, at any ballot, or [`Slot::ZERO`].
     pub last: Slot,
-    /// The last slot that the state machine has applied durably.
+    /// The last slot that the state machine has durably applied.
     pub applied: Slot,
 }
 
-/// Reads durable records. The core itself keeps the records that are not durable yet.
+/// Read access to durable log records. The core keeps records in memory until they are durable.
 pub trait Storage {
-    /// The records of the slots `from..=upto`, ascending and without gaps: as many as fit into `bytes_max` bytes
-    /// ([`crate::types::Entry::size`]), but at least one if there is any.
+    /// Reads the records in `from..=upto`, in order and without gaps. Returns as many as fit in `bytes_max` (measured
+    /// by [`crate::types::Entry::size`]), but at least one if any exists.
     ///
     /// # Errors
-    /// A record is damaged or cannot be read. An unreadable record is never reported as absent.
+    ///
+    /// Fails if a record is corrupt or unreadable. Such a record must never be reported as absent.
     fn read(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, StorageError>;
 }
 
-/// The log cannot be read, or contradicts itself. The replica must stop.
+/// The log is unreadable or inconsistent. The replica must stop.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{message}")]
 pub struct StorageError {
-    /// Names the slot.
+    /// A description of the error, including the affected slot.
     pub message: String,
 }
 
@@ -190,47 +194,48 @@ pub struct StorageError {
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks the voters whether they would promise.
+    /// Collects pre-votes.
     PreCandidate,
     /// Collects promises.
     Candidate,
     Leader,
 }
 
-/// The state of a replica, for people and metrics.
+/// A snapshot of a replica's state, for status output and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     pub role: Role,
-    /// The leader, if this replica knows it.
+    /// The current leader, if known.
     pub leader: Option<ReplicaId>,
     /// The highest ballot that this replica has promised.
     pub promised: Ballot,
-    /// The end of the prefix that this replica holds and knows to be chosen.
+    /// The commit index: the end of the log prefix that this replica holds and knows to be chosen.
     pub commit: Slot,
     pub applied: Slot,
-    /// The last slot of the log. For a leader: the last slot that it has proposed. Records of older leaders may follow.
+    /// The last slot in the log. On a leader, the last slot that it proposed; records from older leaders may follow.
     pub last: Slot,
-    /// The first slot of the log.
+    /// The first slot in the log.
     pub base: Slot,
-    /// Leader only: whether its barrier is chosen, so that it serves reads.
+    /// Leader only: whether the barrier is chosen, which allows the leader to serve reads.
     pub barrier_chosen: bool,
     /// Leader only.
     pub peers: BTreeMap<ReplicaId, PeerStatus>,
-    /// Leader only: whether it is handing over.
+    /// Leader only: whether a leadership transfer is in progress.
     pub transferring: bool,
-    /// Whether this replica votes. It does not if it is a learner, if the configuration names another disk for it, or
-    /// until a quorum has noted its start.
+    /// Whether this replica votes. False if it is a learner, if the configuration lists a different disk for it, or if
+    /// a quorum has not yet recorded its start ID.
     pub votes: bool,
-    /// Whether a new configuration is proposed or chosen, and not yet adopted here.
+    /// Whether a new configuration is proposed or chosen but not yet adopted locally.
     pub changing: bool,
-    /// Messages dropped since the start: malformed, or of another cluster, epoch or receiver.
+    /// The number of messages dropped since startup because they were malformed or had the wrong cluster, epoch or
+    /// recipient.
     pub dropped: u64,
 }
 
-/// A peer as its leader sees it.
+/// The leader's view of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The peer holds every slot up to this one durably.
+    /// Every slot up to this one is durable on the peer.
     pub upto: Slot,
     /// The last slot that the peer has reported as applied.
     pub applied: Slot,

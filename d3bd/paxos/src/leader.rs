@@ -1,5 +1,5 @@
-//! The leader: phase two. It proposes the values that phase one found and then the driver's commands, counts what is
-//! chosen, confirms reads, and steps down when it hears no quorum.
+//! The leader role (phase 2). The leader re-proposes the values found in phase 1, proposes new commands, advances the
+//! commit index and confirms reads. It steps down if it loses contact with a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,20 +17,20 @@ use crate::reads::{IndexRequest, LeaderReads};
 use crate::replica::{Replica, RoleState};
 use crate::types::{Ballot, Change, ChangeError, Entry, LogTime, Payload, ProposalId, ReadId, Stamp, Ticks, mix};
 
-/// A transfer of the leadership in progress.
+/// A leadership transfer in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Transfer {
     target: ReplicaId,
-    /// Whether to send [`Message::TimeoutNow`] once the target has everything.
+    /// Whether to send [`Message::TimeoutNow`] once the target has caught up.
     send_due: bool,
-    /// Whether it was sent.
+    /// Whether [`Message::TimeoutNow`] has been sent.
     sent: bool,
-    /// When to give up, and take proposals again.
+    /// When to abort the transfer and resume accepting proposals.
     deadline: Ticks,
 }
 
-/// The voters that are asked to confirm reads: the first ones that answered the last heartbeat, as many as make a
-/// quorum together with the leader. Asking the others as well would cost messages and save no time.
+/// The voters used to confirm reads: the fastest responders to the last heartbeat, just enough to form a quorum with
+/// the leader. Contacting the others would cost messages without reducing latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct ReadQuorum {
     /// The round of that heartbeat.
@@ -39,35 +39,35 @@ struct ReadQuorum {
 }
 
 impl ReadQuorum {
-    fn answered(&mut self, voter: ReplicaId, round: u64, needed: usize) {
+    fn record_ack(&mut self, voter: ReplicaId, round: u64, needed: usize) {
         if round >= self.round && self.voters.len() < needed {
             self.voters.insert(voter);
         }
     }
 }
 
-/// The state of a leader. Its log ends at the `upto` of the acceptor.
+/// Leader state. The leader's log ends at the acceptor's `upto`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Leader {
     ballot: Ballot,
-    /// The slot of the no-op after everything that phase one found. When it is chosen, every write that was ever
-    /// acknowledged is known to be chosen. If phase one found a configuration there is no barrier: this is then the
-    /// slot after the configuration, where this ballot proposes nothing.
+    /// The slot of the no-op that follows all entries found in phase 1. Once it is chosen, every previously
+    /// acknowledged write is known to be chosen. If phase 1 found a configuration, there is no barrier entry: this is
+    /// then the slot after the configuration, where this ballot never proposes.
     barrier: Slot,
-    /// The last slot of the prefix that is known to be chosen.
+    /// The end of the log prefix that is known to be chosen.
     chosen: Slot,
     /// The highest log time stamped so far.
     time_ms: u64,
     /// The current heartbeat round.
     round: u64,
     peers: BTreeMap<ReplicaId, PeerProgress>,
-    /// The sizes of the entries that are not yet both chosen and durable here. These entries are in memory.
+    /// The sizes of the entries that are not yet both chosen and locally durable. These entries are held in memory.
     window: VecDeque<usize>,
     /// The sum of `window`.
     window_bytes: usize,
     /// When the next heartbeat is due.
     heartbeat_at: Ticks,
-    /// Whether to send an Accept to every peer, with or without entries.
+    /// Whether to send an Accept to every peer, even if there are no new entries.
     send_to_all: bool,
     reads: LeaderReads,
     read_quorum: ReadQuorum,
@@ -75,7 +75,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Begins to lead: proposes all that phase one found again, at the own ballot, and then the barrier.
+    /// Takes over as leader: re-proposes the values found in phase 1 at the new ballot, followed by the barrier.
     pub(crate) fn new<S: Storage>(common: &mut Common<S>, result: PhaseOneResult) -> Result<Leader, StorageError> {
         let PhaseOneResult { ballot, found, promises } = result;
         let now = common.now.ticks;
@@ -103,15 +103,15 @@ impl Leader {
         for record in found.into_iter().filter(|record| record.slot > commit) {
             let time_ms = record.entry.stamp.time_ms;
             if time_ms <= leader.time_ms && record.ballot < before {
-                // The rest was left by a leader that others have overtaken: see "Log time" in lib.rs.
+                // The remaining records come from a superseded leader. See "Log time" in the crate documentation.
                 break;
             }
             before = record.ballot;
             leader.time_ms = leader.time_ms.max(time_ms);
             leader.append(common, record.entry);
             if common.acceptor.is_changing() && !mutant!(ProposalsAfterConfiguration) {
-                // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
-                // anything there, and this leader must not propose there.
+                // Later slots are governed by the new configuration. No quorum of the current one has chosen anything
+                // there, and this leader must not propose there.
                 break;
             }
         }
@@ -124,16 +124,17 @@ impl Leader {
             };
             leader.peers.insert(id, peer);
         }
-        // After a configuration this ballot proposes nothing, so it has no barrier and confirms no reads. If the
-        // configuration was chosen before, its members may have acknowledged writes in the slots after it.
+        // This ballot proposes nothing after a configuration, so it has no barrier and confirms no reads. If the
+        // configuration was already chosen, its members may have acknowledged writes in later slots.
         leader.barrier =
             if changing { common.acceptor.upto().next() } else { leader.append_new(common, Payload::Noop, 0, None) };
         if mutant!(CommitAcrossBallots) {
             for (id, promise) in &promises {
-                leader.peers.get_mut(id).expect("only peers promise").upto = promise.last;
+                leader.peers.get_mut(id).expect("promises come only from peers").upto = promise.last;
             }
         }
-        // What a member knows to be chosen is chosen at any later ballot, too: phase one has found the same values.
+        // A slot that any member knows to be chosen is also chosen at this ballot, because phase 1 found the same
+        // value.
         let known = promises.values().map(|promise| promise.commit).max().unwrap_or(commit);
         leader.raise_chosen(common, known);
         leader.tick(common);
@@ -166,7 +167,7 @@ impl Leader {
         self.peers.iter().map(|(id, peer)| (*id, status(peer))).collect()
     }
 
-    /// Fails the requests that wait for this leader.
+    /// Fails all requests that are waiting on this leader.
     pub(crate) fn leave<S: Storage>(self, common: &mut Common<S>) {
         common.log_time.0 = Some((self.log_time(common), common.now.ticks));
         let ballot = common.acceptor.promised();
@@ -181,7 +182,7 @@ impl Leader {
         }
     }
 
-    // Proposing.
+    // Proposals.
 
     /// Proposes a command, unless too many bytes are in flight.
     pub(crate) fn propose<S: Storage>(&mut self, common: &mut Common<S>, proposal: Proposal) {
@@ -192,16 +193,16 @@ impl Leader {
             return;
         }
         let bytes = self.window_bytes.saturating_add(command.len());
-        let too_much = self.window_bytes > 0 && bytes > common.settings.inflight_bytes_max;
-        if too_much || command.len() > Entry::COMMAND_MAX {
+        let is_over_limit = self.window_bytes > 0 && bytes > common.settings.inflight_bytes_max;
+        if is_over_limit || command.len() > Entry::COMMAND_MAX {
             common.reply(Reply::Overloaded { id });
-            if self.is_held_up(common) {
+            if self.is_disk_bottleneck(common) {
                 self.begin_transfer(common, None);
             }
             return;
         }
         if earliest_ms > self.time_ms {
-            // The replica that named this time may have been ahead of a quorum by as much as this leader may be.
+            // The requesting replica's clock may itself have been ahead of the quorum by the permitted skew.
             let latest = self.bound_ms(common).saturating_add(common.settings.clock_ahead_ms_max);
             self.time_ms = self.time_ms.max(earliest_ms.min(latest) - 1);
         }
@@ -217,9 +218,9 @@ impl Leader {
         }
         let slot = common.acceptor.upto().next();
         let next = if !self.barrier_chosen() || common.acceptor.is_changing() {
-            Err(ChangeError::UnderWay)
+            Err(ChangeError::InProgress)
         } else if *change == (Change::Remove { id: common.id() }) {
-            Err(ChangeError::Leads(common.id()))
+            Err(ChangeError::IsLeader(common.id()))
         } else {
             common.configuration.changed(change, slot)
         };
@@ -228,13 +229,13 @@ impl Leader {
                 let slot = self.append_new(common, Payload::Configuration(Box::new(configuration)), 0, None);
                 common.reply(Reply::Proposed { id, slot, ballot: self.ballot });
             }
-            Err(error) => common.reply(Reply::Refused { id, error }),
+            Err(error) => common.reply(Reply::Rejected { id, error }),
         }
     }
 
-    /// Whether most of the bytes in flight wait only for the leader's own disk. The others would be faster with another
-    /// leader. They cannot notice it, because this leader's heartbeats are in time.
-    fn is_held_up<S: Storage>(&self, common: &Common<S>) -> bool {
+    /// Returns whether most in-flight bytes are waiting only for the leader's own disk. The cluster would be faster
+    /// with another leader, but followers cannot detect this because heartbeats still arrive on time.
+    fn is_disk_bottleneck<S: Storage>(&self, common: &Common<S>) -> bool {
         // A new leader may know of more chosen slots than a quorum holds at its ballot.
         let chosen = self.chosen.0.saturating_sub(common.acceptor.commit().0);
         let bytes: usize = self.window.iter().take(usize::try_from(chosen).unwrap_or(usize::MAX)).sum();
@@ -263,7 +264,7 @@ impl Leader {
         common.acceptor.append(entry)
     }
 
-    /// The log time of the next entry.
+    /// Returns the log time for the next entry.
     fn next_time<S>(&self, common: &Common<S>) -> u64 {
         self.log_time(common).clock_ms.max(self.time_ms.saturating_add(1))
     }
@@ -272,16 +273,16 @@ impl Leader {
         LogTime { reached_ms: self.time_ms, clock_ms: common.now.clock_ms.min(self.bound_ms(common)) }
     }
 
-    /// How far the clocks of a quorum let this leader's clock count.
+    /// Returns the upper bound on log time, derived from the quorum's clocks.
     fn bound_ms<S>(&self, common: &Common<S>) -> u64 {
         let clocks = self.voters().map(|peer| peer.clock_ms).chain([common.now.clock_ms]);
         let majority = reached(clocks, common.majority()).unwrap_or(0);
         majority.saturating_add(common.settings.clock_ahead_ms_max)
     }
 
-    // Answers of followers.
+    // Follower responses.
 
-    /// The peers that count in quorums.
+    /// The peers that count toward quorums.
     fn voters(&self) -> impl Iterator<Item = &PeerProgress> {
         self.peers.values().filter(|peer| peer.votes)
     }
@@ -290,7 +291,7 @@ impl Leader {
         if ballot == self.ballot { self.peers.get_mut(&from) } else { None }
     }
 
-    /// A follower has made entries durable, or acknowledges a heartbeat.
+    /// Handles a follower's acknowledgement of entries or of a heartbeat.
     pub(crate) fn on_accepted<S: Storage>(&mut self, common: &mut Common<S>, from: ReplicaId, message: &Message) {
         let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
         let now = common.now.ticks;
@@ -308,22 +309,22 @@ impl Leader {
         peer.applied = peer.applied.max(applied);
         peer.accepted(upto);
         if peer.votes {
-            self.read_quorum.answered(from, round, needed);
+            self.read_quorum.record_ack(from, round, needed);
         }
         self.advance(common);
     }
 
-    /// The connection to a follower broke.
+    /// Handles a lost connection to a follower.
     pub(crate) fn on_follower_reset(&mut self, id: ReplicaId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.reset();
-        if self.read_quorum.voters.remove(&id) && self.reads.is_under_way() {
-            // A read may have waited for this voter alone.
+        if self.read_quorum.voters.remove(&id) && self.reads.is_in_flight() {
+            // A pending read may have depended on this voter.
             self.send_to_all = true;
         }
     }
 
-    /// Recounts what the answers of the followers have chosen and confirmed.
+    /// Advances the commit index, pending reads and any leadership transfer based on follower acknowledgements.
     pub(crate) fn advance<S: Storage>(&mut self, common: &mut Common<S>) {
         let own = if mutant!(CommitAcrossBallots) { common.acceptor.last() } else { common.acceptor.upto_durable() };
         let ends = self.voters().map(|peer| peer.upto).chain([own]);
@@ -359,27 +360,31 @@ impl Leader {
         self.check(&common.acceptor);
     }
 
-    /// Asserts how this state and that of the acceptor depend on each other.
+    /// Asserts the invariants between leader and acceptor state.
     fn check<S: Storage>(&self, acceptor: &Acceptor<S>) {
         if mutant!(any PAXOS) {
             return;
         }
         let upto = acceptor.upto();
-        debug_assert_eq!(acceptor.run_ballot(), self.ballot, "the run is that of this leader");
-        debug_assert!(self.chosen <= upto, "only what was proposed is chosen");
-        debug_assert!(self.barrier <= upto.next(), "it is the next slot only if phase one found a configuration");
-        debug_assert_eq!(self.window.len() as u64, upto.0 - acceptor.commit().0, "the window begins after the commit");
-        debug_assert!(self.window_bytes == 0 || !self.window.is_empty(), "an empty window has no bytes");
+        debug_assert_eq!(acceptor.run_ballot(), self.ballot, "the run must have the leader's ballot");
+        debug_assert!(self.chosen <= upto, "a slot was chosen before it was proposed");
+        debug_assert!(self.barrier <= upto.next(), "the barrier is more than one slot past the end of the log");
+        debug_assert_eq!(
+            self.window.len() as u64,
+            upto.0 - acceptor.commit().0,
+            "the window must start right after the commit index"
+        );
+        debug_assert!(self.window_bytes == 0 || !self.window.is_empty(), "an empty window has a nonzero size");
     }
 
     fn confirm_reads<S: Storage>(&mut self, common: &mut Common<S>, round: u64) {
         let Some((index, requests)) = self.reads.confirm(round) else { return };
         for request in requests {
-            self.answer(common, request, index);
+            self.send_read_index(common, request, index);
         }
     }
 
-    fn answer<S>(&self, common: &mut Common<S>, request: IndexRequest, index: Slot) {
+    fn send_read_index<S>(&self, common: &mut Common<S>, request: IndexRequest, index: Slot) {
         match request {
             IndexRequest::Own(id) => common.outbox.reads.push(ConfirmedRead { id, index }),
             IndexRequest::Peer(to, read) => {
@@ -388,8 +393,9 @@ impl Leader {
         }
     }
 
-    /// Whether a follower's read-index request confirms itself. The follower sent it after its reads began, and it
-    /// acknowledges this leader's ballot. If two voters are a quorum, no higher ballot had chosen anything by then.
+    /// Returns whether a follower's read-index request is sufficient confirmation. The follower sent it after its reads
+    /// began, and it acknowledges this leader's ballot. If two voters form a quorum, no higher ballot can have chosen
+    /// anything by then.
     fn is_confirmed_by<S: Storage>(&self, common: &Common<S>, from: ReplicaId, promised: Ballot) -> bool {
         let two_suffice = common.majority() <= 2 || mutant!(ReadIndexWithoutQuorum);
         two_suffice
@@ -398,7 +404,8 @@ impl Leader {
             && self.peers.get(&from).is_some_and(|peer| peer.votes)
     }
 
-    /// Handles a follower's read-index request. `promised` is the follower's promise when it sent the request, if it told.
+    /// Handles a follower's read-index request. `promised` is the follower's promise at the time of the request, if it
+    /// sent one.
     pub(crate) fn on_read_index<S: Storage>(
         &mut self,
         common: &mut Common<S>,
@@ -408,20 +415,21 @@ impl Leader {
     ) {
         let request = IndexRequest::Peer(from, read);
         if promised.is_some_and(|promised| self.is_confirmed_by(common, from, promised)) {
-            self.answer(common, request, self.chosen);
+            self.send_read_index(common, request, self.chosen);
         } else {
             self.read(request);
         }
     }
 
-    /// Takes a read of this replica's driver, or a read-index request of a follower.
+    /// Queues a read-index request from the local driver or a follower.
     pub(crate) fn read(&mut self, request: IndexRequest) {
-        self.reads.ask(request);
+        self.reads.push(request);
     }
 
-    // Time.
+    // Timers.
 
-    /// Handles the timeouts. Returns false if no quorum has acknowledged the ballot for an election timeout.
+    /// Handles timeouts. Returns false if no quorum has acknowledged the ballot within an election timeout
+    /// (check-quorum).
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         let now = common.now.ticks;
         if self.transfer.take_if(|transfer| now >= transfer.deadline).is_some() {
@@ -458,17 +466,17 @@ impl Leader {
         self.advance(common);
     }
 
-    // Sending.
+    // Replication.
 
-    /// Sends every peer what it may get now: entries, the commit, the heartbeat round.
+    /// Sends each peer the entries, commit index and heartbeat round that are due.
     pub(crate) fn ready<S: Storage>(&mut self, common: &mut Common<S>) -> Result<(), StorageError> {
         let readable = self.barrier_chosen() || mutant!(ReadBeforeBarrier);
-        let mut ask_few = false;
+        let mut use_read_quorum = false;
         if readable && self.reads.is_due() {
             self.round += 1;
-            // If one of these few has just died, the next heartbeat asks every voter.
-            ask_few = self.read_quorum.voters.len() >= common.majority() - 1;
-            self.send_to_all |= !ask_few;
+            // If one of these voters has just crashed, the next heartbeat reaches all the others.
+            use_read_quorum = self.read_quorum.voters.len() >= common.majority() - 1;
+            self.send_to_all |= !use_read_quorum;
             self.reads.begin(self.round, self.chosen);
         }
         let send_to_all = std::mem::take(&mut self.send_to_all);
@@ -479,7 +487,7 @@ impl Leader {
         for (id, peer) in &mut self.peers {
             let mut sent = false;
             if peer.next < base {
-                // The log was cut meanwhile.
+                // The log was compacted past the peer's position.
                 peer.wait_for_snapshot(last);
             }
             while peer.next <= common.acceptor.upto() && peer.may_send(common.settings.inflight_bytes_max) {
@@ -491,28 +499,28 @@ impl Leader {
                 common.send(*id, Message::Accept { ballot, start, entries, commit, round, time });
                 sent = true;
             }
-            // An idle leader announces a new commit at once. A busy one sends it with the next entries.
-            let news = peer.flow == Flow::Streaming && peer.commit_told < commit && peer.next > last;
-            let asked = send_to_all || (ask_few && self.read_quorum.voters.contains(id));
-            if !sent && (asked || news) {
+            // An idle leader announces a new commit index immediately. A busy one piggybacks it on the next entries.
+            let has_new_commit = peer.flow == Flow::Streaming && peer.commit_sent < commit && peer.next > last;
+            let is_polled = send_to_all || (use_read_quorum && self.read_quorum.voters.contains(id));
+            if !sent && (is_polled || has_new_commit) {
                 let start = peer.next;
                 let entries = Vec::new();
                 common.send(*id, Message::Accept { ballot, start, entries, commit, round, time });
                 sent = true;
             }
             if sent {
-                peer.commit_told = commit;
+                peer.commit_sent = commit;
             }
         }
-        // A single voter gets no answers that would trigger this.
+        // A sole voter receives no responses that would trigger this.
         self.advance(common);
         Ok(())
     }
 }
 
 impl<S: Storage> Replica<S> {
-    /// Handles a refusal. Either the follower has promised a higher ballot, or it misses entries and still acknowledges
-    /// the ballot.
+    /// Handles a Nack. The follower has either promised a higher ballot, or is missing entries but still acknowledges
+    /// this ballot.
     pub(crate) fn on_nack(
         &mut self,
         from: ReplicaId,
@@ -534,16 +542,17 @@ impl<S: Storage> Replica<S> {
                 if leader.ballot != ballot {
                     return Ok(());
                 }
-                let called = |transfer: &Transfer| transfer.sent && transfer.target == promised.replica;
-                if promised > ballot && leader.transfer.as_ref().is_some_and(called) {
-                    // The transfer's target campaigns. Its Prepare waits for its disk, but its refusals do not.
+                let is_target = |transfer: &Transfer| transfer.sent && transfer.target == promised.replica;
+                if promised > ballot && leader.transfer.as_ref().is_some_and(is_target) {
+                    // The transfer target is campaigning. Its Prepare must wait for its disk, so its Nack can arrive
+                    // first.
                     self.common.expect_leader(None);
                     self.follow(None);
                     return Ok(());
                 }
                 if promised > ballot {
-                    // If a failed candidate has left this promise behind, this replica must campaign above it. If
-                    // another replica leads, the pre-vote fails.
+                    // If a failed candidate left this promise behind, this replica must campaign with a higher ballot.
+                    // If another replica is the leader, the pre-vote will fail.
                     return self.start_pre_vote();
                 }
                 let base = self.common.acceptor.base();

@@ -1,274 +1,282 @@
-//! The consensus core of d3b: Multi-Paxos over one replicated log, for one to nine voting replicas.
+//! The d3b consensus core: Multi-Paxos over a single replicated log, for one to nine voters.
 //!
-//! Every replica holds a copy of the log and applies its entries in order, so all replicas reach the same state. An
-//! entry is *chosen* when a majority of the voters has it on disk. From then on its slot can never hold anything else,
-//! whatever crashes, and whatever the network loses, duplicates or reorders.
+//! Every replica stores a copy of the log and applies its entries in order, so all replicas reach the same state. An
+//! entry is *chosen* once it is durable on a majority of voters. From then on its slot can never hold a different
+//! value, regardless of crashes and of lost, duplicated or reordered messages.
 //!
-//! The core is pure. It does no I/O, reads no clock, starts no thread and draws no random numbers. The daemon, the
-//! simulator and the model checker all run this code, and the same inputs always give the same outputs. The *driver*
-//! around it works in a loop:
+//! The core is deterministic. It performs no I/O, reads no clock, spawns no threads and uses no external randomness, so
+//! the daemon, the simulator and the model checker all run the same code. A *driver* runs it in a loop:
 //!
-//! 1. It gives [`Replica::step`] each event: a message, a command to propose, a batch that is now durable. When a
-//!    timeout is due it calls [`Replica::tick`].
-//! 2. It calls [`Replica::ready`] and carries out what that returns: write this batch, send these messages, apply these
-//!    slots.
+//! 1. Pass each event (a message, a proposal, a completed log write) to [`Replica::step`], and call [`Replica::tick`]
+//!    when a timeout is due.
+//! 2. Call [`Replica::ready`] and process the result: persist a batch, send messages, apply entries.
 //!
-//! # Files
+//! # Source layout
 //!
-//! - `interface.rs`, `message.rs` and `types.rs` hold what goes in and out.
-//! - `replica.rs` gives each input to the current role: `follower.rs`, `candidate.rs` or `leader.rs`. What outlives a
-//!   role is in `common.rs`.
-//! - `acceptor.rs` holds the promise and the accepted records. The safety of the protocol rests on it.
-//! - `progress.rs`, `reads.rs` and `quorum.rs` are parts of the leader: what each peer holds, linearizable reads,
-//!   counting.
-//! - `configuration.rs` and `voided.rs` hold the members and how they change.
-//! - `formation.rs` and `starts.rs` are for the driver, before a replica may vote: a new cluster, and old copies of a
-//!   disk.
+//! - `interface.rs`, `message.rs` and `types.rs` define the inputs and outputs.
+//! - `replica.rs` dispatches each input to the current role: `follower.rs`, `candidate.rs` or `leader.rs`. State shared
+//!   by all roles is in `common.rs`.
+//! - `acceptor.rs` holds the promise and the accepted records. Safety depends on this module.
+//! - `progress.rs`, `reads.rs` and `quorum.rs` implement flow control, linearizable reads and quorum arithmetic.
+//! - `configuration.rs` and `voided.rs` define cluster membership and reconfiguration.
+//! - `formation.rs` and `starts.rs` implement cluster bootstrap and disk rollback detection, which the driver runs
+//!   before a replica may vote.
 //!
-//! # Words
+//! # Terminology
 //!
 //! - **Slot**: a position in the log. **Entry**: the value in a slot.
-//! - **Ballot**: a numbered attempt to lead, (round, replica). No two attempts share a ballot.
-//! - **Quorum**: a majority of the voters. Any two quorums have a voter in common, and all of Paxos rests on that.
-//! - **Promise**: the ballot below which a replica accepts nothing any more.
-//! - **Accepted**: written to the disk of one replica, for a slot and at a ballot. Such a **record** has all three.
-//! - **Chosen**: accepted by a quorum at one ballot.
-//! - **Commit**: the end of the prefix of the log that is known to be chosen. **Applied**: the end of what the state
-//!   machine has applied. **Log base**: the first slot that the log still holds. Always `base - 1 <= applied <= commit
-//!   <= last`.
-//! - **Run**: the records that a follower holds at its leader's ballot, from its commit to **upto**, without gaps.
-//! - **Barrier**: the no-op that a new leader proposes after everything that it found.
-//! - **Round** of heartbeats: a number in each heartbeat that its acknowledgement repeats.
-//! - **Configuration**: the members of the cluster. **Epoch**: its number. **Learner**: a member that does not vote
-//!   yet. **Reader**: a learner that is never promoted.
-//! - **Snapshot**: the state machine as of a slot, in place of the log up to there.
+//! - **Ballot**: a proposal number, (round, replica). Each campaign has a unique ballot.
+//! - **Quorum**: a majority of the voters. Any two quorums intersect.
+//! - **Promise**: the ballot below which a replica no longer accepts anything.
+//! - **Accepted**: written to one replica's disk for a given slot and ballot. A **record** is an entry with its slot
+//!   and ballot.
+//! - **Chosen**: accepted by a quorum at the same ballot.
+//! - **Commit index**: the end of the log prefix that is known to be chosen. **Applied**: the last slot that the state
+//!   machine has applied. **Log base**: the first slot still in the log. Invariant: `base - 1 <= applied <= commit <=
+//!   last`.
+//! - **Run**: the contiguous records that a follower holds at its leader's ballot, from its commit index to **upto**.
+//! - **Barrier**: the no-op that a new leader proposes after all entries found in phase 1.
+//! - **Heartbeat round**: a sequence number in each heartbeat, echoed in the acknowledgement.
+//! - **Configuration**: the cluster's membership. **Epoch**: a configuration's sequence number. **Learner**: a member
+//!   that does not vote yet. **Read replica**: a learner that is never promoted.
+//! - **Snapshot**: the state machine as of some slot, which replaces the log up to that slot.
 //!
-//! # The protocol step by step
+//! # Protocol overview
 //!
-//! Paxos chooses one value for one slot (PMS §2). Multi-Paxos runs one instance per slot, and all slots share the
-//! ballots and the promise (PMS §3). So one election is enough for any number of writes. `tests/consensus/golden/scenes` shows
-//! each case below with every message and every write.
+//! Paxos chooses one value for one slot ([Lamport] §2). Multi-Paxos runs one instance per slot, and all slots share the
+//! ballots and the promise ([Lamport] §3), so one election covers any number of writes. The scenes in
+//! `tests/consensus/golden/scenes` trace every message and disk write for each case below.
 //!
-//! ## One write (scene 01)
+//! ## Writes (scene 01)
 //!
-//! 1. The driver of the leader steps [`Input::Propose`]. `Leader::propose` stamps the command with log time and a seed,
-//!    and puts it into the next slot.
-//! 2. [`Replica::ready`] returns the record as a batch to write and, at the same time, an `Accept` message for each
-//!    peer. Many of them may be in flight to a peer, up to a limit in bytes.
-//! 3. A follower takes the entry in `Acceptor::accept`. Once the entry is durable, the follower answers `Accepted`.
-//! 4. `Leader::advance` counts. When a quorum holds the slot durably at the leader's ballot, the slot is chosen. The
-//!    leader's own disk may be part of that quorum, but need not be.
-//! 5. The next `Accept` carries the new commit. Every replica applies the slot when it knows the commit and holds the
-//!    entry durably at the ballot of the leader that said so.
+//! 1. The leader's driver submits [`Input::Propose`]. `Leader::propose` stamps the command with the log time and a
+//!    seed, and assigns it the next slot.
+//! 2. [`Replica::ready`] returns the record as a batch to persist, together with an `Accept` message for each peer.
+//!    Accepts are pipelined up to a byte limit.
+//! 3. A follower appends the entry in `Acceptor::accept`, and responds with `Accepted` once it is durable.
+//! 4. `Leader::advance` counts the acknowledgements. The slot is chosen once it is durable on a quorum at the leader's
+//!    ballot. The quorum does not have to include the leader.
+//! 5. The next `Accept` carries the new commit index. A replica applies the slot once it has learned the commit index
+//!    and holds the entry durably at the ballot of the leader that announced it.
 //!
-//! ## An election (scenes 02, 03 and 13)
+//! ## Elections (scenes 02, 03 and 13)
 //!
-//! 1. A follower hears no leader for an election timeout. In `start_pre_vote` it asks the voters whether they would
-//!    support a campaign (Diss §9.6). This changes nothing on any disk, so a replica that was cut off cannot disturb a
-//!    working leader.
-//! 2. If a quorum agrees, `start_campaign` takes a ballot above every ballot that this replica has promised or seen.
-//!    When the ballot is durable, the candidate sends `Prepare`. This is *phase one*, for all slots above its commit at
-//!    once.
-//! 3. A voter promises the ballot (`Acceptor::promise`). Once the promise is durable, it answers with the promise and
-//!    all records that it holds in those slots, in chunks if there are many.
-//! 4. With a quorum of promises, its own included, the candidate leads (`Replica::lead`). *Phase two* begins: for each
-//!    slot it proposes the value that was accepted at the highest ballot again, now at its own ballot. Then it proposes
-//!    the barrier, and then new commands.
+//! 1. When a follower's election timeout expires, `start_pre_vote` asks the voters whether they would support a
+//!    campaign ([Ongaro] §9.6). Pre-votes are not persisted, so a partitioned replica cannot disrupt a healthy leader.
+//! 2. If a quorum agrees, `start_campaign` picks a ballot higher than any that this replica has promised or seen. Once
+//!    the ballot is durable, the candidate sends `Prepare`. This is *phase 1*, run once for all slots above its commit
+//!    index.
+//! 3. A voter promises the ballot (`Acceptor::promise`). Once the promise is durable, it responds with all of its
+//!    records for those slots, in chunks if necessary.
+//! 4. With promises from a quorum that includes itself, the candidate becomes the leader (`Replica::lead_if_promised`)
+//!    and starts *phase 2*. In each slot, it re-proposes the value that was accepted at the highest ballot. It then
+//!    proposes the barrier, followed by new commands.
 //!
-//! A campaign needs two syncs in a row, and one round trip for each chunk. With slow disks this takes longer than an
-//! election timeout. So a voter's timeout starts again when its promise is durable and with every chunk that the
-//! candidate asks for. Meanwhile it refuses pre-votes. A candidate whose campaign fails waits twice as long the next
-//! time.
+//! A campaign takes two sequential fsyncs plus one round trip per chunk, which can exceed the election timeout on slow
+//! disks. A voter therefore restarts its timeout when its promise becomes durable and whenever the candidate requests
+//! another chunk, and rejects pre-votes in the meantime. Failed campaigns back off exponentially.
 //!
-//! ## A linearizable read (scenes 04 and 09)
+//! ## Linearizable reads (scenes 04 and 09)
 //!
-//! The leader notes its commit and sends a heartbeat. When a quorum has acknowledged that heartbeat, the noted commit
-//! is the index of the read: the read is linearizable on every replica that has applied this slot (Diss §6.4). No clock
-//! is involved. Details are in `reads.rs`.
+//! The leader records its commit index and sends a heartbeat. Once a quorum has acknowledged the heartbeat, the
+//! recorded value is the *read index*: the read is linearizable on any replica that has applied that slot ([Ongaro]
+//! §6.4). No clock is involved. See `reads.rs` for details.
 //!
-//! ## The end of a leadership (scenes 08 and 12)
+//! ## Stepping down (scenes 08 and 12)
 //!
-//! - A leader that hears no quorum for an election timeout steps down (check-quorum, Diss §6.2).
-//! - A leader that meets a higher promise asks for pre-votes, to campaign above it.
-//! - A leader that hands over tells its successor to campaign at once (Diss §3.10). It steps down at the first sign of
-//!   that campaign, which may be a refusal.
+//! - A leader steps down if it does not hear from a quorum within an election timeout (check-quorum, [Ongaro] §6.2).
+//! - A leader that encounters a higher promise starts a pre-vote in order to campaign with a higher ballot.
+//! - To transfer leadership, the leader asks its successor to campaign immediately ([Ongaro] §3.10). It steps down at
+//!   the first sign of that campaign, which may be a `Nack`.
 //!
-//! # Why it is safe
+//! # Safety
 //!
-//! **At most one value is chosen per slot.** This is Paxos (PMS §2.2, P2c), and it follows from two facts:
+//! **At most one value is chosen per slot.** This is the standard Paxos argument ([Lamport] §2.2, P2c), and it follows
+//! from two facts:
 //!
-//! - A ballot has one value per slot. The ballot belongs to one leader, which never uses it again: it is durable before
-//!   its first `Prepare` is sent, and every campaign starts above the durable promise, also after a restart.
-//! - A leader proposes the value of the highest ballot that any member of a quorum has accepted. If a value was chosen
-//!   before, that quorum has a voter in common with the one that chose it, so the leader finds that value.
+//! - A ballot has one value per slot. Each ballot belongs to one leader, which never reuses it: the ballot is durable
+//!   before its first `Prepare` is sent, and every campaign starts above the durable promise, even after a restart.
+//! - A leader proposes the highest-ballot value accepted by any member of its quorum. If a value was already chosen,
+//!   that quorum intersects the one that chose it, so the leader finds that value.
 //!
-//! This takes the members as fixed; "Changing members" below removes that assumption. Five points deserve a closer
-//! look:
+//! This assumes fixed membership; "Reconfiguration" below lifts that assumption. Five details matter:
 //!
-//! 1. **A promise binds at once, but is sent only when it is durable** (`acceptor.rs`). From the moment when a
-//!    `Prepare` arrives, older `Accept`s are refused. A crash before the sync undoes a promise that no other replica
-//!    knows.
-//! 2. **Logs have no gaps and are never truncated.** A follower takes an `Accept` that begins at or before the end of
-//!    its run, and otherwise asks for what it misses. So one number acknowledges many slots. Records of older ballots
-//!    after the run stay until they are overwritten, because they may be chosen. Since a ballot has one value per
-//!    slot, a late or duplicate message does no harm.
-//! 3. **A commit number alone does not allow a replica to apply.** If slot 7 is chosen, the record that *this* replica
-//!    holds in slot 7 may still be a leftover of an older ballot. Only a record at the ballot of the leader that told
-//!    the commit, or at a later ballot, is the chosen one. So a replica's own commit is the highest `min(commit heard,
-//!    upto durable)` that it ever reached. After a restart it begins at the applied slot, and the leader sends the rest
-//!    again (scenes 10 and 11).
-//! 4. **A leader counts only what is durable at its own ballot** (scene 16). An entry that a quorum holds at older
-//!    ballots is not thereby chosen (Raft §5.4.2). It is chosen when a quorum has accepted it again.
-//! 5. **A leader confirms no reads before its barrier is chosen** (scene 09). A new leader has every acknowledged write
-//!    in its log, but does not know yet that all of them are chosen. So its commit may be below what clients have seen.
-//!    When the barrier is chosen, everything before it is chosen as well (Diss §6.4, step 1).
+//! 1. **A promise is binding immediately, but is sent only once it is durable** (`acceptor.rs`). Older `Accept`s are
+//!    rejected as soon as a `Prepare` arrives. A crash before the fsync loses only a promise that no other replica has
+//!    seen.
+//! 2. **Logs have no gaps, and their tails are never truncated.** A follower accepts an `Accept` only if it overlaps or
+//!    directly follows its run, and otherwise requests the missing entries. A single slot number therefore acknowledges
+//!    many slots. Records from older ballots beyond the run are kept until they are overwritten, because they may be
+//!    chosen. Late or duplicate messages are harmless, since a ballot has one value per slot.
+//! 3. **The commit index alone does not permit a replica to apply an entry.** If slot 7 is chosen, the *local* record
+//!    in slot 7 may still be left over from an older ballot. Only a record at or above the ballot of the leader that
+//!    announced the commit is known to be the chosen one. A replica's commit index is therefore the highest value that
+//!    `min(leader_commit, upto_durable)` has ever reached. After a restart it starts at the applied slot, and the
+//!    leader resends the rest (scenes 10 and 11).
+//! 4. **A leader counts only entries that are durable at its own ballot** (scene 16). An entry that a quorum holds at
+//!    older ballots is not necessarily chosen ([Raft] §5.4.2). It becomes chosen when a quorum accepts it again.
+//! 5. **A leader confirms no reads until its barrier is chosen** (scene 09). A new leader has every acknowledged write
+//!    in its log, but does not yet know that they are all chosen, so its commit index may lag behind what clients have
+//!    seen. Once the barrier is chosen, so is everything before it ([Ongaro] §6.4, step 1).
 //!
-//! **Reads are linearizable.** Every write that was acknowledged before the read was chosen at the ballot of the
-//! confirming leader, or at a lower one, so it is at or below the index. At a higher ballot nothing can have been
-//! chosen by then: that takes promises from a quorum, and one of those voters would have refused the heartbeat.
-//! Acknowledgements of earlier heartbeats confirm nothing. The id of a follower's request is never used by two
-//! processes. The request carries the follower's promise: if that is the leader's ballot, the request itself is an
-//! acknowledgement that came after the reads began, and where two voters are a quorum no other is needed.
+//! **Reads are linearizable.** Every write acknowledged before the read was chosen at or below the confirming leader's
+//! ballot, so it is at or below the read index. Nothing can have been chosen at a higher ballot by then: that requires
+//! promises from a quorum, and one of those voters would have rejected the heartbeat. Acknowledgements of earlier
+//! heartbeats confirm nothing, and no two processes use the same request ID. A follower's request carries its promise.
+//! If that matches the leader's ballot, the request is itself an acknowledgement sent after the reads began, which is
+//! sufficient when two voters form a quorum.
 //!
-//! **A replica that lost its disk never votes** (scene 14). It has forgotten its promises. The configuration names the
-//! disk of every member, and a replica on another disk stays silent for good (`formation.rs`).
+//! **A replica that has lost its disk never votes** (scene 14), because it has lost its promises. The configuration
+//! records each member's disk ID, and a replica on any other disk is permanently evicted (`formation.rs`).
 //!
-//! **A replica on an old copy of its disk never votes** (`starts.rs`). A restored VM snapshot has the right disk id,
-//! but has forgotten what was promised and accepted since. Only the other members can tell. So every process takes a
-//! new *start*, and its replica votes only when the start is on the disks of a quorum, its own included. A member
-//! refuses a start if the disk of its replica does not remember the last start that this member has noted.
+//! **A replica on a rolled-back disk never votes** (`starts.rs`). A restored VM snapshot has the right disk ID, but has
+//! lost later promises and records. Only the other members can detect this. Every process therefore generates a new
+//! *start ID*, and votes only once that ID is durable on a quorum that includes itself. A member rejects a start ID if
+//! the replica's history lacks the last one that the member recorded.
 //!
-//! - *With an even number of voters n this is complete.* The last start s before the copy came back is on the disks of
-//!   n/2 other voters. The copy must ask n/2 others, too. There are only n - 1 others, so one of them knows s and
-//!   refuses.
-//! - *With an odd number the two groups can miss each other by one voter.* Of three replicas, the first may have told s
-//!   only to the second, and the copy may ask only the third. So a replica tells its start to every other member as
-//!   soon as it can be reached, and after a start it waits for all reachable members, but no longer than an election
-//!   takes.
-//! - *One case remains.* An old copy that meets only members that were away since the copy was made cannot be
-//!   recognised.
-//! - A copy made after s remembers s. So a process takes a new start from time to time, and a member that notes a start
-//!   also answers how far that replica has held its log.
+//! - *With an even number of voters n, detection is guaranteed.* The last start ID s before the rollback is durable on
+//!   n/2 other voters. The stale copy must also contact n/2 others. There are only n - 1 others, so at least one of
+//!   them has recorded s and rejects the copy.
+//! - *With an odd number, the two groups can be disjoint.* With three replicas, the first may have announced s only to
+//!   the second, while the copy contacts only the third. A replica therefore announces its start ID to every other
+//!   member as soon as that member is reachable. At startup it also waits for all reachable members, for at most the
+//!   duration of an election.
+//! - *One case is undetectable:* a stale copy that reaches only members that have been down since the copy was made.
+//! - A copy made after s contains s. A process therefore renews its start ID periodically, and a member's
+//!   acknowledgement includes the last slot known to have been durable on that replica.
 //!
-//! Clocks play no part in any of this. Timeouts, pre-votes, check-quorum, broken connections and transfers decide who
-//! leads and when. They never decide what is chosen.
+//! None of this depends on clocks. Timeouts, pre-votes, check-quorum, connection resets and leadership transfers affect
+//! which replica leads and when, but never which value is chosen.
 //!
 //! # Log time
 //!
-//! The leader stamps each entry with its wall clock, but always above the stamps before it in its log, and never more
-//! than a limit ahead of the clocks of a quorum. A later leader that proposes the entry again keeps the stamp. So
-//! stamps rise along the log of any one leader.
+//! The leader stamps each entry with its wall clock, adjusted to be later than all earlier stamps in its log, and
+//! capped at a fixed distance ahead of the quorum's clocks. Re-proposed entries keep their stamps. Stamps therefore
+//! increase along any one leader's log.
 //!
-//! Phase one may find entries of several leaders, and their stamps may fall. Example: an old leader left slot 6 with a
-//! minority. Later another leader, which did not know slot 6, stamped slot 5. The next leader finds both, and slot 6
-//! has the earlier time. In this case neither slot 6 nor anything after it is chosen. Proof: if slot 6 had been chosen
-//! at ballot b, every acceptor of that quorum would also hold, in slot 5, the value of b's leader or a chosen value,
-//! which b's leader had as well. Either way that value of slot 5 would be chosen, phase one would find it (P2c), and
-//! b's leader would have stamped slot 6 above it. So the new leader drops everything from the first slot on at which
-//! both the ballot and the stamp fall, and puts its barrier there.
+//! Phase 1 may find entries from several leaders, with decreasing stamps. For example, an old leader leaves slot 6 on a
+//! minority. Another leader, unaware of slot 6, later stamps slot 5. The next leader finds both, and slot 6 has the
+//! earlier time. In this case, neither slot 6 nor any later slot is chosen. Proof: if slot 6 had been chosen at ballot
+//! b, every acceptor in that quorum would also hold, in slot 5, either the value from b's leader or a chosen value,
+//! which b's leader also had. Either way that value would be chosen in slot 5, phase 1 would find it (P2c), and b's
+//! leader would have given slot 6 a later stamp. The new leader therefore discards everything from the first slot at
+//! which both the ballot and the stamp decrease, and places its barrier there.
 //!
-//! # Changing members
+//! # Reconfiguration
 //!
-//! A configuration is an entry of the log. The configuration in slot s governs the slots above s, up to the next
-//! configuration (PMS §3). Each change concerns one member: it adds a learner, makes a learner a voter, or removes a
-//! member. Learners receive and acknowledge everything, but count in no quorum, and promise nothing to members of their
-//! own configuration. A change goes like this (scenes 18 to 21):
+//! A configuration is a log entry. The configuration in slot s governs the slots above s, up to the next configuration
+//! ([Lamport] §3). Each membership change affects one member: it adds a learner, promotes a learner, or removes a
+//! member. Learners receive and acknowledge all entries, but do not count toward quorums and make no promises to
+//! members of their own configuration. A change proceeds as follows (scenes 18 to 21):
 //!
-//! 1. A leader whose barrier is chosen proposes the configuration, and **nothing after it**. Phase one follows the same
-//!    rule: a leader that finds a newer configuration proposes it again, and drops everything after it.
-//! 2. When the configuration is chosen, each replica that holds it **adopts** it: it writes it to disk, and uses it
-//!    when it is durable. Until then the replica's commit does not pass the slot, and the replica does not campaign.
-//! 3. A leader that has adopted a configuration takes a **new ballot**, and runs phase one with the new quorum.
+//! 1. A leader whose barrier is chosen proposes the configuration, and **nothing after it**. Phase 1 follows the same
+//!    rule: a leader that finds a newer configuration re-proposes it and discards all later entries.
+//! 2. Once the configuration is chosen, each replica that holds it **adopts** it: the replica persists it, and switches
+//!    to it when it is durable. Until then, the replica's commit index does not pass that slot, and the replica does
+//!    not campaign.
+//! 3. After adopting a configuration, the leader picks a **new ballot** and runs phase 1 with the new quorum.
 //!
-//! Every message carries its sender's epoch. A replica refuses requests of an older epoch, and answers with its newer
-//! configuration ([`Message::Superseded`](message::Message::Superseded)). It serves requests of a newer epoch.
-//! Responses count whatever the epoch of their sender is.
+//! Every message carries the sender's epoch. A replica rejects requests from an older epoch and responds with its own
+//! configuration ([`Message::Superseded`](message::Message::Superseded)). It serves requests from a newer epoch.
+//! Responses are valid regardless of the sender's epoch.
 //!
-//! *Why that is safe.* The claim is the same as above, where "quorum" now means a quorum of the configuration that
-//! governs the slot: if a value was chosen in a slot, every later ballot proposes that value there, or nothing. A
-//! ballot belongs to the configuration that its leader had adopted when it campaigned. Take configuration number e,
-//! chosen in slot s. The next configuration, if there is one, is chosen in slot t.
+//! *Safety argument.* The claim is the same as above, with "quorum" now meaning a quorum of the configuration that
+//! governs the slot: if a value is chosen in a slot, every later ballot proposes either that value or nothing there. A
+//! ballot belongs to the configuration that its leader had adopted when it campaigned. Consider the configuration with
+//! epoch e, chosen in slot s, and let t be the slot of the next configuration, if any.
 //!
-//! 1. **Slots above s, up to t.** Configuration e governs them, and for ballots of e this is plain Paxos: the quorum
-//!    that chose and the quorum that promised belong to one configuration.
-//! 2. **Slots above t are closed to ballots of e.** A quorum of e chose slot t at some ballot b.
-//!    - A ballot of e *below* b can choose nothing after t. A leader that proposes there has another value in slot t,
-//!      because it would have stopped at the configuration. Runs have no gaps, so that other value would be chosen in
-//!      slot t, too.
-//!    - A ballot of e *above* b has a promise from an acceptor of b. Its leader finds the configuration in slot t, or
-//!      already has it in the committed part of its log, and stops there. This is why **a replica with a configuration
-//!      to adopt must not campaign**: it knows that slot t is chosen, so it would ask only about the slots from t + 1
-//!      on, find no configuration, and propose in slots that its quorum does not govern.
-//! 3. **Slots up to s, at a ballot of e.** A replica that adopted e when it was chosen holds the chosen value in each
-//!    of them, and its phase one begins above s. A replica that was only told e may lack them, and proposes them again.
-//!    It finds the chosen values, because **quorums of neighbouring configurations intersect**: one of its promises
-//!    comes from an acceptor of slot s, which belongs to the configuration before e. That acceptor holds the slots
-//!    below s in its run at the ballot that chose s, or as committed. Both are the chosen values, by induction over the
-//!    ballots. No higher ballot has another value there, because it found its values by this same rule. And the
-//!    acceptor accepted slot s before it promised this ballot, because e was adopted only after slot s was chosen.
-//! 4. **There is one configuration for each number.** Only leaders of e propose number e + 1, in slots above s, and the
-//!    first one that is chosen ends their slots. A rival may have left another configuration e + 1 with a minority,
-//!    further up. The next leader may find it and propose it again. It then has no effect, because its number is not
-//!    above the adopted one. A replica that receives both in one run drops the second when it adopts the first.
+//! 1. **Slots above s, up to t.** Configuration e governs them. For ballots of e this is plain Paxos, because the
+//!    accepting quorum and the promising quorum belong to the same configuration.
+//! 2. **Ballots of e cannot choose slots above t.** A quorum of e chose slot t at some ballot b.
+//!    - A ballot of e *below* b cannot choose anything after t. A leader that proposes there must have a different
+//!      value in slot t, or it would have stopped at the configuration. Runs have no gaps, so that different value
+//!      would also be chosen in slot t.
+//!    - A ballot of e *above* b has a promise from an acceptor of b. Its leader either finds the configuration in slot
+//!      t or already has it in its committed log, and stops there. This is why **a replica with an unadopted chosen
+//!      configuration must not campaign**: since slot t is committed, its phase 1 would start at t + 1 and find no
+//!      configuration, and it would propose in slots that its quorum does not govern.
+//! 3. **Slots up to s, at a ballot of e.** A replica that adopted e from the log holds the chosen value in each of
+//!    these slots, and its phase 1 starts above s. A replica that only received e out of band may lack them, and
+//!    re-proposes them. It finds the chosen values because **quorums of consecutive configurations intersect**: one of
+//!    its promises comes from an acceptor of slot s in the configuration before e. That acceptor holds the slots below
+//!    s either as committed or in its run at the ballot that chose s. By induction over ballots, both are the chosen
+//!    values. No higher ballot has a different value there, because it found its values by the same rule. Finally, the
+//!    acceptor accepted slot s before promising this ballot, because e was adopted only after slot s was chosen.
+//! 4. **Each epoch has exactly one configuration.** Only leaders of e propose epoch e + 1, in slots above s, and the
+//!    first such proposal to be chosen ends their range of slots. A competing leader may have left a different
+//!    configuration with epoch e + 1 on a minority, in a later slot. The next leader may find and re-propose it, but it
+//!    has no effect because its epoch is not above the adopted one. A replica that receives both in one run discards
+//!    the second when it adopts the first.
 //!
-//! *Why responses of any epoch count.* A response names the ballot, the nonce or the read that it answers. A promise
-//! binds its acceptor, not a configuration: what the acceptor says about its records is true, and it refuses lower
-//! ballots whatever it adopts. The receiver decides whose responses count. New members could not even wait until they
-//! have adopted the configuration that adds them: they learn it from its leader, which first needs their promises.
+//! *Why responses from any epoch are valid.* A response identifies the ballot, nonce or read that it belongs to. A
+//! promise binds an acceptor, not a configuration: the acceptor reports its records truthfully, and rejects lower
+//! ballots whichever configuration it adopts. The receiver decides whose responses count. New members could not wait
+//! until they have adopted the configuration that adds them in any case: they learn it from its leader, which first
+//! needs their promises.
 //!
-//! *Reads.* A leader of e confirms a read with a quorum of e. Could a quorum of a later configuration have acknowledged
-//! a write before that? Then slot t was chosen. If it was chosen at a higher ballot than this leader's, a voter common
-//! to both quorums has promised that ballot, and does not acknowledge this leader. If it was chosen at a lower ballot,
-//! phase one has found the configuration in slot t. Therefore a leader that **has found a configuration has no
-//! barrier** and confirms no read: it cannot know what stands after slot t (scene 21). It takes a new ballot as soon
-//! as it has adopted the configuration.
+//! *Reads.* A leader of e confirms a read with a quorum of e. Suppose that a quorum of a later configuration had
+//! already acknowledged a write. Then slot t was chosen. If it was chosen at a higher ballot than this leader's, a
+//! voter in both quorums has promised that ballot and will not acknowledge this leader. If it was chosen at a lower
+//! ballot, phase 1 found the configuration in slot t. For this reason, **a leader that finds a configuration has no
+//! barrier** and confirms no reads: it cannot know what follows slot t (scene 21). It picks a new ballot as soon as it
+//! has adopted the configuration.
 //!
-//! *After a restart.* A replica that adopted a configuration when it was chosen holds every slot up to it durably, as
-//! chosen. So after a restart its commit is at least the configuration's slot ([`Restored::commit_durable`]), even if
-//! its state machine is behind. Without this rule its phase one would ask the new members about slots of older
-//! configurations. The commit of a replica that was **only told** the configuration does not begin there: it holds
-//! nothing yet and must ask, by rule 3. This is the case for a replica that joins, and for one whose driver stores the
-//! configuration from a [`Reply::Superseded`].
+//! *Restarts.* A replica that adopted a configuration from the log durably holds the chosen value in every slot up to
+//! it. After a restart, its commit index is therefore at least the configuration's slot ([`Restored::commit_durable`]),
+//! even if its state machine is behind. Without this rule, its phase 1 would query the new members about slots of older
+//! configurations. This does not apply to a replica that **received the configuration out of band**, which may lack
+//! those slots and must query them, per point 3. That is the case for a joining replica, and for one whose driver
+//! stored the configuration from a [`Reply::Superseded`].
 //!
-//! The driver must store it. The replicas that have adopted the configuration may all have been removed by it. They
-//! never campaign, and the others may lack a quorum without them. So a removed replica still answers requests with its
-//! newer configuration, and does nothing else. Replicas believe such an answer only from members of their own
-//! configuration.
+//! The driver must store that configuration, because it may have removed all the replicas that adopted it. Those
+//! replicas never campaign, and the rest may be unable to form a quorum without them. A removed replica therefore still
+//! responds to requests with its newer configuration, and does nothing else. Replicas trust such a response only from
+//! members of their own configuration.
 //!
-//! # Cutting logs
+//! # Log compaction
 //!
-//! The log need not keep what the state machine has applied durably. [`Input::Cut`] raises the log base. The record at
-//! the base stays, because the next leader continues its log time. Paxos loses nothing: every slot below the base is
-//! chosen, and its effect is in the state machine.
+//! Entries that the state machine has durably applied can be removed from the start of the log. [`Input::Compact`] raises
+//! the log base. The record at the base is kept, because the next leader continues from its log time. This is safe
+//! because every slot below the base is chosen and is reflected in the state machine.
 //!
-//! A promise then contains only records from the base on, and names the base. A candidate whose commit ends below it
-//! cannot learn what is chosen in between, and would take those slots for free. So it **does not lead**. A leader that
-//! is asked for slots below its base answers [`Message::Behind`](message::Message::Behind), and goes on sending
-//! heartbeats, which show when the follower has caught up. In both cases the driver gets a [`Reply::Behind`] and
-//! fetches a snapshot (scene 22).
+//! A promise then contains only records from the base onward, and reports the base. A candidate whose commit index is
+//! below the base cannot learn the chosen values in between and would treat those slots as unused, so it **abandons its
+//! campaign**. A leader that is asked for slots below its base responds with
+//! [`Message::Behind`](message::Message::Behind) and keeps sending heartbeats, which reveal when the follower has
+//! caught up. In both cases the driver receives [`Reply::Behind`] and fetches a snapshot (scene 22).
 //!
 //! A snapshot consists of the state machine as of a slot, the record in that slot, and a configuration. To install it,
-//! the replica restarts with `applied` and the base at that slot:
+//! the replica restarts with both `applied` and the log base at that slot:
 //!
-//! - The promise and the records above the slot stay, because other replicas count on them.
+//! - The promise and all records above the slot are kept, because other replicas rely on them.
 //! - An existing record in that slot is replaced only by one with a higher ballot.
-//! - The configuration replaces an older one. It counts as held if its slot is not above the snapshot's.
+//! - The snapshot's configuration replaces an older one. It is treated as adopted from the log if its slot is not above
+//!   the snapshot's.
 //!
-//! # What is left out
+//! # Limitations
 //!
-//! - The core promotes a learner when the driver asks, and does not check whether the learner has caught up.
-//! - There are no leases. No read relies on a clock.
-//! - There is no defence against replicas that lie. Messages that no correct replica sends are dropped: from another
-//!   cluster, out of order, with a ballot that no campaign can have reached, or with more bytes than a leader sends.
+//! - The core promotes a learner on the driver's request, without checking that the learner has caught up.
+//! - There are no leader leases, so no read depends on a clock.
+//! - Byzantine faults are not tolerated. Messages that no correct replica would send are dropped: those from another
+//!   cluster, and those with out-of-order records, an implausible ballot or an oversized payload.
 //!
-//! # Papers
+//! # References
 //!
-//! - **PMS**: L. Lamport, *Paxos Made Simple*, 2001. Section 2 is Paxos for one slot, section 3 the shared ballots.
-//! - **Raft**: D. Ongaro, J. Ousterhout, *In Search of an Understandable Consensus Algorithm*, 2014. Section 5.4.2
-//!   shows why counting across ballots is wrong.
-//! - **Diss**: D. Ongaro, *Consensus: Bridging Theory and Practice*, 2014. Sections 3.10 (transfer), 6.2
+//! - L. Lamport, [*Paxos Made Simple*][Lamport], 2001. Section 2 covers single-decree Paxos, and section 3 Multi-Paxos.
+//! - T. Chandra, R. Griesemer and J. Redstone, [*Paxos Made Live: An Engineering Perspective*][Chandra], 2007.
+//!   Discusses disk corruption, membership and snapshots in a production system.
+//! - R. van Renesse and D. Altinbuken, [*Paxos Made Moderately Complex*][Renesse], 2015. Describes the complete
+//!   multi-decree protocol.
+//! - D. Ongaro and J. Ousterhout, [*In Search of an Understandable Consensus Algorithm*][Raft], 2014. Section 5.4.2
+//!   shows why acknowledgements cannot be counted across ballots.
+//! - D. Ongaro, [*Consensus: Bridging Theory and Practice*][Ongaro], 2014. See sections 3.10 (leadership transfer), 6.2
 //!   (check-quorum), 6.4 (read index) and 9.6 (pre-vote).
-//! - **MP**: R. van Renesse, D. Altinbuken, *Paxos Made Moderately Complex*, 2015. The whole protocol for many slots.
+//!
+//! [Lamport]: https://lamport.azurewebsites.net/pubs/paxos-simple.pdf
+//! [Chandra]: https://doi.org/10.1145/1281100.1281103
+//! [Renesse]: https://doi.org/10.1145/2673577
+//! [Raft]: https://raft.github.io/raft.pdf
+//! [Ongaro]: https://github.com/ongardie/dissertation
 
 mod acceptor;
 mod candidate;

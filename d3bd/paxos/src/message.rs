@@ -1,14 +1,14 @@
-//! The messages between replicas. Each of them may be lost, duplicated, reordered or delayed without harm.
+//! Consensus messages. The protocol tolerates loss, duplication, reordering and delay of any message.
 
 use d3b::{ClusterId, ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Ballot, Configuration, Entry, Epoch, LogTime, ReadId, Record, Ticks};
 
-/// A message with its addresses.
+/// A message with its routing information.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Envelope {
-    /// A replica drops messages of another cluster.
+    /// Replicas drop messages from other clusters.
     pub cluster: ClusterId,
     /// The epoch of the sender's configuration.
     pub epoch: Epoch,
@@ -17,20 +17,20 @@ pub struct Envelope {
     pub message: Message,
 }
 
-/// The encoding goes by position: never reorder variants or fields.
+/// A consensus message. The encoding is positional: never reorder variants or fields.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
-    /// Asks whether the receiver would promise. It changes nothing on any disk, and keeps a replica that was cut off
-    /// from disturbing a leader that works.
+    /// Asks whether the receiver would promise. Pre-votes are not persisted. They keep a partitioned replica from
+    /// disrupting a healthy leader.
     PreVote {
         /// The round that the sender would campaign with.
         round: u64,
-        /// The sender's commit.
+        /// The sender's commit index.
         commit: Slot,
         /// Identifies the request.
         nonce: u64,
     },
-    /// Answers [`Message::PreVote`]. It never counts as a promise.
+    /// The response to [`Message::PreVote`]. It is never a promise.
     PreVoteReply {
         /// The nonce of the request.
         nonce: u64,
@@ -38,107 +38,108 @@ pub enum Message {
         granted: bool,
         /// The highest ballot that the sender has promised. The candidate starts above it.
         promised: Ballot,
-        /// The sender's commit.
+        /// The sender's commit index.
         commit: Slot,
     },
-    /// Phase one: asks for a promise that covers every slot from `from` on.
+    /// Phase 1a: requests a promise for every slot starting at `from`.
     Prepare {
         ballot: Ballot,
-        /// The candidate's commit plus one.
+        /// The candidate's commit index plus one.
         from: Slot,
     },
-    /// A promise, with the records that the sender has accepted from `from` on. A long promise comes in chunks.
+    /// Phase 1b: a promise, with the sender's accepted records starting at `from`. A large promise is split into
+    /// chunks.
     Promise {
         /// The promised ballot.
         ballot: Ballot,
-        /// The sender's commit.
+        /// The sender's commit index.
         commit: Slot,
-        /// The first slot of the sender's log.
+        /// The first slot in the sender's log.
         log_start: Slot,
         /// The first slot of this chunk.
         from: Slot,
-        /// The accepted records, by ascending slot and without gaps.
+        /// The accepted records, in slot order and without gaps.
         records: Vec<Record>,
         /// The first slot of the next chunk. `None` in the last chunk.
         next: Option<Slot>,
-        /// The sender's wall clock, so that a new leader knows the clocks of a quorum at once.
+        /// The sender's wall clock, so that a new leader can bound log time immediately.
         clock_ms: u64,
     },
-    /// Asks for the next chunk of a promise.
+    /// Requests the next chunk of a promise.
     PromiseMore {
         /// The promised ballot.
         ballot: Ballot,
-        /// The `next` of the last [`Message::Promise`].
+        /// The `next` field of the last [`Message::Promise`].
         from: Slot,
     },
-    /// Phase two: proposes entries. Without entries it is the leader's heartbeat.
+    /// Phase 2a: proposes entries. An Accept without entries is a heartbeat.
     Accept {
         ballot: Ballot,
-        /// The slot of the first entry. In a heartbeat: the slot after everything that the leader has sent to the
-        /// receiver. A follower that missed something notices the gap and asks for it.
+        /// The slot of the first entry. In a heartbeat, the slot after the last entry sent to the receiver, which lets
+        /// a follower detect missing entries and request them.
         start: Slot,
-        /// One for each slot from `start` on.
+        /// The entries for consecutive slots starting at `start`.
         entries: Vec<Entry>,
-        /// The leader's commit.
+        /// The leader's commit index.
         commit: Slot,
-        /// The heartbeat round. An acknowledgement of a round confirms the reads that began before it.
+        /// The heartbeat round. Acknowledging a round confirms the reads that began before it.
         round: u64,
-        /// Log time when the leader sent this.
+        /// The log time when the message was sent.
         time: LogTime,
     },
-    /// Every slot up to `upto` is durable at the sender, accepted at `ballot` or committed.
+    /// Phase 2b: every slot up to `upto` is durable on the sender, and is either accepted at `ballot` or committed.
     Accepted {
         ballot: Ballot,
         /// The end of the sender's run.
         upto: Slot,
         /// The highest heartbeat round that the sender has seen at this ballot.
         round: u64,
-        /// The sender's wall clock. It bounds log time.
+        /// The sender's wall clock, used to bound log time.
         clock_ms: u64,
         /// The last slot that the sender has applied. Consensus does not depend on it.
         applied: Slot,
     },
-    /// Refuses an Accept or a Prepare.
+    /// Rejects an Accept or a Prepare.
     Nack {
-        /// The ballot of the refused message.
+        /// The ballot of the rejected message.
         ballot: Ballot,
-        /// The sender's promise. If it is above `ballot`, that ballot is refused for good; otherwise the sender only
-        /// misses entries.
+        /// The sender's promise. If it is higher than `ballot`, that ballot is permanently rejected; otherwise the
+        /// sender is only missing entries.
         promised: Ballot,
-        /// The slot that the sender needs next. It may lie below an earlier [`Message::Accepted`], because a restart
-        /// shortens the run. Meaningless if the ballot is refused for good.
+        /// The next slot that the sender needs. It may be lower than an earlier [`Message::Accepted`], because a
+        /// restart shortens the run. Meaningless if the ballot is permanently rejected.
         want: Slot,
-        /// As in [`Message::Accepted`]: a follower that misses entries still acknowledges its leader.
+        /// As in [`Message::Accepted`]: a follower that is missing entries still acknowledges its leader.
         round: u64,
     },
-    /// Asks the leader for a read index, for all the reads that wait at the sender.
+    /// Requests a read index for all reads that are queued on the sender.
     ReadIndex {
-        /// Identifies the request. It is derived from the id of the youngest read and the seed of the process, so that
-        /// an answer to an earlier process is never taken for an answer to this one.
+        /// The request ID. It is derived from the newest read's ID and the process seed, so a response to a previous
+        /// process is never mistaken for a response to this one.
         read: ReadId,
-        /// The sender's promise, which acknowledges the leader's ballot. Where two voters are a quorum, the leader then answers
-        /// at once. `None` while the sender must not vote.
+        /// The sender's promise, which acknowledges the leader's ballot. If two voters form a quorum, this lets the
+        /// leader respond immediately. `None` while the sender must not vote.
         ballot: Option<Ballot>,
     },
-    /// Answers [`Message::ReadIndex`].
+    /// The response to [`Message::ReadIndex`].
     ReadIndexReply {
-        /// The ballot that confirmed the index. Without an index: the sender's promise.
+        /// The ballot that confirmed the index, or the sender's promise if there is no index.
         ballot: Ballot,
-        /// The id of the request.
+        /// The request ID.
         read: ReadId,
-        /// The reads may be served when every slot up to this one is applied. `None` if the sender does not lead.
+        /// The reads may be served once every slot up to this one is applied. `None` if the sender is not the leader.
         index: Option<Slot>,
     },
-    /// The leader hands over: the receiver is to campaign now, without a pre-vote.
+    /// Transfers leadership: the receiver should campaign immediately, without a pre-vote.
     TimeoutNow {
-        /// The ballot of the leader.
+        /// The leader's ballot.
         ballot: Ballot,
     },
-    /// The receiver needs slots that the leader has cut from its log.
+    /// The receiver needs slots that the leader has compacted from its log.
     Behind {
-        /// The ballot of the leader.
+        /// The leader's ballot.
         ballot: Ballot,
-        /// The first slot of the leader's log.
+        /// The first slot in the leader's log.
         base: Slot,
     },
     /// The sender has a newer configuration than the receiver.
@@ -149,20 +150,23 @@ pub enum Message {
 /// different configurations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageKind {
-    /// What a leader or candidate sends, and what a leader is asked. A receiver with a newer configuration refuses it.
+    /// A message from a leader or candidate, or a request to the leader. A receiver with a newer configuration rejects
+    /// it.
     Request,
-    /// Names the ballot, the nonce or the read of a request of the receiver. It counts whatever configuration the
-    /// sender has.
+    /// Refers to the ballot, nonce or read ID of one of the receiver's requests. It is valid regardless of the sender's
+    /// configuration.
     Response,
 }
 
 impl Message {
-    /// The ballot that the receiver learns from this message. It promises that ballot, or campaigns above it.
+    /// Returns the ballot that the receiver learns from this message. The receiver either promises it or campaigns
+    /// above it.
     pub(crate) fn raises_ballot_to(&self) -> Option<Ballot> {
         match self {
             Message::Prepare { ballot, .. } | Message::Accept { ballot, .. } => Some(*ballot),
             Message::PreVoteReply { promised, .. } | Message::Nack { promised, .. } => Some(*promised),
-            // These name a ballot of the receiver, or are ignored unless they name the ballot that it has promised.
+            // These either carry the receiver's own ballot, or are ignored unless they carry the ballot that it has
+            // promised.
             Message::PreVote { .. }
             | Message::Promise { .. }
             | Message::PromiseMore { .. }
@@ -175,8 +179,8 @@ impl Message {
         }
     }
 
-    /// The message that a sender may send instead while it must not vote: one that promises nothing, accepts nothing,
-    /// and acknowledges no leader.
+    /// Returns the form of this message that may be sent while voting is disabled, if any. It must not promise, accept
+    /// or acknowledge a leader.
     pub(crate) fn without_vote(self) -> Option<Message> {
         match self {
             Message::Prepare { .. }
@@ -214,9 +218,9 @@ impl Message {
         }
     }
 
-    /// Whether a correct replica can have sent these numbers. Other messages are dropped before they can overflow a
-    /// counter or use up the range of ballots.
-    pub(crate) fn is_sane(&self) -> bool {
+    /// Returns whether the message's values are in range for a correct replica. Other messages are dropped before they
+    /// can overflow a counter or exhaust the ballot space.
+    pub(crate) fn is_valid(&self) -> bool {
         let ballot = |ballot: &Ballot| ballot.round <= Ballot::ROUND_MAX;
         let slot = |slot: &Slot| slot.0 <= SLOT_MAX;
         match self {
@@ -226,11 +230,11 @@ impl Message {
                 ballot(of) && slot(from) && *from > Slot::ZERO
             }
             Message::Promise { ballot: of, commit, log_start, from, records, next, .. } => {
-                // Evaluated last: `from` is known to be within the range by then.
+                // Evaluated last, after `from` has been range-checked.
                 let in_order = || {
                     let mut expected = records.iter().zip(from.0..);
                     expected
-                        .all(|(record, slot)| record.slot.0 == slot && record.ballot <= *of && record.entry.is_sane())
+                        .all(|(record, slot)| record.slot.0 == slot && record.ballot <= *of && record.entry.is_valid())
                 };
                 ballot(of)
                     && slot(commit)
@@ -241,8 +245,8 @@ impl Message {
             }
             Message::Accept { ballot: of, start, entries, commit, time, round: _ } => {
                 let slots = slot(start) && *start > Slot::ZERO && slot(commit);
-                let is_sane = time.after(Ticks(0)) <= Entry::TIME_MS_MAX;
-                ballot(of) && slots && is_sane && entries.iter().all(Entry::is_sane)
+                let is_valid = time.after(Ticks(0)) <= Entry::TIME_MS_MAX;
+                ballot(of) && slots && is_valid && entries.iter().all(Entry::is_valid)
             }
             Message::Accepted { ballot: of, upto, applied, .. } => ballot(of) && slot(upto) && slot(applied),
             Message::Nack { ballot: of, promised, want, .. } => ballot(of) && ballot(promised) && slot(want),
@@ -250,7 +254,7 @@ impl Message {
             Message::ReadIndexReply { ballot: of, index, .. } => ballot(of) && index.as_ref().is_none_or(slot),
             Message::TimeoutNow { ballot: of } => ballot(of),
             Message::Behind { ballot: of, base } => ballot(of) && slot(base),
-            Message::Superseded { configuration } => configuration.is_sane() && slot(&configuration.slot),
+            Message::Superseded { configuration } => configuration.is_valid() && slot(&configuration.slot),
         }
     }
 }

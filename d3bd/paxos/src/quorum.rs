@@ -1,19 +1,22 @@
-//! Counts what a quorum has in common.
+//! Quorum arithmetic.
 
 use crate::configuration::MEMBERS_MAX;
 
-/// The highest value that at least `majority` of the values have reached, or `None` if there are fewer values.
+/// Returns the highest value that at least `majority` of the values have reached, or `None` if there are too few
+/// values.
 ///
-/// It computes the commit (from the ends of the runs), the clock of a quorum, the heartbeat round that confirms reads,
-/// and when a quorum was last heard.
+/// Used to compute the commit index, the quorum's clock, the heartbeat round that confirms reads, and the last contact
+/// with a quorum.
 pub(crate) fn reached<T: Ord + Copy>(values: impl IntoIterator<Item = T>, majority: usize) -> Option<T> {
-    // This runs several times for each write, so it allocates nothing. A leader may be no member any more.
-    let (mut room, mut count) = ([None; MEMBERS_MAX + 1], 0);
+    // This runs several times per write, so it avoids allocating. The extra element is for a leader that is no longer a
+    // member.
+    let mut buffer = [None; MEMBERS_MAX + 1];
+    let mut count = 0;
     for value in values {
-        room[count] = Some(value);
+        buffer[count] = Some(value);
         count += 1;
     }
-    let values = &mut room[..count];
+    let values = &mut buffer[..count];
     values.sort_unstable_by(|left, right| right.cmp(left));
     *values.get(majority.checked_sub(1)?)?
 }
@@ -28,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_member_of_the_fastest_majority_counts() {
+    fn returns_highest_value_reached_by_majority() {
         check(&[7], 1, Some(7));
         check(&[1, 9, 5], 2, Some(5));
         check(&[4, 4, 0], 2, Some(4));

@@ -1,22 +1,24 @@
-//! Linearizable reads without clocks, by a read index.
+//! Linearizable reads using a read index, without relying on clocks. See section 6.4 of [Ongaro's
+//! dissertation](https://github.com/ongardie/dissertation).
 //!
-//! The leader notes its commit as the index. Then it sends a heartbeat round. When a quorum has acknowledged the round,
-//! the index is confirmed: no other leader can have chosen anything before the round began, because it would have
-//! needed a promise from this quorum. So every write that was acknowledged before the read is at or below the index.
+//! The leader records its commit index as the read index and sends a heartbeat round. Once a quorum acknowledges the
+//! round, the index is confirmed: no other leader can have chosen anything before the round began, because it would
+//! have needed a promise from a member of that quorum. Every write acknowledged before the read is therefore at or
+//! below the index.
 //!
-//! One round is in flight at a time, and new reads wait for the next one. So any number of reads costs one message per
-//! round trip to each voter of a small quorum (`ReadQuorum` in `leader.rs`). A follower batches its reads in the same
-//! way and sends one request to the leader. Where two voters are a quorum, the request itself acknowledges the leader,
-//! and the leader answers without a round.
+//! Only one round is in flight at a time, and new reads wait for the next. Any number of reads thus costs one message
+//! per round trip to each voter in a minimal quorum (`ReadQuorum` in `leader.rs`). A follower batches its reads in the
+//! same way and sends a single request to the leader. If two voters form a quorum, that request itself acknowledges the
+//! leader, which responds without a heartbeat round.
 
 use d3b::{ReplicaId, Slot};
 
 use crate::types::{ReadId, Ticks, mix};
 
-/// A request for a read index, at the leader.
+/// A read-index request queued on the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum IndexRequest {
-    /// From this replica's own driver.
+    /// From the local driver.
     Own(ReadId),
     /// From a follower.
     Peer(ReplicaId, ReadId),
@@ -25,14 +27,14 @@ pub(crate) enum IndexRequest {
 /// A heartbeat round that a quorum has not confirmed yet.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct HeartbeatRound {
-    /// This round is confirmed by acknowledgements of it, or of a later one.
+    /// Acknowledgements of this round or a later one confirm it.
     number: u64,
-    /// The commit when the round began. Every request came before.
+    /// The commit index when the round began, which was after all of its requests arrived.
     index: Slot,
     requests: Vec<IndexRequest>,
 }
 
-/// The reads at a leader.
+/// Pending reads on a leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct LeaderReads {
     waiting: Vec<IndexRequest>,
@@ -40,52 +42,52 @@ pub(crate) struct LeaderReads {
 }
 
 impl LeaderReads {
-    /// Adds a request to the next round. A follower has one request at a time, so a new one replaces its old one.
-    pub(crate) fn ask(&mut self, request: IndexRequest) {
+    /// Queues a request for the next round. A follower has one request outstanding at a time, so a new request replaces
+    /// its previous one.
+    pub(crate) fn push(&mut self, request: IndexRequest) {
         if let IndexRequest::Peer(peer, _) = request {
             self.waiting.retain(|other| !matches!(other, IndexRequest::Peer(id, _) if *id == peer));
         }
         self.waiting.push(request);
     }
 
-    /// Whether to begin a round.
+    /// Returns whether a new round should start.
     pub(crate) fn is_due(&self) -> bool {
         self.round.is_none() && !self.waiting.is_empty()
     }
 
-    /// Whether a round is in flight.
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_in_flight(&self) -> bool {
         self.round.is_some()
     }
 
-    /// Begins a round for all waiting requests.
+    /// Starts a round for all queued requests.
     pub(crate) fn begin(&mut self, number: u64, index: Slot) {
-        debug_assert!(self.round.is_none(), "one round is in flight at a time");
+        debug_assert!(self.round.is_none(), "only one round may be in flight");
         self.round = Some(HeartbeatRound { number, index, requests: std::mem::take(&mut self.waiting) });
     }
 
-    /// A quorum has acknowledged this round. Returns the requests that are thereby confirmed, with their index.
+    /// Handles a quorum's acknowledgement of round `number`. Returns the confirmed requests and their read index.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Slot, Vec<IndexRequest>)> {
         let round = self.round.take_if(|round| round.number <= number)?;
         Some((round.index, round.requests))
     }
 
-    /// All requests, when the leader steps down.
+    /// Returns all pending requests. Used when the leader steps down.
     pub(crate) fn into_requests(self) -> impl Iterator<Item = IndexRequest> {
         self.round.into_iter().flat_map(|round| round.requests).chain(self.waiting)
     }
 }
 
-/// A follower's request that is in flight.
+/// A follower's in-flight read-index request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct SentRequest {
-    /// The id of the request in messages.
+    /// The request ID used on the wire.
     id: ReadId,
     ids: Vec<ReadId>,
     at: Ticks,
 }
 
-/// The reads at a follower.
+/// Pending reads on a follower.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct FollowerReads {
     waiting: Vec<ReadId>,
@@ -93,24 +95,24 @@ pub(crate) struct FollowerReads {
 }
 
 impl FollowerReads {
-    /// Adds a read to the next request.
-    pub(crate) fn ask(&mut self, id: ReadId) {
+    /// Queues a read for the next request.
+    pub(crate) fn push(&mut self, id: ReadId) {
         self.waiting.push(id);
     }
 
-    /// Begins the next request, if reads wait and none is in flight. Its id is derived from the seed of the process and
-    /// the youngest read, neither of which is ever used again.
+    /// Starts a request if reads are queued and none is in flight. Its ID is derived from the process seed and the
+    /// newest read ID, neither of which is ever reused.
     pub(crate) fn begin(&mut self, seed: u64, now: Ticks) -> Option<ReadId> {
-        let youngest = *self.waiting.last()?;
+        let newest = *self.waiting.last()?;
         if self.sent.is_some() {
             return None;
         }
-        let id = ReadId(mix(seed, &[youngest.0]));
+        let id = ReadId(mix(seed, &[newest.0]));
         self.sent = Some(SentRequest { id, ids: std::mem::take(&mut self.waiting), at: now });
         Some(id)
     }
 
-    /// The request was answered. Returns its reads.
+    /// Completes the request with the given ID and returns its reads.
     pub(crate) fn end(&mut self, id: ReadId) -> Option<Vec<ReadId>> {
         Some(self.sent.take_if(|sent| sent.id == id)?.ids)
     }
@@ -120,12 +122,12 @@ impl FollowerReads {
         self.sent.take_if(|sent| now > sent.at.after(timeout)).map_or(Vec::new(), |sent| sent.ids)
     }
 
-    /// When the request in flight times out.
+    /// Returns when the in-flight request times out.
     pub(crate) fn deadline(&self, timeout: Ticks) -> Option<Ticks> {
         self.sent.as_ref().map(|sent| sent.at.after(timeout).after(Ticks(1)))
     }
 
-    /// All reads, when the leader changes.
+    /// Returns all pending reads. Used when the leader changes.
     pub(crate) fn into_ids(self) -> impl Iterator<Item = ReadId> {
         self.sent.into_iter().flat_map(|sent| sent.ids).chain(self.waiting)
     }
@@ -136,24 +138,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_round_at_a_time_and_later_reads_join_the_next() {
+    fn later_reads_wait_for_next_round() {
         let mut reads = LeaderReads::default();
-        reads.ask(IndexRequest::Own(ReadId(1)));
+        reads.push(IndexRequest::Own(ReadId(1)));
         assert!(reads.is_due());
         reads.begin(5, Slot(3));
-        reads.ask(IndexRequest::Own(ReadId(2)));
+        reads.push(IndexRequest::Own(ReadId(2)));
         assert!(!reads.is_due());
-        assert_eq!(reads.confirm(4), None, "a round before it confirms nothing");
+        assert_eq!(reads.confirm(4), None, "an earlier round confirms nothing");
         assert_eq!(reads.confirm(6), Some((Slot(3), vec![IndexRequest::Own(ReadId(1))])));
         assert!(reads.is_due());
     }
 
     #[test]
-    fn a_follower_has_one_question_with_the_leader() {
+    fn new_follower_request_replaces_previous() {
         let mut reads = LeaderReads::default();
-        reads.ask(IndexRequest::Peer(ReplicaId(2), ReadId(1)));
-        reads.ask(IndexRequest::Peer(ReplicaId(3), ReadId(1)));
-        reads.ask(IndexRequest::Peer(ReplicaId(2), ReadId(9)));
+        reads.push(IndexRequest::Peer(ReplicaId(2), ReadId(1)));
+        reads.push(IndexRequest::Peer(ReplicaId(3), ReadId(1)));
+        reads.push(IndexRequest::Peer(ReplicaId(2), ReadId(9)));
         let requests: Vec<_> = reads.into_requests().collect();
         assert_eq!(
             requests,
@@ -162,21 +164,21 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_another_process_names_another_question() {
-        let ask = |seed| {
+    fn request_id_depends_on_process_seed() {
+        let push = |seed| {
             let mut reads = FollowerReads::default();
-            reads.ask(ReadId(1));
+            reads.push(ReadId(1));
             reads.begin(seed, Ticks(0)).unwrap()
         };
-        assert_ne!(ask(1), ask(2));
+        assert_ne!(push(1), push(2));
     }
 
     #[test]
-    fn an_unanswered_question_expires() {
+    fn request_times_out() {
         let mut reads = FollowerReads::default();
-        reads.ask(ReadId(1));
+        reads.push(ReadId(1));
         reads.begin(0, Ticks(10)).unwrap();
-        reads.ask(ReadId(2));
+        reads.push(ReadId(2));
         assert_eq!(reads.begin(0, Ticks(11)), None);
         assert!(reads.expire(Ticks(15), Ticks(5)).is_empty());
         assert_eq!(reads.expire(Ticks(16), Ticks(5)), [ReadId(1)]);

@@ -1,4 +1,4 @@
-//! The replica: gives every input to its current role, and collects what the driver has to do.
+//! The core's entry point: dispatches inputs to the current role and collects output for the driver.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::message::{Envelope, Message};
 use crate::reads::IndexRequest;
 use crate::types::{Ballot, Configuration, LogTime, Now, PersistId, ReadId, Record, Ticks};
 
-/// The current role with its own state.
+/// The current role and its state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum RoleState {
     Follower(Follower),
@@ -32,33 +32,33 @@ impl RoleState {
     }
 }
 
-/// One replica of the cluster. It only computes: the single thing that it reads is `S`.
+/// The consensus state machine for one replica. It performs no I/O other than reading the log through `S`.
 ///
-/// Equality and hash ignore batch ids and statistics, so that a model checker recognises equal states.
+/// `Eq` and `Hash` ignore batch IDs and statistics, so that a model checker can recognize equivalent states.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Replica<S> {
     pub(crate) common: Common<S>,
     pub(crate) state: RoleState,
-    /// An error found in the log at the start. Every call returns it.
+    /// A log inconsistency detected at startup. Every call returns it.
     fault: Option<StorageError>,
 }
 
 impl<S: Storage> Replica<S> {
-    /// Creates the replica when its process starts. No batch of an earlier process may still be in progress: the
-    /// replica would take its [`Input::Persisted`] for one of its own batches.
+    /// Creates the replica at process startup. No batch from a previous process may still be in progress, because the
+    /// replica would mistake its [`Input::Persisted`] for one of its own.
     #[must_use]
     pub fn new(settings: CoreSettings, restored: Restored, storage: S, now: Now) -> Replica<S> {
         let lost = restored.applied > restored.last && restored.applied.next() > restored.base;
         let fault = lost.then(|| StorageError {
             message: format!(
-                "slot {} was applied, but the log ends at slot {}: acknowledged entries are lost",
+                "slot {} was applied, but the log ends at slot {}: acknowledged entries have been lost",
                 restored.applied, restored.last
             ),
         });
         let acceptor = Acceptor::new(&restored, storage);
         let mut common = Common::new(settings, restored.configuration, acceptor, now);
         common.applied = restored.applied;
-        common.apply_handed = restored.applied;
+        common.apply_released = restored.applied;
         let follower = Follower::new(&mut common, None);
         Replica { common, state: RoleState::Follower(follower), fault }
     }
@@ -66,7 +66,8 @@ impl<S: Storage> Replica<S> {
     /// Handles one event.
     ///
     /// # Errors
-    /// The log cannot be read. The replica must stop.
+    ///
+    /// Fails if the log is unreadable or inconsistent. The replica must stop.
     pub fn step(&mut self, now: Now, input: Input) -> Result<(), StorageError> {
         self.common.now = now;
         self.check()?;
@@ -78,7 +79,10 @@ impl<S: Storage> Replica<S> {
                 None => self.common.reply(Reply::NotLeader { id: proposal.id, leader: self.leader() }),
             },
             Input::Applied(slot) => {
-                debug_assert!(slot <= self.common.apply_handed, "only what was handed out is applied");
+                debug_assert!(
+                    slot <= self.common.apply_released,
+                    "a slot was applied before it was released to the driver"
+                );
                 self.common.applied = self.common.applied.max(slot);
             }
             Input::Read(id) => self.on_read(id),
@@ -97,21 +101,22 @@ impl<S: Storage> Replica<S> {
                 None => self.common.reply(Reply::NotLeader { id, leader: self.leader() }),
             },
             Input::Vote(may) => {
-                self.common.silent = !may && !mutant!(OldDiskVotes);
+                self.common.voting_disabled = !may && !mutant!(OldDiskVotes);
             }
-            Input::Cut(base) => self.common.acceptor.cut(base),
+            Input::Compact(base) => self.common.acceptor.compact(base),
         }
         Ok(())
     }
 
-    /// Handles the timeouts that are due.
+    /// Handles expired timeouts.
     ///
     /// # Errors
-    /// The log cannot be read. The replica must stop.
+    ///
+    /// Fails if the log is unreadable or inconsistent. The replica must stop.
     pub fn tick(&mut self, now: Now) -> Result<(), StorageError> {
         self.common.now = now;
         self.check()?;
-        if !self.common.takes_part() {
+        if !self.common.is_participant() {
             return Ok(());
         }
         let campaign = match &mut self.state {
@@ -130,10 +135,10 @@ impl<S: Storage> Replica<S> {
         if campaign { self.start_pre_vote() } else { Ok(()) }
     }
 
-    /// When [`Replica::tick`] is due if no input comes before. `None` if never.
+    /// Returns when [`Replica::tick`] is next due, assuming no further input, or `None` if no timer is running.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Ticks> {
-        if !self.common.takes_part() {
+        if !self.common.is_participant() {
             return None;
         }
         Some(match &self.state {
@@ -144,15 +149,17 @@ impl<S: Storage> Replica<S> {
         })
     }
 
-    /// Collects what the driver has to do now. The driver calls it after each batch of inputs.
+    /// Returns the pending work for the driver. Call this after each batch of inputs.
     ///
     /// # Errors
-    /// The log cannot be read. The replica must stop.
+    ///
+    /// Fails if the log is unreadable or inconsistent. The replica must stop.
     pub fn ready(&mut self) -> Result<Ready, StorageError> {
         self.check()?;
-        if self.common.takes_part() {
-            // A single voter needs no election timeout.
-            if self.common.is_alone() && self.common.may_campaign() && matches!(self.state, RoleState::Follower(_)) {
+        if self.common.is_participant() {
+            // A sole voter does not need to wait for an election timeout.
+            if self.common.is_sole_voter() && self.common.may_campaign() && matches!(self.state, RoleState::Follower(_))
+            {
                 self.start_campaign()?;
             }
             match &mut self.state {
@@ -168,7 +175,7 @@ impl<S: Storage> Replica<S> {
         ready.send_now.extend(outbox.send_now);
         ready.reads = outbox.reads;
         ready.replies = outbox.replies;
-        if self.common.silent {
+        if self.common.voting_disabled {
             for messages in [&mut ready.send_now, &mut ready.send_after_persist] {
                 let allowed = std::mem::take(messages).into_iter().filter_map(|mut envelope| {
                     envelope.message = envelope.message.without_vote()?;
@@ -180,25 +187,25 @@ impl<S: Storage> Replica<S> {
         Ok(ready)
     }
 
-    /// The next batch, and the messages that may only be sent when it or an earlier batch is durable.
+    /// Adds the next batch to `ready`, along with the messages that depend on it or on an earlier batch.
     fn ready_to_persist(&mut self, ready: &mut Ready) -> Result<(), StorageError> {
         let common = &mut self.common;
         ready.persist = common.acceptor.begin_batch();
-        let began = ready.persist.is_some();
-        // A silent replica answers when it may vote.
-        if !common.silent {
-            let answers = common.acceptor.answers(began, &common.reply_header())?;
-            ready.send_now.extend(answers.now.into_iter().map(|(to, message)| common.envelope(to, message)));
+        let started = ready.persist.is_some();
+        // Responses are deferred until voting is enabled.
+        if !common.voting_disabled {
+            let responses = common.acceptor.responses(started, &common.reply_header())?;
+            ready.send_now.extend(responses.now.into_iter().map(|(to, message)| common.envelope(to, message)));
             ready
                 .send_after_persist
-                .extend(answers.after.into_iter().map(|(to, message)| common.envelope(to, message)));
+                .extend(responses.after.into_iter().map(|(to, message)| common.envelope(to, message)));
         }
         if let RoleState::Candidate(candidate) = &mut self.state
             && candidate.has_requests()
         {
             if common.acceptor.promised_durable() >= candidate.ballot() {
                 ready.send_now.extend(candidate.requests(common));
-            } else if began {
+            } else if started {
                 ready.send_after_persist.extend(candidate.requests(common));
             }
         }
@@ -230,7 +237,7 @@ impl<S: Storage> Replica<S> {
         match envelope.message {
             Message::PreVote { round: _, commit, nonce } => self.on_pre_vote(from, commit, nonce),
             Message::PreVoteReply { nonce, granted, promised, commit: _ } => {
-                self.common.note_ballot(promised);
+                self.common.observe_ballot(promised);
                 if let RoleState::PreCandidate(pre) = &mut self.state
                     && pre.on_pre_vote_reply(&self.common, from, nonce, granted)
                 {
@@ -249,7 +256,7 @@ impl<S: Storage> Replica<S> {
                 }
             }
             Message::Nack { ballot, promised, want, round } => {
-                self.common.note_ballot(promised);
+                self.common.observe_ballot(promised);
                 return self.on_nack(from, ballot, promised, want, round);
             }
             Message::ReadIndex { read, ballot } => match self.state.as_leader() {
@@ -262,7 +269,7 @@ impl<S: Storage> Replica<S> {
                 }
             }
             Message::TimeoutNow { ballot } => {
-                // The leader hands over.
+                // The leader is transferring leadership to this replica.
                 if self.leader() == Some(from) && ballot == self.promised() {
                     return self.start_campaign();
                 }
@@ -292,7 +299,7 @@ impl<S: Storage> Replica<S> {
             Persisted::Records => None,
             Persisted::Adopted(configuration) => Some(configuration),
         };
-        self.begin_waiting(before);
+        self.restart_campaign_timeout(before);
         if let Some(configuration) = adopted {
             self.adopt(configuration)?;
         }
@@ -303,8 +310,8 @@ impl<S: Storage> Replica<S> {
         Ok(())
     }
 
-    /// Uses a configuration that is chosen and durable here. A ballot belongs to one configuration, so a leader takes a
-    /// new ballot, which a quorum of the new configuration has to promise.
+    /// Switches to a configuration that is chosen and locally durable. A ballot belongs to a single configuration, so a
+    /// leader must win a new ballot with a quorum of the new one.
     fn adopt(&mut self, configuration: Configuration) -> Result<(), StorageError> {
         self.common.configuration = configuration;
         match &self.state {
@@ -317,7 +324,7 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// Changes the role. The requests that wait for the old role fail.
+    /// Changes the role, failing any requests that are waiting on the old one.
     pub(crate) fn change_role(&mut self, state: RoleState) {
         match std::mem::replace(&mut self.state, state) {
             RoleState::Follower(follower) => follower.leave(&mut self.common),
@@ -332,7 +339,8 @@ impl<S: Storage> Replica<S> {
 
     // Queries.
 
-    /// What the leader said last of log time, and when; `None` until this replica has heard a leader.
+    /// Returns the log time last announced by a leader and when it was announced, or `None` if no leader has been heard
+    /// from.
     #[must_use]
     pub fn log_time(&self) -> Option<(LogTime, Ticks)> {
         match &self.state {
@@ -341,7 +349,7 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// The leader, if this replica knows it.
+    /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
         match &self.state {
@@ -361,13 +369,14 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// The highest ballot that this replica has promised, durable or not.
+    /// Returns the highest ballot that this replica has promised, durable or not.
     #[must_use]
     pub fn promised(&self) -> Ballot {
         self.common.acceptor.promised()
     }
 
-    /// How many messages were dropped since the start: malformed, or of another cluster, epoch or receiver.
+    /// Returns the number of messages dropped since startup because they were malformed or had the wrong cluster, epoch
+    /// or recipient.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.common.dropped.0
@@ -378,14 +387,14 @@ impl<S: Storage> Replica<S> {
         &self.common.configuration
     }
 
-    /// The batch that was handed out and is not yet reported as durable.
+    /// Returns the ID of the batch that is being persisted, if any.
     #[must_use]
     pub fn outstanding(&self) -> Option<PersistId> {
         self.common.acceptor.outstanding()
     }
 
-    /// The last slot that this replica should hold, by what its leader told it. `None` if it has no leader, or leads
-    /// and its barrier is not chosen yet.
+    /// Returns the last slot that this replica should have, according to its leader. Returns `None` if there is no
+    /// leader, or if this replica is the leader and its barrier is not yet chosen.
     #[must_use]
     pub fn expected_upto(&self) -> Option<Slot> {
         match &self.state {
@@ -395,19 +404,19 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// The last slot that is durable here at the leader's ballot.
+    /// Returns the last slot that is locally durable at the leader's ballot.
     #[must_use]
     pub fn upto_durable(&self) -> Slot {
         self.common.acceptor.upto_durable()
     }
 
-    /// The last slot of the log, at any ballot.
+    /// Returns the last slot in the log, at any ballot.
     #[must_use]
     pub fn last(&self) -> Slot {
         self.common.acceptor.last()
     }
 
-    /// The end of the contiguous chosen slots, as far as this replica knows.
+    /// Returns the local commit index.
     #[must_use]
     pub fn commit(&self) -> Slot {
         self.common.acceptor.commit()
@@ -441,16 +450,17 @@ impl<S: Storage> Replica<S> {
             barrier_chosen,
             peers,
             transferring,
-            votes: self.common.votes() && !self.common.silent,
+            votes: self.common.votes() && !self.common.voting_disabled,
             changing: acceptor.is_changing(),
             dropped: self.common.dropped.0,
         }
     }
 
-    /// The record of a slot, durable or not. `None` outside the log.
+    /// Returns the record in `slot`, durable or not, or `None` if the slot is outside the log.
     ///
     /// # Errors
-    /// The log cannot be read.
+    ///
+    /// Fails if the log cannot be read.
     pub fn record(&self, slot: Slot) -> Result<Option<Record>, StorageError> {
         self.common.acceptor.record(slot)
     }
@@ -460,7 +470,7 @@ impl<S: Storage> Replica<S> {
         &self.common.acceptor.storage
     }
 
-    /// For tests that simulate the disk.
+    /// Gives mutable access to storage, for tests that simulate the disk.
     pub fn storage_mut(&mut self) -> &mut S {
         &mut self.common.acceptor.storage
     }

@@ -1,10 +1,10 @@
-//! Recognises a disk that went back in time: a restored VM snapshot, or an old copy of the data directory.
+//! Detects disk rollback, such as a restored VM snapshot or an old copy of the data directory.
 //!
-//! Such a disk has forgotten what its replica promised and accepted since the copy was made. It has the right id, so
-//! only the other members can tell. Therefore each process takes a new random [`StartId`], writes it to its own disk,
-//! and then tells it to the other members, who write it down. A member refuses a start if the disk of its replica does not
-//! remember the last start that this member has noted: then the disk is an old copy. A replica votes when its start is
-//! on the disks of a quorum, its own included.
+//! A rolled-back disk has lost everything that its replica promised and accepted after the copy was made. Its disk ID
+//! is still valid, so only the other members can detect it. Each process therefore generates a random [`StartId`],
+//! persists it, and announces it to the other members, which persist it too. A member rejects the announcement if it
+//! does not include the last start ID that the member recorded for that replica, because the disk must then be stale. A
+//! replica votes only once its start ID is durable on a quorum, including itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,27 +13,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Configuration, Epoch};
 
-/// Identifies one start of a replica. It is random, so no two are equal.
+/// A random ID for one start of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StartId(pub u64);
 
-/// The starts that a replica's own disk remembers. They are numbered from 1.
+/// A replica's own start history. Starts are numbered from 1.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OwnStarts {
-    /// How many of the oldest starts were dropped from `ids`.
+    /// The number of old starts dropped from `ids`.
     dropped: u64,
-    /// The other starts, oldest first.
+    /// The remaining starts, oldest first.
     ids: Vec<StartId>,
 }
 
 impl OwnStarts {
-    /// How many starts a disk remembers. A member that missed more of them cannot recognise an old copy.
+    /// The number of starts retained. A member that has missed more than this cannot detect a rollback.
     pub const KEPT_MAX: usize = 1_000;
-    /// Higher numbers are not genuine: no replica starts so often.
+    /// Higher start numbers are invalid: no replica restarts that often.
     const NUMBER_MAX: u64 = 1 << 60;
 
-    /// Notes one more start.
+    /// Appends a start to the history.
     pub fn begin(&mut self, id: StartId) {
         if self.ids.len() >= OwnStarts::KEPT_MAX {
             self.ids.remove(0);
@@ -47,109 +47,109 @@ impl OwnStarts {
         self.ids.last().copied()
     }
 
-    /// Whether this disk remembers `start`, or has dropped the starts of that time.
-    fn remembers(&self, start: &NotedStart) -> bool {
+    /// Returns whether the history contains `start`, or no longer reaches back that far.
+    fn contains(&self, start: &RecordedStart) -> bool {
         let Some(index) = start.number.checked_sub(self.dropped + 1) else { return true };
         usize::try_from(index).is_ok_and(|index| self.ids.get(index) == Some(&start.id))
     }
 
-    /// Whether a correct replica can have sent this.
-    fn is_sane(&self) -> bool {
+    /// Returns whether the history is within the limits that a correct replica observes.
+    fn is_valid(&self) -> bool {
         self.ids.len() <= OwnStarts::KEPT_MAX && self.dropped <= OwnStarts::NUMBER_MAX
     }
 }
 
-/// The messages about starts. The encoding goes by position: never reorder variants or fields.
+/// Messages for rollback detection. The encoding is positional: never reorder variants or fields.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum StartMessage {
-    /// The sender has started. Repeated until it is answered.
+    /// Announces the sender's start ID. Resent until the receiver responds.
     Started {
-        /// The sender's disk.
+        /// The sender's disk ID.
         disk: DiskId,
-        /// The starts that the sender's disk remembers. The last one is the current start.
+        /// The sender's start history, ending with the current start.
         starts: OwnStarts,
-        /// The epoch of the sender's configuration. There may be a newer one with other members.
+        /// The epoch of the sender's configuration. A newer configuration may have different members.
         epoch: Epoch,
     },
-    /// The receiver's start is on the sender's disk.
-    Noted {
-        /// The sender's disk.
+    /// The sender has persisted the receiver's start ID.
+    Recorded {
+        /// The sender's disk ID.
         disk: DiskId,
-        /// The receiver's start.
+        /// The receiver's start ID.
         start: StartId,
-        /// The last slot that the receiver has held durably, as far as the sender knows.
+        /// The last slot that the sender knows to have been durable on the receiver.
         held: Slot,
     },
-    /// The receiver's disk does not remember a start that the sender has noted: it is an old copy.
-    Forgotten {
-        /// The receiver's start.
+    /// The receiver's history lacks a start that the sender has recorded, so the receiver's disk was rolled back.
+    RolledBack {
+        /// The receiver's start ID.
         start: StartId,
     },
 }
 
-/// The last start of another replica that this one has noted.
+/// The last recorded start of another replica.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct NotedStart {
+struct RecordedStart {
     disk: DiskId,
     number: u64,
     id: StartId,
 }
 
-/// What a replica does with a start that another one tells.
+/// The result of checking another replica's start history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
-    /// Nothing: it is noted already.
+pub enum StartCheck {
+    /// The start is already recorded.
     Known,
-    /// Write it to the disk.
+    /// The start is new and must be persisted.
     New,
-    /// Refuse it: the disk of the other replica is an old copy.
-    Forgotten,
-    /// Ignore it: no correct replica sends this.
-    Nonsense,
+    /// The other replica's disk was rolled back.
+    RolledBack,
+    /// The history is malformed and must be ignored.
+    Invalid,
 }
 
-/// All that a disk remembers about starts.
+/// The persistent state for rollback detection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Starts {
-    /// The starts of the replica itself.
+    /// This replica's own history.
     pub own: OwnStarts,
-    /// Set when another member has recognised this disk as an old copy. The replica then never votes again.
+    /// The reason, if another member has detected that this disk was rolled back. The replica then never votes again.
     pub outdated: Option<String>,
-    noted: BTreeMap<ReplicaId, NotedStart>,
+    noted: BTreeMap<ReplicaId, RecordedStart>,
 }
 
 impl Starts {
-    /// Handles the starts that the disk of another replica remembers.
-    pub fn hear(&mut self, from: ReplicaId, disk: DiskId, told: &OwnStarts) -> Heard {
-        let Some(id) = told.last().filter(|_| told.is_sane()) else { return Heard::Nonsense };
-        let start = NotedStart { disk, number: told.dropped + told.ids.len() as u64, id };
+    /// Checks another replica's start history, and records its latest start if the history is valid.
+    pub fn hear(&mut self, from: ReplicaId, disk: DiskId, history: &OwnStarts) -> StartCheck {
+        let Some(id) = history.last().filter(|_| history.is_valid()) else { return StartCheck::Invalid };
+        let start = RecordedStart { disk, number: history.dropped + history.ids.len() as u64, id };
         match self.noted.get(&from) {
-            Some(known) if *known == start => Heard::Known,
-            Some(known) if known.disk == disk && !told.remembers(known) => Heard::Forgotten,
+            Some(known) if *known == start => StartCheck::Known,
+            Some(known) if known.disk == disk && !history.contains(known) => StartCheck::RolledBack,
             Some(_) | None => {
                 self.noted.insert(from, start);
-                Heard::New
+                StartCheck::New
             }
         }
     }
 
-    /// The last start of another replica that is noted here.
+    /// Returns the last recorded start ID of another replica.
     #[must_use]
     pub fn noted(&self, of: ReplicaId) -> Option<StartId> {
         self.noted.get(&of).map(|start| start.id)
     }
 
-    /// Forgets the starts of replicas that are no longer members.
+    /// Discards the starts of replicas that are no longer members.
     pub fn keep(&mut self, members: &Configuration) {
         self.noted.retain(|id, _| members.members.contains_key(id));
     }
 }
 
-/// Whether a quorum knows the start of `replica`: its own disk, and those of the members in `noted_by`.
+/// Returns whether `replica` and the members in `recorded_by`, which have recorded its start ID, form a quorum.
 #[must_use]
-pub fn is_known(configuration: &Configuration, replica: ReplicaId, noted_by: &BTreeSet<ReplicaId>) -> bool {
-    let knows = |id: &ReplicaId| *id == replica || noted_by.contains(id);
-    configuration.voters().filter(knows).count() >= configuration.majority()
+pub fn is_known(configuration: &Configuration, replica: ReplicaId, recorded_by: &BTreeSet<ReplicaId>) -> bool {
+    let has_recorded = |id: &ReplicaId| *id == replica || recorded_by.contains(id);
+    configuration.voters().filter(has_recorded).count() >= configuration.majority()
 }
 
 #[cfg(test)]
@@ -166,38 +166,42 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_does_not_remember_the_last_start_is_an_old_copy() {
+    fn detects_history_missing_last_start() {
         let mut starts = Starts::default();
-        assert_eq!(starts.hear(OF, DISK, &started([7, 8])), Heard::New);
-        assert_eq!(starts.hear(OF, DISK, &started([7, 8])), Heard::Known);
-        // The other replica may have started any number of times while this one was away.
-        assert_eq!(starts.hear(OF, DISK, &started([7, 8, 9, 10])), Heard::New);
-        // A copy never catches up, however often it starts.
+        assert_eq!(starts.hear(OF, DISK, &started([7, 8])), StartCheck::New);
+        assert_eq!(starts.hear(OF, DISK, &started([7, 8])), StartCheck::Known);
+        // The other replica may have restarted any number of times while this one was down.
+        assert_eq!(starts.hear(OF, DISK, &started([7, 8, 9, 10])), StartCheck::New);
+        // A stale copy is always detected, no matter how often it restarts.
         for copy in [vec![7], vec![7, 8], vec![7, 8, 9], vec![7, 8, 9, 11], vec![7, 8, 9, 11, 12, 13, 14]] {
-            assert_eq!(starts.hear(OF, DISK, &started(copy.clone())), Heard::Forgotten, "{copy:?}");
+            assert_eq!(starts.hear(OF, DISK, &started(copy.clone())), StartCheck::RolledBack, "{copy:?}");
         }
         assert_eq!(starts.noted(OF), Some(StartId(10)));
-        assert_eq!(starts.hear(OF, DISK, &started([7, 8, 9, 10, 15])), Heard::New);
+        assert_eq!(starts.hear(OF, DISK, &started([7, 8, 9, 10, 15])), StartCheck::New);
     }
 
     #[test]
-    fn starts_dropped_from_the_list_cannot_be_checked() {
+    fn accepts_history_that_dropped_last_start() {
         let mut starts = Starts::default();
-        assert_eq!(starts.hear(OF, DISK, &started(1..=5)), Heard::New);
-        assert_eq!(starts.hear(OF, DISK, &started(1..=1_004)), Heard::New, "the fifth one is the first in the list");
+        assert_eq!(starts.hear(OF, DISK, &started(1..=5)), StartCheck::New);
+        assert_eq!(
+            starts.hear(OF, DISK, &started(1..=1_004)),
+            StartCheck::New,
+            "the fifth start is the oldest one retained"
+        );
         let mut starts = Starts::default();
-        assert_eq!(starts.hear(OF, DISK, &started(1..=5)), Heard::New);
-        assert_eq!(starts.hear(OF, DISK, &started(1..=3_000)), Heard::New);
-        assert_eq!(starts.hear(OF, DISK, &started(1..=2_999)), Heard::Forgotten);
+        assert_eq!(starts.hear(OF, DISK, &started(1..=5)), StartCheck::New);
+        assert_eq!(starts.hear(OF, DISK, &started(1..=3_000)), StartCheck::New);
+        assert_eq!(starts.hear(OF, DISK, &started(1..=2_999)), StartCheck::RolledBack);
     }
 
     #[test]
-    fn invalid_starts_are_not_noted() {
+    fn ignores_invalid_history() {
         let mut starts = Starts::default();
         let endless = OwnStarts { dropped: u64::MAX, ids: vec![StartId(1)] };
         let long = OwnStarts { dropped: 0, ids: vec![StartId(1); OwnStarts::KEPT_MAX + 1] };
-        for told in [OwnStarts::default(), endless, long] {
-            assert_eq!(starts.hear(OF, DISK, &told), Heard::Nonsense);
+        for history in [OwnStarts::default(), endless, long] {
+            assert_eq!(starts.hear(OF, DISK, &history), StartCheck::Invalid);
         }
         assert_eq!(starts, Starts::default());
     }

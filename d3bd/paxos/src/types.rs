@@ -1,4 +1,4 @@
-//! The values of the protocol as types: ballots, times, ids and log entries.
+//! Basic protocol types: ballots, clocks, IDs and log entries.
 
 use std::fmt;
 
@@ -7,25 +7,26 @@ use d3b::entry::WriteBudget;
 use d3b::{ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
-pub use crate::configuration::{Change, ChangeError, Configuration, CountingRelease, Epoch, Member, Voided};
+pub use crate::configuration::{ActiveSqlite, Change, ChangeError, Configuration, Epoch, Member, Voided};
 
-/// A numbered attempt to lead. Ballots are ordered by round, then by replica, so two replicas never share one.
+/// A Paxos proposal number. Ballots are ordered by round and then by replica ID, so no two replicas share one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Each campaign takes a higher one.
+    /// Increases with each campaign.
     pub round: u64,
-    /// The candidate, and the leader if it wins.
+    /// The candidate that owns the ballot.
     pub replica: ReplicaId,
 }
 
 impl Ballot {
-    /// Lower than every ballot that a replica campaigns with.
+    /// Lower than any ballot used in a campaign.
     pub const ZERO: Ballot = Ballot { round: 0, replica: ReplicaId(0) };
-    /// Messages with higher rounds are dropped: no cluster campaigns so often.
+    /// Messages with higher rounds are dropped: no cluster holds that many elections.
     pub const ROUND_MAX: u64 = 1 << 60;
-    /// How far a round may be ahead of the rounds that the receiver knows. A message with a higher round is dropped, so
-    /// that a single message cannot use up the range of ballots. It still raises the known round by this much: if one
-    /// replica has such a high ballot all the same, the others reach it after a few of its messages.
+    /// The maximum distance between a message's round and the highest round known to the receiver. Messages beyond it
+    /// are dropped, so that a single message cannot exhaust the ballot space. Such a message still raises the known
+    /// round by this amount, so if a replica really has such a high ballot, the others catch up after a few of its
+    /// messages.
     pub const LEAP_MAX: u64 = 1 << 32;
 }
 
@@ -35,70 +36,71 @@ impl fmt::Display for Ballot {
     }
 }
 
-/// A point in time or a duration on the injected clock. Only the driver knows how long a tick is.
+/// An instant or a duration on the injected monotonic clock. The driver defines the length of a tick.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Ticks(pub u64);
 
 impl Ticks {
-    /// This point in time plus a duration.
+    /// Adds a duration, saturating on overflow.
     pub(crate) fn after(self, span: Ticks) -> Ticks {
         Ticks(self.0.saturating_add(span.0))
     }
 }
 
-/// The clocks as of one step.
+/// The clock readings for one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Now {
     /// Monotonic clock, for timeouts.
     pub ticks: Ticks,
-    /// Wall clock in milliseconds since 1970. It stamps entries; safety never depends on it.
+    /// Wall clock, in milliseconds since the Unix epoch. Used to timestamp entries; safety never depends on it.
     pub clock_ms: u64,
 }
 
-/// What a leader says of log time, in milliseconds since 1970.
+/// Log time as announced by a leader, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogTime {
-    /// The time of the last entry.
+    /// The timestamp of the last entry.
     pub reached_ms: u64,
-    /// The leader's clock, but never far ahead of those of a quorum. It is below `reached_ms` after it was set back. Log time
-    /// stands still then.
+    /// The leader's wall clock, capped so that it is never far ahead of the quorum's clocks. If the clock is set back
+    /// below `reached_ms`, log time stops advancing.
     pub clock_ms: u64,
 }
 
 impl LogTime {
-    /// Log time when the clock has gone on for a while. No later entry has an earlier time.
+    /// Returns the log time after `elapsed` has passed. No later entry has an earlier timestamp.
     #[must_use]
     pub fn after(self, elapsed: Ticks) -> u64 {
         self.clock_ms.saturating_add(elapsed.0).max(self.reached_ms)
     }
 }
 
-/// Identifies a batch of writes between [`crate::Ready`] and [`crate::Input::Persisted`]. Each batch adds 1.
+/// Matches a batch in [`crate::Ready`] to its [`crate::Input::Persisted`]. Incremented for each batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PersistId(pub u64);
 
-/// Identifies a read at the replica that serves it. A process never uses an id twice; a retry has a new one.
+/// Identifies a read on the replica that serves it. A process never reuses an ID, even for a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReadId(pub u64);
 
-/// Identifies a proposal at the leader's driver. A process never uses an id twice.
+/// Identifies a proposal within the leader's driver. A process never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ProposalId(pub u64);
 
-/// What the leader adds to an entry, so that every replica applies it with the same time, randomness and semantics.
+/// Metadata that the leader adds to an entry, so that every replica applies it with the same time, randomness and
+/// semantics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Log time in milliseconds since 1970. It rises from slot to slot.
+    /// Log time, in milliseconds since the Unix epoch. Increases from slot to slot.
     pub time_ms: u64,
-    /// Seeds the random functions of the entry's SQL.
+    /// Seeds the SQL random functions for this entry.
     pub seed: u64,
-    /// The version of the SQL semantics that the entry is executed with.
+    /// The version of the SQL semantics to execute the entry with.
     pub execution: u32,
-    /// What the entry's operation may write; `None` if only the usual limits hold.
+    /// Limits how much the operation may write. `None` if only the default limits apply.
     pub budget: Option<WriteBudget>,
 }
 
@@ -112,31 +114,32 @@ pub enum Payload {
     Configuration(Box<Configuration>),
 }
 
-/// The value of a slot.
+/// The value in a log slot.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Entry {
-    /// Made by the leader that first proposed the entry. Later leaders that propose it again keep the stamp.
+    /// Set by the leader that first proposed the entry, and preserved when later leaders re-propose it.
     pub stamp: Stamp,
     pub payload: Payload,
 }
 
 impl Entry {
-    /// The largest command in bytes. Every replica that holds an entry must be able to send it in one message.
+    /// The maximum command size, in bytes. Any replica must be able to send an entry in a single message.
     pub const COMMAND_MAX: usize = 32 << 20;
-    /// The end of the year 9999, the last year of SQLite's date functions.
+    /// The end of the year 9999, the latest time that SQLite's date functions support.
     pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-    /// Whether a leader can have made this entry. Any other entry could stop the replicas that store or apply it.
-    pub(crate) fn is_sane(&self) -> bool {
+    /// Returns whether a correct leader could have created this entry. Any other entry could halt the replicas that
+    /// store or apply it.
+    pub(crate) fn is_valid(&self) -> bool {
         let payload = match &self.payload {
             Payload::Noop => true,
             Payload::Command(bytes) => bytes.len() <= Entry::COMMAND_MAX,
-            Payload::Configuration(configuration) => configuration.is_sane(),
+            Payload::Configuration(configuration) => configuration.is_valid(),
         };
         self.stamp.time_ms <= Entry::TIME_MS_MAX && payload
     }
 
-    /// The approximate number of bytes on the wire and on disk. Limits are counted in it.
+    /// Returns the approximate encoded size in bytes, which is used for all size limits.
     #[must_use]
     pub fn size(&self) -> usize {
         48 + match &self.payload {
@@ -147,7 +150,7 @@ impl Entry {
     }
 }
 
-/// An entry as an acceptor holds it: accepted in a slot, at a ballot.
+/// An entry together with the slot and ballot at which it was accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
     pub slot: Slot,
@@ -161,7 +164,7 @@ pub(crate) fn mix(seed: u64, words: &[u64]) -> u64 {
     words.iter().fold(mixed(seed), |state, word| mixed(state ^ *word))
 }
 
-/// A field that equality and hash ignore: an id or a statistic. The model checker then sees that two states are equal.
+/// Wraps an ID or statistic so that `Eq` and `Hash` ignore it. This lets the model checker merge equivalent states.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Uncompared<T>(pub(crate) T);
 

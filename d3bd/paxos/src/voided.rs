@@ -1,23 +1,24 @@
-//! The voided slots of a configuration: entries that no replica executes, because they stopped the replicas that tried.
+//! Voided entries: poison entries that every replica rejects, because executing them halted the replicas that tried.
 //!
-//! They are part of the configuration because a replica must know them before it applies them. The configuration is on
-//! the disk when a replica starts, it is the first thing that a joining replica gets, and every snapshot carries it.
+//! The list is part of the configuration because a replica must have it before it reaches those entries. The
+//! configuration is on disk at startup, is the first thing that a joining replica receives, and is included in every
+//! snapshot.
 
 use std::collections::BTreeSet;
 
 use d3b::Slot;
 use serde::{Deserialize, Serialize};
 
-/// A configuration carries at most this many slots. The lowest one is dropped first: every replica has applied it long
-/// ago, or is so far behind that it takes a snapshot.
+/// The maximum number of voided slots in a configuration. The lowest slot is dropped first: every replica has either
+/// long since passed it, or is so far behind that it will install a snapshot.
 pub(crate) const VOIDED_MAX: usize = 256;
 
-/// The voided slots.
+/// The set of voided slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Voided {
-    /// At most [`VOIDED_MAX`].
+    /// At most [`VOIDED_MAX`] slots.
     pub(crate) slots: BTreeSet<Slot>,
-    /// The last slot at which a member has left the cluster; zero if none has.
+    /// The slot of the most recent member removal, or zero if there has been none.
     pub(crate) left_at: Slot,
 }
 
@@ -27,7 +28,7 @@ impl Voided {
         self.slots.contains(&slot)
     }
 
-    /// The slots, in ascending order.
+    /// Returns the slots in ascending order.
     pub fn slots(&self) -> impl DoubleEndedIterator<Item = Slot> + '_ {
         self.slots.iter().copied()
     }

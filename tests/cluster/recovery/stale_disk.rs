@@ -1,4 +1,4 @@
-//! Disks that go back in time: a replica is started on an old copy of its data directory.
+//! Rolled-back disks: a replica is started on an old copy of its data directory.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,29 +8,33 @@ use rusqlite::{Connection, OpenFlags};
 use serde_json::json;
 
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp");
+    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("failed to run cp");
     assert!(copied.success(), "{copied}");
 }
 
-/// A cluster with an empty table `t`.
+/// Starts a cluster with an empty table `t`.
 fn prepare() -> Cluster {
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(n)");
     cluster
 }
 
-/// The starts that a replica has noted on its disk.
+/// The replica starts recorded on this replica's disk.
 fn starts_known_to(cluster: &Cluster, id: u32) -> Vec<u8> {
     let log = cluster.replica(id).data_dir.join("log.sqlite3");
-    // The replica has locked the file, so this connection takes no locks.
-    let connection =
-        Connection::open_with_flags_and_vfs(log, OpenFlags::SQLITE_OPEN_READ_ONLY, c"unix-none").expect("the log");
-    connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("a setting");
-    connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE").expect("a setting");
-    connection.query_row("SELECT value FROM meta WHERE key = 'starts'", [], |row| row.get(0)).expect("noted starts")
+    // The replica holds the file lock, so open the file without locking.
+    let connection = Connection::open_with_flags_and_vfs(log, OpenFlags::SQLITE_OPEN_READ_ONLY, c"unix-none")
+        .expect("failed to open log");
+    connection
+        .set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+        .expect("failed to configure connection");
+    connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE").expect("failed to configure connection");
+    connection
+        .query_row("SELECT value FROM meta WHERE key = 'starts'", [], |row| row.get(0))
+        .expect("no starts recorded")
 }
 
-/// Inserts five rows while replica 3 is down, so that replicas 1 and 2 have them.
+/// Inserts five rows while replica 3 is down, so that only replicas 1 and 2 have them.
 fn write_without_third(cluster: &mut Cluster) {
     cluster.replica_mut(3).kill();
     // Replica 3 may have been the leader.
@@ -40,75 +44,76 @@ fn write_without_third(cluster: &mut Cluster) {
     }
 }
 
-/// Restarts a replica on the old copy of its directory.
+/// Restarts a replica on the old copy of its data directory.
 fn start_on_copy(cluster: &mut Cluster, id: u32) {
     let data = cluster.replica(id).data_dir.clone();
     let yesterday = cluster.directory().join("yesterday");
     cluster.replica_mut(id).kill();
-    std::fs::remove_dir_all(&data).expect("the data directory");
+    std::fs::remove_dir_all(&data).expect("failed to delete data directory");
     copy(&yesterday, &data);
     cluster.replica_mut(id).start();
 }
 
-/// Whether a replica knows that its disk is an old copy.
+/// Whether the replica has detected that its disk is stale.
 fn is_evicted(cluster: &Cluster, id: u32) -> bool {
     cluster.replica(id).try_cluster_info().is_some_and(|info| info.state == "evicted")
 }
 
 #[track_caller]
-fn wait_recognised(cluster: &Cluster) {
-    wait_until("replica 2 says that its disk is an old copy", || {
+fn wait_evicted(cluster: &Cluster) {
+    wait_until("replica 2 is evicted", || {
         if cluster.replica(3).is_running() && cluster.replica(3).is_ready() {
             let rows = cluster.replica(3).value("shop", "SELECT count(*) FROM t");
-            assert_eq!(rows, 5, "acknowledged rows are gone");
+            assert_eq!(rows, 5, "acknowledged rows were lost");
         }
         is_evicted(cluster, 2)
     });
-    assert!(cluster.replica(2).said().contains("went back in time"));
+    assert!(cluster.replica(2).output().contains("was rolled back"));
 }
 
 #[test]
-fn a_replica_on_an_old_copy_of_its_directory_never_votes() {
+fn replica_on_stale_copy_never_votes() {
     let mut cluster = prepare();
     cluster.replica_mut(2).stop();
     copy(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
     let before = starts_known_to(&cluster, 3);
     cluster.replica_mut(2).start_ready();
-    wait_until("replica 3 has noted that start", || starts_known_to(&cluster, 3) != before);
+    wait_until("replica 3 has recorded the restart", || starts_known_to(&cluster, 3) != before);
     write_without_third(&mut cluster);
-    // No replica with the rows is left. The other two are a quorum, and could answer as if the rows had never existed.
+    // No running replica has the rows. The other two would form a quorum and could serve reads as if the rows never
+    // existed.
     cluster.replica_mut(1).kill();
     start_on_copy(&mut cluster, 2);
     cluster.replica_mut(3).start();
-    wait_recognised(&cluster);
-    // A restart does not change that.
+    wait_evicted(&cluster);
+    // The eviction survives a restart.
     cluster.replica_mut(2).kill();
     cluster.replica_mut(2).start();
-    wait_recognised(&cluster);
+    wait_evicted(&cluster);
     cluster.replica_mut(1).start();
     cluster.replica_mut(1).wait_ready();
     assert_eq!(cluster.replica(3).value("shop", "SELECT count(*) FROM t"), 5);
 }
 
 #[test]
-fn a_copy_of_a_running_replica_is_recognised_by_its_later_acknowledgements() {
+fn copy_of_running_replica_is_detected_by_later_acknowledgements() {
     let mut cluster = prepare();
     cluster.replica(2).pause();
     copy(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
     cluster.replica(2).resume();
     write_without_third(&mut cluster);
     let written = cluster.replica(2).databases()[0].slot;
-    wait_until("replica 1 knows how much replica 2 has applied", || {
+    wait_until("replica 1 has learned replica 2's applied slot", || {
         let seen = cluster.replica(1).cluster_info();
         seen.replicas.iter().any(|replica| replica.id == 2 && replica.applied >= Some(written))
     });
     start_on_copy(&mut cluster, 2);
-    wait_recognised(&cluster);
+    wait_evicted(&cluster);
 }
 
 #[test]
-fn a_copy_from_before_the_others_joined_never_answers() {
-    // A lone replica waits for others for twice this time, and the machine may be busy.
+fn copy_from_before_cluster_grew_is_evicted() {
+    // A lone replica waits twice this long for peers, which leaves slack for a busy machine.
     let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--election-timeout", "1s"));
     cluster.create_with("shop", "t(n)");
     cluster.replica_mut(1).stop();
@@ -121,14 +126,14 @@ fn a_copy_from_before_the_others_joined_never_answers() {
     cluster.replica_mut(1).kill();
     cluster.leader_among(&[2, 3]);
     start_on_copy(&mut cluster, 1);
-    wait_until("replica 1 says that its disk is an old copy", || {
-        assert!(!cluster.replica(1).is_ready(), "it answers as if there were no others");
+    wait_until("replica 1 is evicted", || {
+        assert!(!cluster.replica(1).is_ready(), "the stale replica served as a single-replica cluster");
         is_evicted(&cluster, 1)
     });
-    // Without others that reach it at its start it answers, but not for ever.
+    // If no peer reaches it at startup, it serves requests, but only until one does.
     [2, 3].into_iter().for_each(|id| cluster.replica(id).pause());
     start_on_copy(&mut cluster, 1);
     cluster.replica_mut(1).wait_ready();
     [2, 3].into_iter().for_each(|id| cluster.replica(id).resume());
-    wait_until("replica 1 says that its disk is an old copy", || is_evicted(&cluster, 1));
+    wait_until("replica 1 is evicted", || is_evicted(&cluster, 1));
 }

@@ -1,5 +1,4 @@
-//! Plays a scene on a [`CoreCluster`]: does what the script says, and prints what happens. A broken rule of the protocol
-//! ends the scene.
+//! Runs a scene's script on a [`CoreCluster`] and prints a trace. An invariant violation aborts the scene.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,49 +7,49 @@ use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Ballot, Change, Configuration, Epoch, ProposalId, ReadId, Record, Ticks};
 use d3b_paxos::{Input, Replica, Reply, Role, Status};
 use d3b_tests::consensus::{CoreCluster, CoreNode, CoreOutput, founding, settings};
-use d3b_tests::oracle::{Checked, demand};
+use d3b_tests::oracle::{Checked, ensure};
 use d3b_tests::sim::network::Link;
 
+use super::format;
 use super::script::SceneCommand;
-use super::words;
 
-/// What the player remembers of a replica.
+/// The player's per-replica state.
 #[derive(Default)]
 pub struct PlayerNotes {
-    /// Whether a batch waits until the script says `sync`.
+    /// Whether batches wait for an explicit `sync` command.
     is_slow: bool,
-    /// How many processes the replica has had.
+    /// Number of starts so far.
     starts: u64,
-    /// How many messages the current process has sent.
+    /// Number of messages sent by the current process.
     pub sent: usize,
-    /// The role, leader and promise that were printed last.
+    /// The most recently printed role, leader and promise.
     printed: Option<(Role, Option<ReplicaId>, Ballot)>,
-    /// The newest configuration that the driver got as superseding its own.
+    /// The latest superseding configuration reported to the driver.
     pub superseded: Option<Epoch>,
-    /// The log base that made the driver ask for a snapshot.
+    /// The peer's log base that made the driver request a snapshot.
     pub behind: Option<Slot>,
-    /// Reads whose index is not applied yet.
+    /// Reads whose read index has not been applied yet.
     confirmed: Vec<(Slot, String)>,
 }
 
 pub struct ScenePlayer {
     pub cluster: CoreCluster,
     pub notes: BTreeMap<ReplicaId, PlayerNotes>,
-    /// The messages in flight, in the order in which they were sent.
+    /// In-flight messages, in send order.
     network: Vec<Envelope>,
     held: BTreeSet<Link>,
     cut: BTreeSet<Link>,
-    /// While time passes: the messages of each link that were printed. The same message is then only counted.
+    /// Messages already printed per link while time passes. Repeats are only counted.
     printed: BTreeSet<(Link, String)>,
     repeated: Option<usize>,
-    /// What the current command has printed so far.
+    /// Output of the current command so far.
     lines: Vec<String>,
     proposals: Vec<String>,
     reads: u64,
-    /// The commands that clients wait for, by the replica that took them and their slot.
+    /// Commands with a waiting client, by receiving replica and slot.
     waiting: BTreeMap<(ReplicaId, Slot), String>,
-    /// What clients got: `None` is no answer yet, `Some(None)` an error, and otherwise it is a slot.
-    answers: BTreeMap<String, Option<Option<Slot>>>,
+    /// Client results: `None` while pending, `Some(None)` for an error, otherwise the slot.
+    responses: BTreeMap<String, Option<Option<Slot>>>,
 }
 
 impl ScenePlayer {
@@ -67,11 +66,11 @@ impl ScenePlayer {
             proposals: Vec::new(),
             reads: 0,
             waiting: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
         }
     }
 
-    /// Plays a command and returns what it prints.
+    /// Runs a command and returns its trace.
     pub fn run(&mut self, command: SceneCommand) -> Checked<Vec<String>> {
         match command {
             SceneCommand::Replicas(count) => self.form(count)?,
@@ -80,7 +79,7 @@ impl ScenePlayer {
             SceneCommand::Put(at, command) => self.put(at, command)?,
             SceneCommand::Read(at) => {
                 self.reads += 1;
-                self.answers.insert(format!("r{}", self.reads), None);
+                self.responses.insert(format!("r{}", self.reads), None);
                 self.print(format!("{at} receives r{}", self.reads));
                 self.step(at, Input::Read(ReadId(self.reads)))?;
             }
@@ -136,14 +135,14 @@ impl ScenePlayer {
         Ok(std::mem::take(&mut self.lines))
     }
 
-    // Queries of expectations.
+    // Accessors for expectations.
 
     fn notes(&mut self, id: ReplicaId) -> &mut PlayerNotes {
         self.notes.entry(id).or_default()
     }
 
     pub fn configuration(&self, id: ReplicaId) -> Configuration {
-        self.cluster.node(id).log().configuration().expect("every replica begins with a configuration")
+        self.cluster.node(id).log().configuration().expect("every replica starts with a configuration")
     }
 
     pub fn status(&self, id: ReplicaId) -> Checked<Status> {
@@ -152,12 +151,12 @@ impl ScenePlayer {
     }
 
     pub fn chosen(&self, slot: Slot) -> Option<String> {
-        self.cluster.oracle.chosen().get(&slot).map(|entry| words::payload(&entry.payload))
+        self.cluster.oracle.chosen().get(&slot).map(|entry| format::payload(&entry.payload))
     }
 
-    /// What the client of a command or read got; see [`ScenePlayer::answers`].
-    pub fn answer(&self, name: &str) -> Checked<Option<Option<Slot>>> {
-        self.answers.get(name).copied().ok_or_else(|| format!("no client sent {name}"))
+    /// The result of a command or read; see [`ScenePlayer::responses`].
+    pub fn response(&self, name: &str) -> Checked<Option<Option<Slot>>> {
+        self.responses.get(name).copied().ok_or_else(|| format!("no client sent {name}"))
     }
 
     // Commands.
@@ -181,10 +180,10 @@ impl ScenePlayer {
         self.step(id, Input::Reconfigure { id: ProposalId(self.proposals.len() as u64), change })
     }
 
-    /// Starts a new replica with the configuration of a member.
+    /// Starts a new replica with an existing member's configuration.
     fn join(&mut self, id: ReplicaId, member: ReplicaId) -> Checked {
         let configuration = self.configuration(member);
-        self.print(format!("{id} gets {} from {member}", words::members(&configuration)));
+        self.print(format!("{id} gets {} from {member}", format::members(&configuration)));
         self.cluster.add(id).log_mut().form(configuration);
         self.restart(id, None)
     }
@@ -192,11 +191,11 @@ impl ScenePlayer {
     fn cut_log(&mut self, id: ReplicaId, base: Slot) -> Checked {
         self.cluster.cut(id, base)?;
         self.settle(id)?;
-        self.print(format!("{id} disk   cuts the log below {base}"));
+        self.print(format!("{id} disk   truncates the log below {base}"));
         Ok(())
     }
 
-    /// Installs a snapshot of all that another replica has applied.
+    /// Installs a snapshot of everything that another replica has applied.
     fn install(&mut self, id: ReplicaId, from: ReplicaId) -> Checked {
         let source = self.cluster.node(from);
         let slot = source.applied;
@@ -204,7 +203,7 @@ impl ScenePlayer {
             source.snapshot(slot).ok_or_else(|| format!("{from} has no record in slot {slot}"))?;
         self.crash(id)?;
         if !self.cluster.node_mut(id).log_mut().begin_at(&record, &configuration, false) {
-            return Err(format!("the log of {id} begins after slot {slot}"));
+            return Err(format!("the log of {id} starts after slot {slot}"));
         }
         self.print(format!("{id} disk   installs a snapshot of {from}, as of {slot}"));
         self.restart(id, Some(slot))
@@ -228,10 +227,10 @@ impl ScenePlayer {
     }
 
     fn crash(&mut self, id: ReplicaId) -> Checked {
-        demand(self.cluster.node(id).runs(), || format!("{id} is down already"))?;
+        ensure(self.cluster.node(id).runs(), || format!("{id} is already down"))?;
         self.print(format!("{id} crashes"));
         if let Some(batch) = self.cluster.crash(id) {
-            self.print(format!("{id} disk   did not write: {}", words::batch(&batch)));
+            self.print(format!("{id} disk   did not write: {}", format::batch(&batch)));
         }
         self.waiting.retain(|(at, _), _| *at != id);
         Ok(())
@@ -247,8 +246,8 @@ impl ScenePlayer {
     }
 
     fn put(&mut self, id: ReplicaId, command: String) -> Checked {
-        if self.answers.insert(command.clone(), None).is_some() {
-            return Err("every command of a scene must be different".to_owned());
+        if self.responses.insert(command.clone(), None).is_some() {
+            return Err("commands in a scene must be unique".to_owned());
         }
         self.print(format!("{id} receives {command}"));
         self.proposals.push(command.clone());
@@ -268,13 +267,13 @@ impl ScenePlayer {
         Err(format!("{id} does not campaign"))
     }
 
-    /// Makes a replica the leader, and brings every log to its end. Prints only the result.
+    /// Elects a replica and brings all logs up to date, printing only the result.
     fn elect(&mut self, id: ReplicaId) -> Checked {
         self.campaign(id)?;
         self.deliver_all()?;
         let Status { role, promised, last, .. } = self.status(id)?;
         if role != Role::Leader || self.cluster.nodes().any(|(_, node)| node.applied != last) {
-            return Err(format!("{id} does not lead every replica"));
+            return Err(format!("not every replica follows {id}"));
         }
         self.lines.clear();
         self.print(format!("{id} leads at {promised}, and every replica has applied its barrier in slot {last}"));
@@ -286,7 +285,7 @@ impl ScenePlayer {
         self.settle(id)
     }
 
-    /// Lets time pass with its timeouts. Messages are delivered at once, or stay in flight.
+    /// Advances time, firing timeouts. Messages are delivered immediately if `delivers` is set.
     fn pass(&mut self, ticks: u64, delivers: bool) -> Checked {
         let end = self.cluster.ticks + ticks;
         self.printed.clear();
@@ -313,7 +312,8 @@ impl ScenePlayer {
             if delivers {
                 self.deliver_all()?;
             }
-            // A tick sets a later deadline, except while the replica waits for its disk. Then the clock must go on.
+            // A tick normally moves the deadline forward, but not while the replica waits for its disk, so always
+            // advance the clock.
             self.cluster.ticks += 1;
         }
         self.cluster.ticks = self.cluster.ticks.max(end);
@@ -356,12 +356,12 @@ impl ScenePlayer {
             let envelope = self.network.remove(index);
             self.deliver(envelope)?;
         }
-        Err("every message leads to another one, without end".to_owned())
+        Err("message delivery does not terminate".to_owned())
     }
 
     fn deliver(&mut self, envelope: Envelope) -> Checked {
         let link = (envelope.from, envelope.to);
-        // A member that was added may not have started yet.
+        // A newly added member may not have started yet.
         let runs = self.running().contains(&envelope.to);
         if self.cut.contains(&link) || !runs {
             self.print_message(&envelope, "-x");
@@ -373,14 +373,14 @@ impl ScenePlayer {
 
     fn print_message(&mut self, envelope: &Envelope, arrow: &str) {
         let Envelope { from, to, message, .. } = envelope;
-        let text = words::message(message);
+        let text = format::message(message);
         if let Some(repeated) = &mut self.repeated
             && !self.printed.insert(((*from, *to), text.clone()))
         {
             *repeated += 1;
             return;
         }
-        let round = words::round(message).map_or(String::new(), |round| format!(", round {round}"));
+        let round = format::round(message).map_or(String::new(), |round| format!(", round {round}"));
         self.print(format!("{from} {arrow} {to}   {text}{round}"));
     }
 
@@ -396,7 +396,7 @@ impl ScenePlayer {
         self.settle(id)
     }
 
-    /// Carries out what a replica asks for, until it asks for nothing more.
+    /// Executes a replica's effects until there are none left.
     fn settle(&mut self, id: ReplicaId) -> Checked {
         for _ in 0..100 {
             self.print_role(id)?;
@@ -404,19 +404,19 @@ impl ScenePlayer {
             if output == CoreOutput::default() {
                 return Ok(());
             }
-            self.carry_out(id, output)?;
+            self.execute(id, output)?;
         }
         Err(format!("{id} never settles"))
     }
 
-    fn carry_out(&mut self, id: ReplicaId, output: CoreOutput) -> Checked {
+    fn execute(&mut self, id: ReplicaId, output: CoreOutput) -> Checked {
         self.send(id, output.messages);
         for reply in output.replies {
             self.take_reply(id, reply)?;
         }
         match self.cluster.node(id).writing().filter(|_| output.writes) {
             Some(batch) if self.notes[&id].is_slow => {
-                self.print(format!("{id} disk   begins to write: {}", words::batch(batch)))
+                self.print(format!("{id} disk   starts writing: {}", format::batch(batch)))
             }
             Some(_) => self.write(id)?,
             None => {}
@@ -425,14 +425,14 @@ impl ScenePlayer {
             self.apply(id)?;
         }
         self.notes(id).confirmed.extend(output.reads.iter().map(|read| (read.index, format!("r{}", read.id.0))));
-        self.answer_reads(id)
+        self.complete_reads(id)
     }
 
-    /// Makes the current batch durable.
+    /// Persists the in-flight batch.
     fn write(&mut self, id: ReplicaId) -> Checked {
         let batch = self.cluster.node(id).writing().cloned();
         let batch = batch.ok_or_else(|| format!("the disk of {id} has nothing to write"))?;
-        self.print(format!("{id} disk   {}", words::batch(&batch)));
+        self.print(format!("{id} disk   {}", format::batch(&batch)));
         let open: Vec<&Record> =
             batch.records.iter().filter(|record| !self.cluster.oracle.chosen().contains_key(&record.slot)).collect();
         let messages = self.cluster.persist(id)?;
@@ -447,25 +447,25 @@ impl ScenePlayer {
 
     fn apply(&mut self, id: ReplicaId) -> Checked {
         let node = self.cluster.node(id);
-        self.print(format!("{id} applies {}", words::slots(node.applied.next(), node.to_apply)));
+        self.print(format!("{id} applies {}", format::slots(node.applied.next(), node.to_apply)));
         while let Some(slot) = self.cluster.apply_next(id)? {
             if let Some(command) = self.waiting.remove(&(id, slot))
                 && self.chosen(slot).as_ref() == Some(&command)
             {
-                self.print(format!("{id} answers {command}: slot {slot}"));
-                self.answers.insert(command, Some(Some(slot)));
+                self.print(format!("{id} responds to {command}: slot {slot}"));
+                self.responses.insert(command, Some(Some(slot)));
             }
         }
         Ok(())
     }
 
-    fn answer_reads(&mut self, id: ReplicaId) -> Checked {
+    fn complete_reads(&mut self, id: ReplicaId) -> Checked {
         let applied = self.cluster.node(id).applied;
         let ready: Vec<(Slot, String)> =
             self.notes(id).confirmed.extract_if(.., |(index, _)| *index <= applied).collect();
         for (index, name) in ready {
-            self.print(format!("{id} answers {name}: as of slot {index}"));
-            self.answers.insert(name, Some(Some(index)));
+            self.print(format!("{id} responds to {name}: as of slot {index}"));
+            self.responses.insert(name, Some(Some(index)));
         }
         Ok(())
     }
@@ -484,39 +484,40 @@ impl ScenePlayer {
             }
             Reply::NotLeader { id: proposal, leader: Some(leader) } => (command(proposal)?, format!("{leader} leads")),
             Reply::NotLeader { id: proposal, leader: None } => {
-                (command(proposal)?, "it does not lead, and knows no leader".to_owned())
+                (command(proposal)?, "not the leader, and no leader is known".to_owned())
             }
             Reply::Overloaded { id: proposal } => (command(proposal)?, "too many bytes are in flight".to_owned()),
-            Reply::Refused { id: proposal, error } => (command(proposal)?, error.to_string()),
+            Reply::Rejected { id: proposal, error } => (command(proposal)?, error.to_string()),
             Reply::ReadFailed { id: read } => (format!("r{}", read.0), "no leader has confirmed it".to_owned()),
             Reply::TransferEnded { handed_over } => {
-                let result = if handed_over { "has handed over" } else { "still leads: the transfer has failed" };
+                let result =
+                    if handed_over { "has transferred leadership" } else { "still leads: the transfer has failed" };
                 self.print(format!("{id} {result}"));
                 return Ok(());
             }
             Reply::Behind { peer, base } => {
                 self.notes(id).behind = Some(base);
-                self.print(format!("{id} needs a snapshot: the log of {peer} begins at {base}"));
+                self.print(format!("{id} needs a snapshot: the log of {peer} starts at {base}"));
                 return Ok(());
             }
             Reply::Superseded { configuration } => {
                 self.notes(id).superseded = Some(configuration.epoch);
-                self.print(format!("{id} learns of {}", words::members(&configuration)));
+                self.print(format!("{id} learns of {}", format::members(&configuration)));
                 return Ok(());
             }
         };
-        self.print(format!("{id} refuses {name}: {error}"));
-        self.answers.insert(name, Some(None));
+        self.print(format!("{id} rejects {name}: {error}"));
+        self.responses.insert(name, Some(None));
         Ok(())
     }
 
-    /// Prints a change of the role, the leader or the promise.
+    /// Prints any change of role, leader or promise.
     fn print_role(&mut self, id: ReplicaId) -> Checked {
         let status = self.status(id)?;
         let role = status.role;
         let leader = status.leader;
         let promised = status.promised;
-        let before = self.notes(id).printed.replace((role, leader, promised)).expect("it has started");
+        let before = self.notes(id).printed.replace((role, leader, promised)).expect("replica was not started");
         if before == (role, leader, promised) {
             return Ok(());
         }
@@ -536,7 +537,7 @@ impl ScenePlayer {
             self.print(format!("{id} steps down"));
         }
         if promised != before.2 && matches!(role, Role::Follower | Role::PreCandidate) {
-            // A promise binds at once. A line of the disk says when it is durable.
+            // A promise is binding immediately. A separate disk line shows when it becomes durable.
             self.print(format!("{id} promises {promised}"));
         }
         if let Some(line) = line {

@@ -1,4 +1,4 @@
-//! A cluster of shipped drivers on simulated disks, in whose network a test can put any message.
+//! A cluster of production drivers on simulated disks, into whose network a test can inject arbitrary messages.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,18 @@ use d3b_tests::sim::disk::{Disk, Written};
 
 use super::forge::{Forge, Sent};
 
-/// The limit of the settings for entries in flight to one peer, in bytes.
+/// The configured limit on in-flight entry bytes per peer.
 pub const INFLIGHT_BYTES_MAX: usize = 64 << 10;
-/// How many effects one event may cause.
+/// Maximum number of effects per event.
 const EFFECTS_MAX: usize = 200;
-/// How many messages the network holds. Further ones are lost.
+/// Maximum number of messages in flight. Further messages are dropped.
 const NETWORK_MAX: usize = 2_000;
 
 pub struct DriverNode {
     pub driver: SimDriver,
     disk: Disk,
     writing: Option<PersistBatch>,
-    /// Whether the disk never finishes a write.
+    /// Whether disk writes hang forever.
     pub is_stuck: bool,
     /// The applied commands by slot.
     pub applied: BTreeMap<Slot, Bytes>,
@@ -35,7 +35,7 @@ pub struct DriverNode {
 
 pub struct DriverCluster {
     pub nodes: BTreeMap<ReplicaId, DriverNode>,
-    /// The configuration that forms the cluster.
+    /// The founding configuration.
     pub configuration: Configuration,
     pub random: Random,
     pub forge: Forge,
@@ -45,7 +45,7 @@ pub struct DriverCluster {
 }
 
 impl DriverCluster {
-    /// Three replicas of a formed cluster, or three that have not met yet.
+    /// Creates three replicas, either already formed into a cluster or about to bootstrap.
     pub fn new(seed: u64, is_formed: bool) -> DriverCluster {
         let configuration = founding(3);
         let mut random = Random::new(seed);
@@ -76,8 +76,8 @@ impl DriverCluster {
         let start = Start {
             settings,
             execution: 1,
-            sqlite: d3b::Release::FIRST,
-            release_mark: d3b_driver::ReleaseMark::FIRST,
+            sqlite: d3b::SqliteVersion::FIRST,
+            upgrade_marker: d3b_driver::UpgradeMarker::FIRST,
             joins: false,
             repair: Repair::default(),
             replicas,
@@ -91,12 +91,12 @@ impl DriverCluster {
             start_lifetime: Ticks(10_000),
             stall: None,
         };
-        let driver = Driver::new(start, disk.log.clone(), self.now()).expect("an empty log can be read");
+        let driver = Driver::new(start, disk.log.clone(), self.now()).expect("failed to read empty log");
         let applied = BTreeMap::new();
         DriverNode { driver, disk, writing: None, is_stuck: false, applied, applied_upto: Slot::ZERO }
     }
 
-    /// Replaces a replica by one on a disk that the configuration does not name.
+    /// Restarts a replica on a disk that is not in the configuration.
     pub fn make_evicted(&mut self, id: ReplicaId) {
         let node = self.node(id, DiskId([0xee; 16]), true);
         self.nodes.insert(id, node);
@@ -104,7 +104,7 @@ impl DriverCluster {
         assert!(matches!(self.phase(id), Phase::Evicted { .. }));
     }
 
-    /// Removes a replica and the messages to it. The others notice that its connections broke.
+    /// Removes a replica and the messages addressed to it, and resets its peers' connections.
     pub fn remove(&mut self, gone: ReplicaId) {
         self.nodes.remove(&gone);
         self.network.retain(|sent| sent.to != gone);
@@ -125,7 +125,7 @@ impl DriverCluster {
         Now { ticks: Ticks(self.ticks), clock_ms: CLOCK_MS + self.ticks }
     }
 
-    /// Gives a replica an event, and carries out what it asks for.
+    /// Passes an event to a replica and executes the resulting effects.
     pub fn event(&mut self, id: ReplicaId, event: Event<Written>) {
         self.handle(id, event);
         self.settle(id);
@@ -138,10 +138,10 @@ impl DriverCluster {
     }
 
     fn node_mut(&mut self, id: ReplicaId) -> &mut DriverNode {
-        self.nodes.get_mut(&id).expect("a replica of this cluster")
+        self.nodes.get_mut(&id).expect("unknown replica ID")
     }
 
-    /// Delivers a message over a connection that `from` has authenticated.
+    /// Delivers a message over a connection authenticated as `from`.
     pub fn hear(&mut self, from: ReplicaId, to: ReplicaId, message: PeerMessage) {
         self.event(to, Event::Peer { from, message });
     }
@@ -156,18 +156,18 @@ impl DriverCluster {
                 return;
             }
             count += effects.len();
-            assert!(count < EFFECTS_MAX, "replica {id} asks for {count} effects, among them {effects:?}");
+            assert!(count < EFFECTS_MAX, "replica {id} returned {count} effects, including {effects:?}");
             for effect in effects {
-                self.carry_out(id, effect);
+                self.execute(id, effect);
             }
         }
     }
 
-    fn carry_out(&mut self, id: ReplicaId, effect: Effect<Written>) {
+    fn execute(&mut self, id: ReplicaId, effect: Effect<Written>) {
         let node = self.node_mut(id);
         match effect {
             Effect::Persist(batch) => {
-                assert!(node.writing.is_none(), "one batch at a time");
+                assert!(node.writing.is_none(), "two batches in flight");
                 node.writing = Some(batch);
             }
             Effect::PersistConfiguration(configuration) => {
@@ -184,9 +184,9 @@ impl DriverCluster {
             Effect::Apply { range, .. } => {
                 let first = *range.start();
                 let last = *range.end();
-                let records = node.disk.log.read(first, last, usize::MAX).expect("a log in memory");
-                assert_eq!(records.len() as u64, last.0 + 1 - first.0, "what is applied is on the disk");
-                assert_eq!(first, node.applied_upto.next(), "slots are applied in order");
+                let records = node.disk.log.read(first, last, usize::MAX).expect("failed to read log");
+                assert_eq!(records.len() as u64, last.0 + 1 - first.0, "applied slots must be on disk");
+                assert_eq!(first, node.applied_upto.next(), "slots must be applied in order");
                 for record in records {
                     if let Payload::Command(command) = record.entry.payload {
                         node.applied.insert(record.slot, command);
@@ -203,8 +203,8 @@ impl DriverCluster {
                 self.handle(id, Event::Applied(report));
             }
             Effect::FetchBlob { .. }
-            | Effect::CutLog(_)
-            | Effect::StartOver(_)
+            | Effect::CompactLog(_)
+            | Effect::RestartWith(_)
             | Effect::WriteDone { .. }
             | Effect::ReadDone { .. }
             | Effect::Connect(_)
@@ -212,7 +212,7 @@ impl DriverCluster {
             | Effect::FetchSnapshot { .. }
             | Effect::InstallSnapshot { .. }
             | Effect::PersistQuarantine(_)
-            | Effect::PersistReleaseMark(_)
+            | Effect::PersistUpgradeMarker(_)
             | Effect::ReadChains { .. }
             | Effect::StopServing { .. }
             | Effect::RepairDatabase { .. }
@@ -226,7 +226,7 @@ impl DriverCluster {
 
     fn send(&mut self, from: ReplicaId, to: ReplicaId, message: PeerMessage) {
         let sent = Sent { from, to, message };
-        // A connection never duplicates messages, and a duplicate Forward would be a duplicate command.
+        // Connections never duplicate messages, and a duplicate Forward would execute a command twice.
         if !matches!(sent.message, PeerMessage::Forward { .. } | PeerMessage::ForwardReply { .. }) {
             self.forge.record(sent.clone());
         }
@@ -235,24 +235,24 @@ impl DriverCluster {
         }
     }
 
-    /// Loses all messages in flight, and the forge forgets them.
+    /// Drops all in-flight messages and clears the forge's recorded ones.
     pub fn forget_network(&mut self) {
         self.network = Vec::new();
         self.forge.forget();
     }
 
-    /// Delivers a message in flight, mostly the oldest.
+    /// Delivers an in-flight message, usually the oldest.
     pub fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
         }
         let span = if self.random.percent(80) { 1 } else { self.network.len().min(10) };
-        let index = usize::try_from(self.random.below(span as u64)).expect("an index");
+        let index = usize::try_from(self.random.below(span as u64)).expect("index fits in usize");
         let Sent { from, to, message } = self.network.remove(index);
         self.hear(from, to, message);
     }
 
-    /// Makes the current batch durable, unless the disk is stuck.
+    /// Persists the in-flight batch, unless the disk is stuck.
     pub fn sync(&mut self, id: ReplicaId) {
         let node = self.node_mut(id);
         if node.is_stuck {
@@ -264,7 +264,7 @@ impl DriverCluster {
         }
     }
 
-    /// Sends a client's write to a replica.
+    /// Sends a client write to a replica.
     pub fn write(&mut self, at: ReplicaId, command: Bytes) {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
@@ -279,8 +279,8 @@ impl DriverCluster {
         }
     }
 
-    /// Lets time pass without faults.
-    pub fn calm(&mut self, ticks: u64) {
+    /// Advances time without faults.
+    pub fn run_without_faults(&mut self, ticks: u64) {
         let end = self.ticks + ticks;
         while self.ticks < end {
             for _ in 0..500 {
@@ -296,7 +296,7 @@ impl DriverCluster {
         }
     }
 
-    /// Does one random thing that happens in an undisturbed cluster.
+    /// Performs one random step of normal operation.
     pub fn live(&mut self) {
         let ids = self.ids();
         let id = *self.random.pick(&ids);
@@ -316,15 +316,15 @@ impl DriverCluster {
         self.forge.near = (status.ballot.round, status.last.0);
     }
 
-    /// Demands that a majority applies a new command within a bounded time.
+    /// Asserts that a majority applies a new command in bounded time.
     #[track_caller]
-    pub fn demand_progress(&mut self, what: &str) {
+    pub fn check_progress(&mut self, what: &str) {
         for attempt in 0..20 {
             let command = Bytes::from(format!("progress {attempt}"));
             for id in self.ids() {
                 self.write(id, command.clone());
             }
-            self.calm(2_000);
+            self.run_without_faults(2_000);
             let has = |node: &&DriverNode| node.applied.values().any(|applied| *applied == command);
             if self.nodes.values().filter(has).count() >= 2 {
                 return;
@@ -334,14 +334,14 @@ impl DriverCluster {
         panic!("{what}: no progress after 40 seconds: {states:#?}");
     }
 
-    /// Demands that no two replicas have applied different commands in a slot.
+    /// Asserts that all replicas applied the same command in each slot.
     #[track_caller]
-    pub fn demand_agreement(&self, what: &str) {
+    pub fn check_agreement(&self, what: &str) {
         let mut all: BTreeMap<Slot, &Bytes> = BTreeMap::new();
         for (id, node) in &self.nodes {
             for (slot, command) in &node.applied {
                 let other = all.entry(*slot).or_insert(command);
-                assert_eq!(*other, command, "{what}: replica {id} has applied another command in slot {slot}");
+                assert_eq!(*other, command, "{what}: replica {id} applied a different command in slot {slot}");
             }
         }
     }

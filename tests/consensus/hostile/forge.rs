@@ -1,5 +1,5 @@
-//! Makes messages that no correct replica sends: with numbers at the end of their range, records out of order, or wrong
-//! addresses. It also replays real messages, and changes some of their bytes.
+//! Forges messages that no correct replica would send, with extreme numbers, out-of-order records or wrong addresses.
+//! Also replays and mutates real messages.
 
 use bytes::Bytes;
 use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, Ticket};
@@ -11,7 +11,7 @@ use d3b_paxos::types::{Ballot, Configuration, Entry, Epoch, LogTime, Member, Pay
 use d3b_tests::consensus::CLOCK_MS;
 use d3b_tests::rng::Random;
 
-/// How many real messages are kept for replays and changes.
+/// Maximum number of real messages kept for replay and mutation.
 const RECORDED_MAX: usize = 512;
 
 /// A real message with its sender and receiver.
@@ -25,9 +25,9 @@ pub struct Sent {
 pub struct Forge {
     random: Random,
     recorded: Vec<Sent>,
-    /// The configuration of the cluster, for plausible addresses.
+    /// The cluster's configuration, used to generate plausible addresses.
     configuration: Configuration,
-    /// A round and a slot near the current ones, for plausible lies.
+    /// A round and slot close to the current ones, used to generate plausible lies.
     pub near: (u64, u64),
 }
 
@@ -36,7 +36,7 @@ impl Forge {
         Forge { random: Random::new(seed), recorded: Vec::new(), configuration, near: (1, 1) }
     }
 
-    /// Keeps a real message.
+    /// Records a real message.
     pub fn record(&mut self, sent: Sent) {
         if self.recorded.len() < RECORDED_MAX {
             self.recorded.push(sent);
@@ -46,21 +46,21 @@ impl Forge {
         }
     }
 
-    /// Whether this replica has sent a message that satisfies a condition.
+    /// Whether the replica has sent a message that matches `kind`.
     pub fn has_sent(&self, id: ReplicaId, kind: impl Fn(&PeerMessage) -> bool) -> bool {
         self.recorded.iter().any(|sent| sent.from == id && kind(&sent.message))
     }
 
-    /// Drops all real messages.
+    /// Clears the recorded messages.
     pub fn forget(&mut self) {
         self.recorded = Vec::new();
     }
 
     fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.random.below(length as u64)).expect("an index")
+        usize::try_from(self.random.below(length as u64)).expect("index fits in usize")
     }
 
-    /// A real message, unchanged.
+    /// Returns a recorded message, unchanged.
     pub fn replay(&mut self) -> Option<Sent> {
         if self.recorded.is_empty() {
             return None;
@@ -69,9 +69,9 @@ impl Forge {
         Some(self.recorded[index].clone())
     }
 
-    /// A real message with a few bytes changed, if it can still be decoded.
+    /// Returns a recorded message with a few bytes changed, if it still decodes.
     pub fn mutated(&mut self) -> Option<PeerMessage> {
-        let mut bytes = postcard::to_allocvec(&self.replay()?.message).expect("plain data can be written");
+        let mut bytes = postcard::to_allocvec(&self.replay()?.message).expect("failed to serialize");
         for _ in 0..self.random.between(1, 4) {
             let index = self.index(bytes.len());
             bytes[index] = match self.random.below(4) {
@@ -83,16 +83,16 @@ impl Forge {
         postcard::from_bytes(&bytes).ok()
     }
 
-    /// A message that no replica can send: with a wrong cluster, sender or receiver, or a number out of range. It must
-    /// not change anything.
+    /// Returns an invalid message, with a wrong cluster, sender or receiver, or an out-of-range number. It must have no
+    /// effect.
     pub fn nonsense(&mut self, from: ReplicaId, to: ReplicaId) -> PeerMessage {
         let mut envelope = self.envelope(from, to);
         match self.random.below(6) {
             0 => envelope.cluster = ClusterId([0xbb; 16]),
-            // It claims that the receiver's own configuration supersedes it.
+            // Claims that the receiver is superseded by its own configuration.
             1 => envelope.message = Message::Superseded { configuration: Box::new(self.configuration.clone()) },
-            2 => envelope.from = ReplicaId(self.random.between(10, 20).try_into().expect("small")),
-            3 => envelope.to = ReplicaId(self.random.between(10, 20).try_into().expect("small")),
+            2 => envelope.from = ReplicaId(self.random.between(10, 20).try_into().expect("value out of range")),
+            3 => envelope.to = ReplicaId(self.random.between(10, 20).try_into().expect("value out of range")),
             4 => envelope.from = to,
             _ => {
                 let ballot = Ballot { round: self.beyond(), replica: from };
@@ -118,7 +118,7 @@ impl Forge {
         *self.random.pick(&[Ballot::ROUND_MAX + 1, 1 << 62, u64::MAX - 1, u64::MAX])
     }
 
-    /// An arbitrary message.
+    /// Returns an arbitrary message.
     pub fn lie(&mut self, from: ReplicaId, to: ReplicaId) -> PeerMessage {
         match self.random.below(24) {
             0..12 => PeerMessage::Paxos(self.envelope(from, to)),
@@ -127,7 +127,7 @@ impl Forge {
             14 => PeerMessage::ForwardReply { ticket: Ticket(self.number()), result: self.forward_result() },
             15 => PeerMessage::BlobOffer { digest: self.digest(), size: self.number() },
             16 => PeerMessage::BlobHeld { digest: self.digest() },
-            17 => PeerMessage::BlobRefused { digest: self.digest(), reason: "x".repeat(self.index(1_000)) },
+            17 => PeerMessage::BlobFetchFailed { digest: self.digest(), reason: "x".repeat(self.index(1_000)) },
             18 => {
                 let count = self.index(600);
                 let fingerprints = (0..count).map(|_| (self.database(), self.slot(), [7; 16])).collect();
@@ -142,17 +142,17 @@ impl Forge {
                 slot: self.random.percent(50).then(|| self.slot()),
             },
             22 => PeerMessage::TurnEnd { turn: self.turn(), committed: self.random.percent(50) },
-            _ => PeerMessage::BlobUnderWay { digest: self.digest() },
+            _ => PeerMessage::BlobFetching { digest: self.digest() },
         }
     }
 
     fn turn(&mut self) -> Turn {
-        let db = DatabaseName::new(format!("db{}", self.index(3))).expect("a name that is well formed");
-        let key = IdempotencyKey::new(self.number().to_string()).expect("a key that is well formed");
+        let db = DatabaseName::new(format!("db{}", self.index(3))).expect("invalid database name");
+        let key = IdempotencyKey::new(self.number().to_string()).expect("invalid idempotency key");
         Turn { db, key, client: Client::Address([10, 0, 0, self.index(200).to_le_bytes()[0]].into()) }
     }
 
-    /// A lie about starts. A replica is believed about its own start, so such a message names another disk.
+    /// Forges a start message. Replicas are trusted about their own starts, so it names a different disk.
     fn start(&mut self, from: ReplicaId) -> PeerMessage {
         let disk = self.configuration.members.get(&from).map_or(DiskId([0xdd; 16]), |member| member.disk);
         let start = StartId(self.number());
@@ -162,8 +162,8 @@ impl Forge {
                 (0..self.index(2_000)).for_each(|id| starts.begin(StartId(id as u64)));
                 StartMessage::Started { disk: DiskId([0xdd; 16]), starts, epoch: Epoch(self.number()) }
             }
-            1 => StartMessage::Noted { disk, start, held: self.slot() },
-            _ => StartMessage::Forgotten { start },
+            1 => StartMessage::Recorded { disk, start, held: self.slot() },
+            _ => StartMessage::RolledBack { start },
         })
     }
 
@@ -182,7 +182,7 @@ impl Forge {
             envelope.cluster = ClusterId([self.random.word().to_le_bytes()[0]; 16]);
         }
         if self.random.percent(10) {
-            // An old epoch, or one that is too far ahead. Epochs in between are plausible, and members are believed.
+            // An old epoch, or one too far ahead. Those in between are plausible, and members are trusted about them.
             envelope.epoch = Epoch(self.number().saturating_add(Epoch::LEAP_MAX + 1));
         }
         if self.random.percent(5) {
@@ -241,9 +241,9 @@ impl Forge {
         }
     }
 
-    // Parts.
+    // Field generators.
 
-    /// A number at an end of its range, beside one, or in between.
+    /// Returns a boundary, near-boundary or ordinary value.
     fn number(&mut self) -> u64 {
         match self.random.below(12) {
             0 => 0,
@@ -305,7 +305,7 @@ impl Forge {
         Entry { stamp, payload }
     }
 
-    /// Mostly in order, sometimes with gaps or duplicates, or reversed.
+    /// Usually in order; sometimes with gaps or duplicates, or reversed.
     fn records(&mut self, start: Slot) -> Vec<Record> {
         let count = self.count();
         let mut records = Vec::new();
@@ -328,12 +328,12 @@ impl Forge {
     }
 
     fn database(&mut self) -> DatabaseId {
-        let name = DatabaseName::new(format!("db{}", self.random.below(1_000))).expect("a name");
+        let name = DatabaseName::new(format!("db{}", self.random.below(1_000))).expect("expected a name");
         DatabaseId::derive(&name, "")
     }
 
-    /// A hello with the sender's own disk, because replicas believe the sender about that. Its configuration is
-    /// invalid: it has no members, lacks the sender, or has too many members.
+    /// Forges a hello with the sender's real disk ID, which peers trust, and an invalid configuration: empty, without
+    /// the sender, or too large.
     fn hello(&mut self, from: ReplicaId) -> Hello {
         let disk = self.configuration.members.get(&from).map_or(DiskId([0xdd; 16]), |member| member.disk);
         let ids = match self.random.below(4) {

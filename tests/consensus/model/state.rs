@@ -1,28 +1,28 @@
-//! The state of the model: a [`CoreCluster`] and a network, in one value that can be cloned and hashed. Each action is
-//! one thing that can happen.
+//! The model's state, a cloneable and hashable [`CoreCluster`] plus network, and the actions that change it.
 //!
-//! These simplifications keep the number of states small, and hide nothing that safety could depend on:
+//! These reductions keep the state space small without hiding anything that safety depends on:
 //!
 //! * **The network is a set** of all messages ever sent. A message may arrive at any time, in any order, any number of
-//!   times, or never. Messages that can no longer change anything are dropped, unless the scene has [`Scene::late`]
-//!   messages. A read-index request arrives once, because each one starts a heartbeat round.
-//! * **There is no time.** All timeouts are zero and all clocks stand still. So an election timeout may pass at any
-//!   moment, no replica refuses a pre-vote because of a recent leader, and no leader steps down for lack of answers.
-//! * **A pre-vote is one action** with its answers, because it changes nothing at the voters. [`Scene::pre_votes`]
-//!   sends messages instead.
-//! * **Each scene leaves out** what it is not about: slow disks, heartbeats, requests for missed entries
-//!   ([`Scene::quiet`]), refusals. This is the same as losing these messages. Other scenes have them.
-//! * Where disks go back in time, every replica hears of every start. A replica cannot notice what only others know.
+//!   times, or never. Messages that can no longer have an effect are dropped, unless [`Scene::late`] is set. A read
+//!   index request is delivered only once, because each one starts a heartbeat round.
+//! * **There is no time.** All timeouts are zero and all clocks are frozen, so an election timeout can fire at any
+//!   moment, no replica rejects a pre-vote because of a recent leader, and no leader steps down for lack of
+//!   acknowledgements.
+//! * **A pre-vote round is a single action**, because it does not change the voters' state. [`Scene::pre_votes`] uses
+//!   real messages instead.
+//! * **Each scene omits** whatever it is not testing: slow disks, heartbeats, catch-up requests ([`Scene::quiet`]) or
+//!   Nacks. That is equivalent to losing those messages, and other scenes cover them.
+//! * When disks are rolled back, every replica learns of every start, because a replica cannot detect what only others
+//!   know.
 //!
-//! Every action checks the rules. [`ModelState::violation`] keeps the first one that was broken, so the path of the checker
-//! ends there.
+//! Every action checks the invariants. [`ModelState::violation`] records the first violation, which ends that path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
-use d3b_paxos::starts::{Heard, OwnStarts, StartId, Starts, is_known};
+use d3b_paxos::starts::{OwnStarts, StartCheck, StartId, Starts, is_known};
 use d3b_paxos::types::{Ballot, Configuration, Entry, Now, ProposalId, ReadId, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Role};
 use d3b_tests::consensus::{self, CoreCluster, Hashed, MemoryLog, hash_of};
@@ -33,14 +33,14 @@ use super::scene::Scene;
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct ModelState {
     pub cluster: CoreCluster,
-    /// Messages by their hashes: a set with a fixed order.
+    /// Messages keyed by hash, giving a set with deterministic order.
     network: BTreeMap<u64, Hashed<Envelope>>,
     past: Past,
-    /// The first rule that was broken.
+    /// The first violated invariant.
     pub violation: Option<String>,
 }
 
-/// What the purposes and the limits of the scene need to know about the past.
+/// History needed for the scene's bounds and coverage properties.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Past {
     campaigns: u8,
@@ -52,11 +52,11 @@ struct Past {
     heartbeats: u8,
     transfers: u8,
     changes: u8,
-    configurations_told: u8,
-    answered: usize,
+    configurations_learned: u8,
+    reads_done: usize,
     /// The replicas that have crashed.
     restarted: BTreeSet<ReplicaId>,
-    /// What each disk remembers of starts, in scenes where disks go back in time.
+    /// Each disk's record of replica starts, in scenes with disk rollbacks.
     starts: BTreeMap<ReplicaId, Starts>,
 }
 
@@ -65,31 +65,30 @@ pub enum Action {
     Deliver(Hashed<Envelope>),
     /// A batch becomes durable.
     Persist(ReplicaId),
-    /// An election timeout passes, and the replica asks for pre-votes.
+    /// An election timeout fires and the replica requests pre-votes.
     Timeout(ReplicaId),
-    /// An election timeout passes, and the replica gets its pre-votes: from this member, and from the next ones as
-    /// needed.
+    /// An election timeout fires and the replica collects pre-votes, starting with the given member.
     Campaign(ReplicaId, ReplicaId),
     /// The leader's next heartbeat is due.
     Heartbeat(ReplicaId),
     Propose(ReplicaId),
     Read(ReplicaId),
-    /// The first replica is asked to hand over to the second one.
+    /// The first replica is asked to transfer leadership to the second.
     Transfer(ReplicaId, ReplicaId),
-    /// The next change of the configuration is proposed.
+    /// The next membership change is proposed.
     Change(ReplicaId),
-    /// A replica restarts with a newer configuration that it was told.
-    RestartWithTold(ReplicaId, Configuration),
-    /// A replica crashes and restarts. Its state machine has applied every slot up to this one.
+    /// A replica restarts with a newer configuration that it learned out of band.
+    RestartWithLearned(ReplicaId, Configuration),
+    /// A replica crashes and restarts with its state machine at the given slot.
     Crash(ReplicaId, Slot),
-    /// A replica restarts on a fresh disk.
+    /// A replica restarts with an empty disk.
     Wipe(ReplicaId),
-    /// A replica restarts on a copy of its disk from before its first start.
-    GoBack(ReplicaId),
+    /// A replica restarts with a copy of its disk from before its first start.
+    RollBack(ReplicaId),
 }
 
 impl Action {
-    /// The only replica that the action changes.
+    /// The only replica that the action modifies.
     fn replica(&self) -> ReplicaId {
         match self {
             Action::Deliver(envelope) => envelope.to,
@@ -101,15 +100,15 @@ impl Action {
             | Action::Read(id)
             | Action::Transfer(id, _)
             | Action::Change(id)
-            | Action::RestartWithTold(id, _)
+            | Action::RestartWithLearned(id, _)
             | Action::Crash(id, _)
             | Action::Wipe(id)
-            | Action::GoBack(id) => *id,
+            | Action::RollBack(id) => *id,
         }
     }
 }
 
-/// Removes what is only for people.
+/// Clears fields that are purely informational.
 fn normalize(envelope: &mut Envelope) {
     if let Message::Accepted { applied, .. } = &mut envelope.message {
         *applied = Slot::ZERO;
@@ -124,27 +123,27 @@ fn founding(scene: &Scene) -> Configuration {
     configuration
 }
 
-/// The time at every moment.
+/// The frozen clock.
 const NOW: Now = Now { ticks: Ticks(0), clock_ms: 0 };
 
 impl ModelState {
-    /// The state after the first start of every replica.
+    /// The state after every replica's first start.
     pub fn new(scene: &Scene) -> ModelState {
         let cluster = CoreCluster::new(&founding(scene));
         let mut state = ModelState { cluster, network: BTreeMap::new(), past: Past::default(), violation: None };
         for id in state.cluster.ids() {
             state.cluster.node_mut(id).clock_ms = NOW.clock_ms;
-            state.start(scene, id, Slot::ZERO).expect("a first start breaks no rule");
-            assert!(scene.old_disks == 0 || state.core(id).status().votes, "every replica hears of the start");
+            state.start(scene, id, Slot::ZERO).expect("first start violated an invariant");
+            assert!(scene.old_disks == 0 || state.core(id).status().votes, "every replica should learn of the start");
         }
         state
     }
 
     fn core(&self, id: ReplicaId) -> &Replica<MemoryLog> {
-        self.cluster.node(id).core.as_ref().expect("a replica restarts at once")
+        self.cluster.node(id).core.as_ref().expect("replicas restart immediately")
     }
 
-    /// Lists what can happen next.
+    /// Lists the enabled actions.
     pub fn actions(&self, scene: &Scene, actions: &mut Vec<Action>) {
         if self.violation.is_some() {
             return;
@@ -179,11 +178,11 @@ impl ModelState {
             if leads && usize::from(past.changes) < scene.changes.len() {
                 actions.push(Action::Change(id));
             }
-            if past.configurations_told < scene.configurations_told {
+            if past.configurations_learned < scene.configurations_learned {
                 let newer = self.cluster.oracle.configurations().filter(|newer| newer.epoch > configuration.epoch);
                 let adopted =
                     |newer: &&Configuration| self.others(id).any(|other| self.core(other).configuration() == *newer);
-                actions.extend(newer.filter(adopted).cloned().map(|newer| Action::RestartWithTold(id, newer)));
+                actions.extend(newer.filter(adopted).cloned().map(|newer| Action::RestartWithLearned(id, newer)));
             }
             if past.reads < scene.reads && core.leader().is_some() {
                 actions.push(Action::Read(id));
@@ -198,7 +197,7 @@ impl ModelState {
                 actions.push(Action::Wipe(id));
             }
             if past.old_disks < scene.old_disks {
-                actions.push(Action::GoBack(id));
+                actions.push(Action::RollBack(id));
             }
         }
     }
@@ -207,7 +206,7 @@ impl ModelState {
         self.cluster.nodes().map(|(other, _)| other).filter(move |other| *other != id)
     }
 
-    /// The state after an action. `None` if the action changes nothing.
+    /// The state after an action, or `None` if it has no effect.
     pub fn after(&self, scene: &Scene, action: Action) -> Option<ModelState> {
         let mut state = self.clone();
         let id = action.replica();
@@ -218,20 +217,20 @@ impl ModelState {
             Err(violation) => state.violation = Some(violation),
         }
         if scene.reads == 0 {
-            // States that differ only in this are the same.
+            // States that differ only in this field are equivalent.
             state.cluster.visible = Slot::ZERO;
         }
         (state != *self).then_some(state)
     }
 
-    /// Returns false if the action is refused, or exceeds a limit of the scene.
+    /// Returns false if the action is rejected or exceeds one of the scene's bounds.
     fn act(&mut self, scene: &Scene, id: ReplicaId, action: Action) -> Checked<bool> {
         match action {
             Action::Deliver(envelope) => {
                 if matches!(envelope.message, Message::ReadIndex { .. }) {
                     self.network.remove(&hash_of(&*envelope));
                 }
-                // A pre-vote or a transfer may start a campaign. Above the limit of the scene, that message is lost.
+                // A pre-vote or transfer message may start a campaign. Beyond the scene's bound, treat it as lost.
                 self.deliver((*envelope).clone())?;
                 if self.past.campaigns > scene.campaigns {
                     return Ok(false);
@@ -246,7 +245,7 @@ impl ModelState {
             }
             Action::Propose(_) => {
                 self.past.proposals += 1;
-                // The entry still differs from those of other slots and ballots, by the seed of its stamp.
+                // The seed in its stamp still makes the entry distinct from those of other slots and ballots.
                 self.cluster.propose(id, ProposalId(0), Bytes::from_static(b"value"), 0)?;
             }
             Action::Read(_) => {
@@ -266,8 +265,8 @@ impl ModelState {
                     return Ok(false);
                 }
             }
-            Action::RestartWithTold(_, configuration) => {
-                self.past.configurations_told += 1;
+            Action::RestartWithLearned(_, configuration) => {
+                self.past.configurations_learned += 1;
                 self.cluster.node_mut(id).log_mut().form(configuration);
                 self.restart(scene, id, self.cluster.node(id).applied)?;
             }
@@ -280,7 +279,7 @@ impl ModelState {
                 self.cluster.wipe(id);
                 self.restart(scene, id, Slot::ZERO)?;
             }
-            Action::GoBack(_) => {
+            Action::RollBack(_) => {
                 self.past.old_disks += 1;
                 self.past.starts.remove(&id);
                 self.cluster.erase(id, Some(founding(scene)));
@@ -291,7 +290,7 @@ impl ModelState {
         Ok(true)
     }
 
-    /// Delivers a message, and counts the campaign that it starts.
+    /// Delivers a message and counts any campaign that it starts.
     fn deliver(&mut self, envelope: Envelope) -> Checked {
         let to = envelope.to;
         let before = self.cluster.node(to).ballot_as(Role::Candidate);
@@ -301,7 +300,7 @@ impl ModelState {
         Ok(())
     }
 
-    /// Starts a campaign with a bare quorum of pre-votes, from `first` on. Returns false if one of them is refused.
+    /// Starts a campaign with a minimal quorum of pre-votes, starting with `first`. Returns false if one is rejected.
     fn campaign(&mut self, scene: &Scene, id: ReplicaId, first: ReplicaId) -> Checked<bool> {
         let before = self.past.campaigns;
         self.cluster.tick(id)?;
@@ -310,26 +309,26 @@ impl ModelState {
         let others = || self.others(id).filter(|other| configuration.votes(*other));
         let voters: Vec<ReplicaId> = others().chain(others()).skip_while(|other| *other != first).collect();
         for voter in &voters[..configuration.majority() - 1] {
-            // A pre-vote changes only the timeouts of the voter, which do not exist here.
+            // A pre-vote only affects the voter's timeouts, which the model does not have.
             let mut granter = self.core(*voter).clone();
-            if let Some(question) = asked.iter().find(|envelope| envelope.to == *voter) {
-                granter.step(NOW, Input::Message(question.clone())).expect("this disk never fails");
+            if let Some(request) = asked.iter().find(|envelope| envelope.to == *voter) {
+                granter.step(NOW, Input::Message(request.clone())).expect("in-memory storage cannot fail");
             }
-            let answers = granter.ready().expect("this disk never fails").send_now;
-            if let Some(answer) = answers.into_iter().find(|envelope| envelope.to == id) {
-                self.deliver(answer)?;
+            let responses = granter.ready().expect("in-memory storage cannot fail").send_now;
+            if let Some(response) = responses.into_iter().find(|envelope| envelope.to == id) {
+                self.deliver(response)?;
                 self.settle(scene, id)?;
             }
         }
         Ok(self.past.campaigns > before)
     }
 
-    /// Carries out what the core asks for, until it asks for nothing more.
+    /// Executes the core's effects until there are none left.
     fn settle(&mut self, scene: &Scene, id: ReplicaId) -> Checked {
         loop {
             let output = self.cluster.ready(id)?;
             self.send(scene, output.messages);
-            self.past.answered += output.reads.len();
+            self.past.reads_done += output.reads.len();
             while self.cluster.apply_next(id)?.is_some() {}
             if scene.fast_disks && output.writes {
                 self.persist(scene, id)?;
@@ -369,29 +368,30 @@ impl ModelState {
         self.cluster.start(settings, applied)?;
         if scene.old_disks > 0 {
             let own = self.past.starts.get(&id).map(|starts| starts.own.clone()).unwrap_or_default();
-            let votes = self.tell_start(scene, id, own);
+            let votes = self.announce_start(scene, id, own);
             self.cluster.step(id, Input::Vote(votes))?;
         }
-        // A single voter leads at once.
+        // A single voter becomes leader immediately.
         self.settle(scene, id)
     }
 
-    /// Starts a replica on a disk that remembers the starts `own`, and tells all others. Returns whether it may vote.
-    fn tell_start(&mut self, scene: &Scene, id: ReplicaId, mut own: OwnStarts) -> bool {
+    /// Starts a replica whose disk has recorded the starts in `own`, and notifies all peers. Returns whether it may
+    /// vote.
+    fn announce_start(&mut self, scene: &Scene, id: ReplicaId, mut own: OwnStarts) -> bool {
         let disk_id = self.cluster.node(id).disk;
         let others = self.others(id).collect::<Vec<_>>();
-        // A start id is used once.
+        // Start IDs must be unique.
         own.begin(StartId(u64::from(self.past.crashes) << 8 | u64::from(self.past.old_disks)));
         let mut hear = |other: &ReplicaId| {
             let heard = self.past.starts.entry(*other).or_default().hear(id, disk_id, &own);
-            matches!(heard, Heard::New | Heard::Known)
+            matches!(heard, StartCheck::New | StartCheck::Known)
         };
         let noted_by = others.into_iter().filter(|other| hear(other)).collect();
         self.past.starts.entry(id).or_default().own = own;
         is_known(&founding(scene), id, &noted_by)
     }
 
-    /// Drops messages to a replica that can no longer change anything.
+    /// Drops messages to a replica that can no longer have an effect.
     fn forget_idle(&mut self, scene: &Scene, changed: ReplicaId, before: &ModelState) {
         let idle: Vec<u64> = self
             .network
@@ -405,47 +405,47 @@ impl ModelState {
         }
     }
 
-    /// Whether a message changes nothing at its receiver, and neither do the answers to it.
+    /// Whether neither a message nor the responses it triggers have any effect.
     fn is_idle(&self, scene: &Scene, envelope: &Envelope, depth: u8) -> bool {
         let before = self.core(envelope.to);
         let mut core = before.clone();
-        core.step(NOW, Input::Message(envelope.clone())).expect("this disk never fails");
-        let mut ready = core.ready().expect("this disk never fails");
+        core.step(NOW, Input::Message(envelope.clone())).expect("in-memory storage cannot fail");
+        let mut ready = core.ready().expect("in-memory storage cannot fail");
         ready.send_now.iter_mut().for_each(normalize);
-        let unanswered = |answer: &Envelope| {
-            !scene.carries(answer)
-                || self.network.contains_key(&hash_of(answer))
-                || depth > 0 && self.is_idle(scene, answer, depth - 1)
+        let has_no_effect = |response: &Envelope| {
+            !scene.carries(response)
+                || self.network.contains_key(&hash_of(response))
+                || depth > 0 && self.is_idle(scene, response, depth - 1)
         };
-        core == *before && ready.persist.is_none() && ready.apply.is_none() && ready.send_now.iter().all(unanswered)
+        core == *before && ready.persist.is_none() && ready.apply.is_none() && ready.send_now.iter().all(has_no_effect)
     }
 
-    // The purposes of scenes.
+    // Coverage properties.
 
-    /// Whether a replica leads in the configuration after all changes, and its barrier is chosen.
+    /// Whether the final configuration has a leader whose barrier is chosen.
     pub fn leads_on(&self, changes: usize) -> bool {
         self.cluster.nodes().any(|(id, _)| {
             self.core(id).configuration().epoch.0 == changes as u64 && self.core(id).status().barrier_chosen
         })
     }
 
-    pub fn reads_answered(&self) -> usize {
-        self.past.answered
+    pub fn reads_completed(&self) -> usize {
+        self.past.reads_done
     }
 
-    /// Whether a replica that crashed leads again, and its barrier is chosen.
-    pub fn went_on(&self) -> bool {
+    /// Whether a replica that crashed has become leader again and had its barrier chosen.
+    pub fn recovered(&self) -> bool {
         self.past.restarted.iter().any(|id| self.core(*id).status().barrier_chosen)
     }
 
-    /// How many ballots have a durable record.
+    /// Number of ballots with a durable record.
     pub fn ballots_accepted(&self) -> usize {
         let ballots: BTreeSet<Ballot> =
             self.cluster.oracle.accepted_from(Slot::ZERO).map(|(_, ballot, _)| ballot).collect();
         ballots.len()
     }
 
-    /// Whether a condition holds for the values of one ballot and the next in some slot.
+    /// Whether `holds` is true for the values of two successive ballots in some slot.
     pub fn has_successive_values(&self, holds: impl Fn(&Entry, &Entry) -> bool) -> bool {
         let accepted = || self.cluster.oracle.accepted_from(Slot::ZERO);
         accepted()

@@ -1,4 +1,4 @@
-//! Runs a [`CoreCluster`] by a seed, on a network that loses, duplicates and reorders messages.
+//! Drives a [`CoreCluster`] from a seed, over a network that drops, duplicates and reorders messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +7,17 @@ use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Change, Configuration, ProposalId, ReadId};
 use d3b_paxos::{CoreSettings, Input, Replica, Reply};
 use d3b_tests::consensus::{self, CLOCK_MS, CoreCluster, CoreNode, MemoryLog, founding};
-use d3b_tests::oracle::{Checked, demand};
+use d3b_tests::oracle::{Checked, ensure};
 use d3b_tests::rng::Random;
 
-/// What the schedule remembers of a replica.
+/// The schedule's per-replica state.
 #[derive(Default)]
 struct ScheduleNotes {
-    /// When the current batch began, in ticks.
+    /// When the in-flight batch started, in ticks.
     writing_since: u64,
-    /// The last slot that the state machine has applied durably.
+    /// The last slot durably applied by the state machine.
     applied_durable: Slot,
-    /// How many reads the current process has had confirmed.
+    /// Number of reads confirmed for the current process.
     confirmed: usize,
 }
 
@@ -25,30 +25,30 @@ pub struct RandomSchedule {
     pub random: Random,
     pub cluster: CoreCluster,
     notes: BTreeMap<ReplicaId, ScheduleNotes>,
-    /// The processes that handle no message and no timeout.
+    /// Processes that are not handling messages or timeouts.
     pub paused: BTreeSet<ReplicaId>,
     pub network: Vec<Envelope>,
-    /// The links that lose every message.
+    /// Links that drop every message.
     pub blocked: BTreeSet<(ReplicaId, ReplicaId)>,
-    /// How long a sync takes in [`RandomSchedule::pass`].
+    /// Sync latency in [`RandomSchedule::pass`].
     pub sync_ticks: u64,
-    /// The replica whose disk never finishes a sync in [`RandomSchedule::pass`].
+    /// The replica whose syncs never complete in [`RandomSchedule::pass`].
     pub hung: Option<ReplicaId>,
-    /// How many percent of the messages are lost, and duplicated.
+    /// Percentages of messages dropped and duplicated.
     loss: u64,
     doubling: u64,
-    /// The replicas that need a snapshot, each with the peer whose log begins too late for it.
+    /// Replicas that need a snapshot, each with the peer whose log starts too late.
     behind: BTreeMap<ReplicaId, ReplicaId>,
-    /// The replicas that were told a newer configuration.
+    /// Replicas that have learned of a newer configuration.
     superseded: BTreeMap<ReplicaId, Configuration>,
     next_id: u64,
     /// The reply to each proposal.
     proposed: BTreeMap<ProposalId, Reply>,
-    /// Whether configurations change and logs are cut.
+    /// Whether membership changes and log compaction are enabled.
     pub changes: bool,
 }
 
-/// Small limits, so that the tests reach them.
+/// Settings with small limits, so that the tests hit them.
 pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> CoreSettings {
     CoreSettings {
         inflight_bytes_max: 2_000,
@@ -104,10 +104,10 @@ impl RandomSchedule {
         self.pump(id)
     }
 
-    /// Ends the process. Its current batch becomes durable or is lost.
+    /// Crashes the process. Its in-flight batch may or may not become durable.
     pub fn crash(&mut self, id: ReplicaId) -> Checked {
         let written = self.random.percent(50);
-        // After a power cut the state machine may lack a few slots.
+        // A power failure may lose the last few applied slots.
         let kept = Slot(self.cluster.node(id).applied.0.saturating_sub(self.random.below(3)));
         let notes = self.notes(id);
         notes.applied_durable = notes.applied_durable.max(kept);
@@ -115,7 +115,7 @@ impl RandomSchedule {
         self.cluster.crash(id).filter(|_| written).map_or(Ok(()), |batch| self.cluster.write(id, batch))
     }
 
-    /// Ends the process, and takes the state machine back to its beginning.
+    /// Crashes the process and resets its state machine.
     pub fn forget_applied(&mut self, id: ReplicaId) -> Checked {
         self.crash(id)?;
         self.cluster.node_mut(id).applied = Slot::ZERO;
@@ -123,7 +123,7 @@ impl RandomSchedule {
         Ok(())
     }
 
-    /// Ends the process, and replaces its disk by an empty one.
+    /// Crashes the process and replaces its disk with an empty one.
     pub fn wipe(&mut self, id: ReplicaId) -> Checked {
         self.forget_applied(id)?;
         self.cluster.wipe(id);
@@ -133,12 +133,12 @@ impl RandomSchedule {
     pub fn tick(&mut self, id: ReplicaId) -> Checked {
         self.cluster.tick(id)?;
         let next = self.cluster.node(id).core.as_ref().and_then(Replica::next_deadline);
-        demand(next.is_none_or(|next| next.0 > self.cluster.ticks), || {
-            format!("a tick of {id} leaves a deadline that is due")
+        ensure(next.is_none_or(|next| next.0 > self.cluster.ticks), || {
+            format!("a tick of {id} left an expired deadline")
         })
     }
 
-    /// Carries out what the replica asks for.
+    /// Executes the replica's effects.
     pub fn pump(&mut self, id: ReplicaId) -> Checked {
         let output = self.cluster.ready(id)?;
         self.send(output.messages);
@@ -157,9 +157,9 @@ impl RandomSchedule {
             Reply::Proposed { id: proposal, .. }
             | Reply::NotLeader { id: proposal, .. }
             | Reply::Overloaded { id: proposal }
-            | Reply::Refused { id: proposal, .. } => {
+            | Reply::Rejected { id: proposal, .. } => {
                 let before = self.proposed.insert(proposal, reply);
-                assert_eq!(before, None, "a proposal gets one reply");
+                assert_eq!(before, None, "a proposal got two replies");
             }
             Reply::ReadFailed { .. } | Reply::TransferEnded { .. } => {}
             Reply::Behind { peer, .. } => drop(self.behind.insert(id, peer)),
@@ -169,12 +169,12 @@ impl RandomSchedule {
 
     // Disks.
 
-    /// Makes the current batch durable.
+    /// Persists the in-flight batch.
     pub fn persisted(&mut self, id: ReplicaId) -> Checked {
         self.cluster.persist(id).map(|messages| self.send(messages))
     }
 
-    // Configurations, snapshots, and cut logs.
+    // Membership, snapshots and log compaction.
 
     pub fn reconfigure(&mut self, id: ReplicaId, change: Change) -> Checked {
         self.next_id += 1;
@@ -182,8 +182,8 @@ impl RandomSchedule {
         self.cluster.step(id, Input::Reconfigure { id: proposal, change })
     }
 
-    /// A random change that fits the newest configuration. A replica that lost its disk is removed first: without
-    /// another one there might be no quorum left.
+    /// Picks a random change that is valid for the latest configuration. A replica that lost its disk is removed first,
+    /// because removing another one could lose the quorum.
     pub fn some_change(&mut self) -> Change {
         let configuration = self.cluster.oracle.last_configuration().clone();
         let ids: Vec<ReplicaId> = configuration.members.keys().copied().collect();
@@ -203,18 +203,18 @@ impl RandomSchedule {
         }
     }
 
-    /// Starts each new replica that a member knows as added, with that member's configuration.
+    /// Starts each new replica that some member has seen added, using that member's configuration.
     pub fn start_joiners(&mut self) -> Checked {
         for id in self.cluster.ids() {
             if self.cluster.node(id).log().configuration().is_some() {
                 continue;
             }
-            let told = self
+            let learned = self
                 .cluster
                 .nodes()
                 .filter_map(|(_, node)| node.log().configuration())
                 .find(|configuration| configuration.members.contains_key(&id));
-            if let Some(configuration) = told {
+            if let Some(configuration) = learned {
                 self.cluster.node_mut(id).log_mut().form(configuration);
                 self.start(id)?;
             }
@@ -222,16 +222,16 @@ impl RandomSchedule {
         Ok(())
     }
 
-    /// Restarts each replica that was told a newer configuration with that configuration.
+    /// Restarts each replica that has learned of a newer configuration, using that configuration.
     pub fn adopt_superseding(&mut self) -> Checked {
-        for (id, told) in std::mem::take(&mut self.superseded) {
+        for (id, learned) in std::mem::take(&mut self.superseded) {
             let is_older =
-                |log: &MemoryLog| log.configuration().is_some_and(|configuration| configuration.epoch < told.epoch);
+                |log: &MemoryLog| log.configuration().is_some_and(|configuration| configuration.epoch < learned.epoch);
             if self.cluster.node(id).runs() && is_older(self.cluster.node(id).log()) {
                 self.crash(id)?;
-                // The crash may have written a newer configuration.
+                // The crash may have persisted an even newer configuration.
                 if is_older(self.cluster.node(id).log()) {
-                    self.cluster.node_mut(id).log_mut().form(told);
+                    self.cluster.node_mut(id).log_mut().form(learned);
                 }
                 self.start(id)?;
             }
@@ -246,7 +246,7 @@ impl RandomSchedule {
         }
     }
 
-    /// Cuts the log somewhere below the durable end of the state machine.
+    /// Truncates the log at a random slot below the state machine's durable slot.
     pub fn cut(&mut self, id: ReplicaId) -> Checked {
         let back = self.random.below(5);
         let base = Slot(self.notes(id).applied_durable.0.saturating_sub(back));
@@ -254,7 +254,7 @@ impl RandomSchedule {
         if node.runs() && base > node.log().base() { self.cluster.cut(id, base) } else { Ok(()) }
     }
 
-    /// Restarts each replica that needs a snapshot with one from the peer that told it.
+    /// Restarts each replica that needs a snapshot with one from the peer that reported it as behind.
     pub fn install_snapshots(&mut self) -> Checked {
         for (id, peer) in std::mem::take(&mut self.behind) {
             self.checkpoint(peer);
@@ -272,7 +272,7 @@ impl RandomSchedule {
         Ok(())
     }
 
-    /// Applies at most `count` of the slots that were handed out.
+    /// Applies up to `count` of the released slots.
     pub fn apply(&mut self, id: ReplicaId, count: u64) -> Checked {
         for _ in 0..count {
             if self.cluster.apply_next(id)?.is_none() {
@@ -296,7 +296,7 @@ impl RandomSchedule {
         }
     }
 
-    /// Delivers the message at this index of the network.
+    /// Delivers the in-flight message at `index`.
     pub fn deliver(&mut self, index: usize) -> Checked {
         let envelope = self.network.remove(index);
         let to = envelope.to;
@@ -324,9 +324,9 @@ impl RandomSchedule {
         self.cluster.step(id, Input::Read(ReadId(self.next_id)))
     }
 
-    // Time without faults.
+    // Fault-free operation.
 
-    /// Ends all faults: the network is reliable, and every replica runs.
+    /// Stops all faults, making the network reliable and restarting all replicas.
     pub fn heal(&mut self) -> Checked {
         self.loss = 0;
         self.doubling = 0;
@@ -340,7 +340,7 @@ impl RandomSchedule {
         Ok(())
     }
 
-    /// Lets ten ticks pass. Every message is delivered, and every disk writes.
+    /// Advances ten ticks, delivering all messages and completing disk writes.
     pub fn pass(&mut self) -> Checked {
         self.cluster.ticks += 10;
         self.start_joiners()?;
@@ -370,7 +370,7 @@ impl RandomSchedule {
         Ok(())
     }
 
-    /// Lets time pass until the condition holds.
+    /// Advances time until `done` holds.
     pub fn pass_until(&mut self, what: &str, mut done: impl FnMut(&mut RandomSchedule) -> bool) -> Checked {
         for _ in 0..2_000.max(4 * self.sync_ticks) {
             if done(self) {
@@ -392,8 +392,9 @@ impl RandomSchedule {
         })
     }
 
-    /// After [`RandomSchedule::heal`]: a command is chosen, every voter applies everything, and every voter serves a read.
-    pub fn demand_progress(&mut self) -> Checked {
+    /// Checks, after [`RandomSchedule::heal`], that a command is chosen and that every voter applies everything and
+    /// serves a read.
+    pub fn check_progress(&mut self) -> Checked {
         self.choose_more(1)?;
         self.pass_until("every voter applies everything", |world| {
             let last = world.cluster.oracle.chosen().last_key_value().map(|(slot, _)| *slot);
@@ -427,7 +428,7 @@ impl RandomSchedule {
         self.cluster.nodes().filter(|(id, _)| self.votes(*id)).map(|(_, node)| node)
     }
 
-    /// Sets the wall clock of a replica to a random error.
+    /// Gives a replica's wall clock a random offset.
     pub fn jump_clock(&mut self, id: ReplicaId) {
         let offset = self.random.below(10_000);
         self.cluster.node_mut(id).clock_ms = CLOCK_MS + offset;

@@ -1,28 +1,28 @@
-//! Makes the faults strike, and ends them.
+//! Fault injection.
 
 use std::collections::BTreeSet;
 
 use d3b::{ReplicaId, Slot};
 use d3b_driver::Event;
 use d3b_engine::EXECUTION;
-use d3b_paxos::starts::{Heard, StartId};
+use d3b_paxos::starts::{StartCheck, StartId};
 
 use super::disk::Disk;
 use super::machine::Machine;
 use super::oracle::Violation;
 use super::scenario::Fault;
 use super::workload::Register;
-use super::world::{Happening, World, disk_id};
+use super::world::{SimEvent, World, disk_id};
 
 impl<M: Machine> World<M> {
-    /// Makes a random fault strike, and schedules the next.
+    /// Injects a random fault and schedules the next one.
     pub(super) fn next_fault(&mut self) -> Result<(), Violation> {
-        if !self.is_rough {
+        if !self.faults_enabled {
             return Ok(());
         }
         let interval = self.scenario.fault_interval_us;
         let delay = self.random.around(interval);
-        self.after(delay, Happening::Fault);
+        self.after(delay, SimEvent::Fault);
         let ids = self.ids();
         let victim = *self.random.pick(&ids);
         let register = Register::Row(self.random.below(self.scenario.registers));
@@ -32,30 +32,31 @@ impl<M: Machine> World<M> {
         }
         let faults = self.scenario.faults.clone();
         let fault = *self.random.pick(&faults);
-        if self.strike(fault, victim, &ids)? {
+        if self.inject(fault, victim, &ids)? {
             *self.faults.entry(fault).or_default() += 1;
             self.note(1_000, |_| format!("*** {} ({victim})", fault.name()));
         }
         Ok(())
     }
 
-    /// Whether one more replica may be lost for good.
+    /// Whether the cluster can tolerate permanently losing `victim`.
     pub(super) fn may_lose(&self, victim: ReplicaId) -> bool {
         let mut lost = self.lost();
         let members = &self.oracle.core.last_configuration().members;
         self.is_formed() && members.contains_key(&victim) && lost.insert(victim) && self.tolerates(&lost)
     }
 
-    /// Whether a founder is left that has not lost its disk. If all had lost theirs, they would found another cluster.
+    /// Whether another founding member still has its disk. If all founders were wiped, they would bootstrap a new
+    /// cluster.
     fn may_forget(&self, victim: ReplicaId) -> bool {
         let mut founders = self.nodes.values().filter(|node| !node.joins && node.id != victim);
         founders.any(|node| !node.wiped && node.disk.log.get().configuration().is_some())
     }
 
-    /// Whether every other member would recognise the copy of a replica's disk as an old one. Then the replica finds
-    /// out, whichever majority it asks. A replica that was the only voter asks no peer: it finds out only if the others
-    /// reach it in time, which the faults of the network may prevent (see d3b-recovery(7)).
-    fn is_found_out(&self, victim: ReplicaId) -> bool {
+    /// Whether every other member would recognize the saved copy of the replica's disk as stale, so that any majority
+    /// would detect it. A replica that was the only voter contacts no peers and finds out only if they reach it in
+    /// time, which network faults may prevent (see d3b-recovery(7)).
+    fn would_detect_stale_disk(&self, victim: ReplicaId) -> bool {
         let Some((copy, _)) = &self.nodes[&victim].copy else { return false };
         if copy.log.get().configuration().is_none_or(|configuration| configuration.voters().eq([victim])) {
             return false;
@@ -64,41 +65,41 @@ impl<M: Machine> World<M> {
         let mut own = copy.starts.own.clone();
         own.begin(next);
         let recognises =
-            |id: &ReplicaId| self.nodes[id].disk.starts.clone().hear(victim, copy.id, &own) == Heard::Forgotten;
+            |id: &ReplicaId| self.nodes[id].disk.starts.clone().hear(victim, copy.id, &own) == StartCheck::RolledBack;
         let members = self.oracle.core.last_configuration().members.keys();
         members.filter(|id| **id != victim).all(recognises)
     }
 
-    /// Whether every voter that is not lost knows that the cluster is formed. Before that, the others still need every
+    /// Whether every surviving voter has persisted the cluster's configuration. Until then, bootstrap needs every
     /// founder.
     pub(super) fn is_formed(&self) -> bool {
         let mut voters = self.oracle.core.last_configuration().voters().map(|id| &self.nodes[&id]);
         voters.all(|node| node.disk.log.get().configuration().is_some() || node.is_lost())
     }
 
-    /// A replica that believes that it leads.
+    /// Returns a replica that considers itself the leader.
     fn leader(&self) -> Option<ReplicaId> {
-        self.nodes.values().find(|node| node.is_awake() && leads(node)).map(|node| node.id)
+        self.nodes.values().find(|node| node.is_awake() && is_leader(node)).map(|node| node.id)
     }
 
-    /// Kills the leader at the moment when an entry of its ballot is chosen.
-    pub(super) fn spring_ambush(&mut self, leader: ReplicaId) -> Result<(), Violation> {
-        self.note(1_001, |_| format!("*** {leader} falls into an ambush"));
+    /// Kills the leader at the instant an entry with its ballot is chosen.
+    pub(super) fn kill_leader_on_choice(&mut self, leader: ReplicaId) -> Result<(), Violation> {
+        self.note(1_001, |_| format!("*** {leader} is killed as its entry is chosen"));
         let power_cut = self.random.percent(50);
         self.crash(leader, power_cut)?;
         let duration = self.random.between(10_000, 3_000_000);
-        self.after(duration, Happening::Start { at: leader });
+        self.after(duration, SimEvent::Start { at: leader });
         Ok(())
     }
 
-    /// The replica looks at its disk, and tells its driver.
-    pub(super) fn tell_room(&mut self, id: ReplicaId) -> Result<(), Violation> {
-        let disk = self.node(id).disk_room();
+    /// Reports the disk's free space to the driver.
+    pub(super) fn report_free_space(&mut self, id: ReplicaId) -> Result<(), Violation> {
+        let disk = self.node(id).disk_status();
         self.event(id, Event::Disk(disk))
     }
 
-    /// Makes a fault strike. Returns false if it cannot strike this replica now.
-    fn strike(&mut self, fault: Fault, victim: ReplicaId, ids: &[ReplicaId]) -> Result<bool, Violation> {
+    /// Injects a fault. Returns false if it is not currently applicable to this replica.
+    fn inject(&mut self, fault: Fault, victim: ReplicaId, ids: &[ReplicaId]) -> Result<bool, Violation> {
         let duration = self.random.between(10_000, 3_000_000);
         let other = *self.random.pick(ids);
         match fault {
@@ -107,34 +108,34 @@ impl<M: Machine> World<M> {
                     return Ok(false);
                 }
                 self.crash(victim, fault == Fault::PowerCut)?;
-                self.after(duration, Happening::Start { at: victim });
+                self.after(duration, SimEvent::Start { at: victim });
             }
             Fault::Pause => {
                 let Some(process) = &mut self.node(victim).process else { return Ok(false) };
                 process.paused = true;
-                self.after(duration, Happening::Resume { at: victim });
+                self.after(duration, SimEvent::Resume { at: victim });
             }
             Fault::Partition => {
                 let side: BTreeSet<ReplicaId> = ids.iter().copied().filter(|_| self.random.percent(50)).collect();
                 self.network.cut(&side, ids);
-                self.after(duration, Happening::Heal);
+                self.after(duration, SimEvent::Heal);
             }
             Fault::LoneLeader => {
                 let Some(leader) = self.leader() else { return Ok(false) };
                 let mut side: BTreeSet<ReplicaId> = ids.iter().copied().filter(|_| self.random.percent(20)).collect();
                 side.insert(leader);
                 self.network.cut(&side, ids);
-                self.after(duration, Happening::Heal);
+                self.after(duration, SimEvent::Heal);
             }
             Fault::Ambush => self.ambush = true,
             Fault::OneWay => {
                 self.network.kill((victim, other));
-                self.after(duration, Happening::Heal);
+                self.after(duration, SimEvent::Heal);
             }
             Fault::Flap => {
                 let period = self.random.between(10_000, 400_000);
                 self.network.flap((victim, other), period);
-                self.after(duration, Happening::Heal);
+                self.after(duration, SimEvent::Heal);
             }
             Fault::Loss => self.network.lose_until(self.time + duration),
             Fault::ClockJump => {
@@ -145,26 +146,26 @@ impl<M: Machine> World<M> {
             Fault::ClockDrift => self.node(victim).pace = self.random.between(900, 1_100),
             Fault::Transfer => {
                 let Some(leader) = self.leader() else { return Ok(false) };
-                self.event(leader, Event::HandOver)?;
+                self.event(leader, Event::TransferLeadership)?;
             }
             Fault::SlowDisk => {
                 self.node(victim).slowness = *self.random.pick(&[10, 100, 1_000]);
-                self.after(10 * duration, Happening::Mend { at: victim });
+                self.after(10 * duration, SimEvent::RestoreDisk { at: victim });
             }
             Fault::FailedSync => self.node(victim).fails_next_sync = true,
-            Fault::LittleRoom => {
-                let room = *self.random.pick(&[0, 600, 2_000, 10_000]);
-                self.node(victim).room = room;
-                self.tell_room(victim)?;
-                self.after(duration, Happening::Mend { at: victim });
+            Fault::LowDiskSpace => {
+                let free_space = *self.random.pick(&[0, 600, 2_000, 10_000]);
+                self.node(victim).free_space = free_space;
+                self.report_free_space(victim)?;
+                self.after(duration, SimEvent::RestoreDisk { at: victim });
             }
             Fault::FullDisk => {
                 let log_waits = self.random.percent(50);
                 let node = self.node(victim);
                 node.full = true;
                 node.log_waits = log_waits;
-                self.tell_room(victim)?;
-                self.after(duration, Happening::Mend { at: victim });
+                self.report_free_space(victim)?;
+                self.after(duration, SimEvent::RestoreDisk { at: victim });
             }
             Fault::Wipe => {
                 if !self.may_lose(victim) || !self.may_forget(victim) {
@@ -179,10 +180,10 @@ impl<M: Machine> World<M> {
                 node.install = None;
                 node.wiped = true;
                 self.oracle.core.wiped(victim);
-                self.after(duration, Happening::Start { at: victim });
+                self.after(duration, SimEvent::Start { at: victim });
             }
             Fault::OldDisk => {
-                if !self.may_lose(victim) || !self.is_found_out(victim) {
+                if !self.may_lose(victim) || !self.would_detect_stale_disk(victim) {
                     return Ok(false);
                 }
                 self.crash(victim, true)?;
@@ -195,7 +196,7 @@ impl<M: Machine> World<M> {
                 node.install = None;
                 node.outdated = true;
                 self.oracle.core.wiped(victim);
-                self.after(duration, Happening::Start { at: victim });
+                self.after(duration, SimEvent::Start { at: victim });
             }
             Fault::FlippedRecord => {
                 if !self.may_lose(victim) {
@@ -204,15 +205,15 @@ impl<M: Machine> World<M> {
                 let last = self.node(victim).disk.log.get().last();
                 let slot = Slot(self.random.between(1, last.0.max(1)));
                 let node = self.node(victim);
-                if !node.disk.log.get_mut().damage(slot) {
+                if !node.disk.log.get_mut().mark_corrupt(slot) {
                     return Ok(false);
                 }
                 node.corrupt = true;
             }
             Fault::FlippedBlob => self.flips_blobs = true,
             Fault::Reset => {
-                self.after(0, Happening::Reset { at: victim, peer: other });
-                self.after(1_000, Happening::Reset { at: other, peer: victim });
+                self.after(0, SimEvent::Reset { at: victim, peer: other });
+                self.after(1_000, SimEvent::Reset { at: other, peer: victim });
             }
             Fault::Upgrade => {
                 if self.node(victim).process.is_none() {
@@ -220,19 +221,19 @@ impl<M: Machine> World<M> {
                 }
                 self.crash(victim, false)?;
                 self.node(victim).execution = EXECUTION + 1;
-                self.after(duration, Happening::Start { at: victim });
+                self.after(duration, SimEvent::Start { at: victim });
             }
             Fault::Release => return self.update_some(victim),
-            Fault::Rot => return self.rot(victim),
-            Fault::ForcedRebuild => return self.rebuild_anyway(victim),
+            Fault::SilentCorruption => return self.corrupt_data(victim),
+            Fault::ForcedRebuild => return self.force_rebuild(victim),
             Fault::Poison => return self.poison(victim, other),
         }
         Ok(true)
     }
 }
 
-/// Whether a replica believes that it leads.
-fn leads<M: Machine>(node: &super::node::Node<M>) -> bool {
+/// Whether a replica considers itself the leader.
+fn is_leader<M: Machine>(node: &super::node::Node<M>) -> bool {
     let status = node.process.as_ref().map(|process| process.driver.status());
     status.is_some_and(|status| status.phase == d3b_driver::Phase::Leader)
 }

@@ -1,11 +1,11 @@
-//! One simulated replica: its disk and machine, which outlive a process, and the process.
+//! A simulated replica: its persistent state and its current process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use d3b::{Digest, DiskId, Release, ReplicaId, Slot};
-use d3b_driver::{Deaths, DiskRoom, Driver, Event, Process, ReleaseMark, Retention, SerialCounter, Waits};
+use d3b::{Digest, DiskId, ReplicaId, Slot, SqliteVersion};
+use d3b_driver::{Blocked, CrashHistory, DiskReport, Driver, Event, Process, Retention, SerialCounter, UpgradeMarker};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Configuration, Now, Ticks};
 
@@ -13,10 +13,10 @@ use super::disk::{Disk, LogFile, Written};
 use super::machine::Machine;
 use super::snapshots::{Offered, Snapshot, SnapshotJob, Staged};
 
-/// The shipped driver on a simulated disk.
+/// The production driver on a simulated disk.
 pub type SimDriver = Driver<LogFile, Written>;
 
-/// The true time at which every run begins, in milliseconds since 1970.
+/// True time at the start of every run, in milliseconds since the Unix epoch.
 pub const EPOCH_MS: u64 = 1_750_000_000_000;
 
 pub struct Node<M: Machine> {
@@ -25,121 +25,120 @@ pub struct Node<M: Machine> {
     pub disk: Disk,
     /// The state machine's files, while no process has them open.
     pub image: M::Image,
-    /// An earlier copy of `disk` and `image`, for the fault that puts an old disk back.
+    /// A saved copy of `disk` and `image`, for the stale disk fault.
     pub copy: Option<(Disk, M::Image)>,
-    /// The process, while one runs.
+    /// The running process, if any.
     pub process: Option<SimProcess<M>>,
-    /// Whether the replica joins a cluster that exists already.
+    /// Whether the replica joins an existing cluster.
     pub joins: bool,
-    /// The replicas to greet while it forms or joins a cluster, with their addresses.
-    pub greets: BTreeMap<ReplicaId, String>,
-    /// The snapshot that the replica offers to others.
+    /// The peers to contact during bootstrap or join, with their addresses.
+    pub seed_peers: BTreeMap<ReplicaId, String>,
+    /// The snapshot this replica offers to peers.
     pub offered: Option<Offered<M::Copy>>,
-    /// What it has fetched of another replica's snapshot.
+    /// A partially or fully fetched snapshot from a peer.
     pub staged: Option<Staged<M::Copy>>,
-    /// The snapshot that its next process installs.
+    /// The snapshot to install on the next start.
     pub install: Option<Rc<Snapshot<M::Copy>>>,
-    /// The execution version of its next process.
+    /// Execution version of the next process.
     pub execution: u32,
-    /// The release of SQLite of its next process.
-    pub release: Release,
-    pub release_mark: ReleaseMark,
-    /// How many processes it has had. Identifies the process that runs.
+    /// SQLite version of the next process.
+    pub release: SqliteVersion,
+    pub upgrade_marker: UpgradeMarker,
+    /// Number of starts so far, which identifies the current process.
     pub starts: u64,
-    /// How often its machine has booted.
+    /// Number of host boots.
     pub boots: u64,
-    /// The disk's memory of processes that died while they applied entries.
-    pub deaths: Deaths,
-    /// The entries that the last process was applying when it died.
+    /// The persisted record of crashes while applying entries.
+    pub deaths: CrashHistory,
+    /// The entries the last process was applying when it crashed.
     pub mark: Option<RangeInclusive<Slot>>,
-    /// The last entry that the last process had applied when it died.
+    /// The last entry the previous process applied before it crashed.
     pub answered: Slot,
-    /// Its wall clock minus the true time.
+    /// Wall-clock time minus true time.
     pub clock_offset_ms: i64,
-    /// The speed of its clock: how many milliseconds it shows for a true second. A process takes it over at its start.
+    /// Clock speed, in clock milliseconds per true second. Takes effect at the next start.
     pub pace: u64,
-    /// How many times longer than usual its disk takes.
+    /// Disk latency multiplier.
     pub slowness: u64,
     /// Whether the next sync fails.
     pub fails_next_sync: bool,
-    /// Whether its disk is full: nothing is applied.
+    /// Whether the disk is full, which stops entries from being applied.
     pub full: bool,
-    /// Whether not even the log has room.
+    /// Whether the disk is too full even for log writes.
     pub log_waits: bool,
-    /// How many bytes writes may still take on its disk.
-    pub room: u64,
-    /// Whether its disk was replaced by an empty one. It has forgotten its promises and must never vote again.
+    /// Free space available for writes, in bytes.
+    pub free_space: u64,
+    /// Whether the disk was replaced with an empty one. The replica has lost its promises and must never vote again.
     pub wiped: bool,
-    /// Whether its disk was replaced by an old copy. It must never vote again either.
+    /// Whether the disk was replaced with a stale copy. The replica must never vote again.
     pub outdated: bool,
-    /// Whether a record of its log is damaged. The replica must stop when it reads that record.
+    /// Whether a log record is corrupt. The replica must stop when it reads that record.
     pub corrupt: bool,
-    /// Whether its databases are corrupted: they hold something that no entry has written.
-    pub rotten: bool,
-    /// Why it is quarantined, as its disk says.
+    /// Whether the databases contain data that no entry wrote.
+    pub diverged: bool,
+    /// The persisted quarantine reason.
     pub quarantined: Option<String>,
-    /// Whether it was quarantined and not rebuilt since. Unlike `quarantined`, this does not depend on its disk.
-    pub condemned: bool,
-    /// Whether an operator wants it rebuilt although its data is right.
+    /// Whether the replica was quarantined and has not been rebuilt since. Unlike `quarantined`, this is the
+    /// simulator's own record.
+    pub awaits_rebuild: bool,
+    /// Whether an operator has forced a rebuild although the data is correct.
     pub forced: bool,
-    /// Whether it stays down until the end of the run.
+    /// Whether the replica stays down for the rest of the run.
     pub stopped: bool,
 }
 
-/// The room on a disk that limits no write.
-pub const AMPLE_ROOM: u64 = 1 << 50;
+/// Effectively unlimited free space.
+pub const UNLIMITED_SPACE: u64 = 1 << 50;
 
 pub struct SimProcess<M: Machine> {
-    /// The shipped driver, which contains the shipped consensus core.
+    /// The production driver, including the Paxos core.
     pub driver: SimDriver,
     pub machine: M,
-    /// How commands identify this process.
+    /// This process's identity in commands.
     pub identity: Process,
-    /// When it started.
+    /// Start time, in simulated microseconds.
     pub started_at: u64,
-    /// The speed of its monotonic clock. See [`Node::pace`].
+    /// Monotonic clock speed. See [`Node::pace`].
     pub pace: u64,
-    /// The batch that the log is writing.
+    /// The in-flight log batch.
     pub writing: Option<PersistBatch>,
-    /// The newest configuration that this process knows to be in effect.
+    /// The latest configuration this process has seen take effect.
     pub adopted: Option<Configuration>,
-    /// The snapshot that is being taken.
+    /// The snapshot in progress.
     pub taking: Option<SnapshotJob<M::Taking>>,
     /// Whether the process is fetching a snapshot.
     pub fetches_snapshot: bool,
-    /// Files that applied entries name and that are missing here. The process tries to fetch them again and again.
+    /// Missing files referenced by applied entries. The process keeps retrying to fetch them.
     pub wanted: BTreeSet<Digest>,
-    /// The number of missing files that the driver was told last.
-    pub told_wanting: Option<u64>,
-    /// Whether to search the databases for missing files. After a start `wanted` is empty, because the last process has
-    /// taken its list with it.
-    pub look_up: bool,
-    /// Decides which records and files the process keeps for other replicas.
+    /// The number of missing files last reported to the driver.
+    pub reported_missing: Option<u64>,
+    /// Whether to scan the databases for missing files. Needed after a restart, because `wanted` is not persisted.
+    pub needs_scan: bool,
+    /// Decides which records and files to retain for peers.
     pub retention: Retention,
-    /// The reads that wait until their read index is applied.
+    /// Reads waiting for their read index to be applied.
     pub reads: Vec<(d3b::Ticket, Slot)>,
-    /// The end of the range that is being applied.
+    /// The end of the range being applied.
     pub to_apply: Option<Slot>,
-    /// The voided slots of that range.
+    /// The voided slots in that range.
     pub voided: Vec<Slot>,
     pub tick_at: Option<u64>,
-    /// The last ticket that a request got.
+    /// The last ticket issued.
     pub next_ticket: u64,
     pub serials: SerialCounter,
-    /// Whether the driver has taken events on which it has not decided yet.
+    /// Whether the driver has handled events since its last `decide`.
     pub unsettled: bool,
-    /// Blobs that are being fetched, each with its source.
+    /// In-flight blob fetches, with their sources.
     pub fetching: BTreeSet<(ReplicaId, Digest)>,
-    /// Events that came while the process was paused.
+    /// Events queued while the process was paused.
     pub held: Vec<Event<Written>>,
-    /// Whether the process is paused.
     pub paused: bool,
-    /// When its databases are scrubbed next.
+    /// Time of the next scrub.
     pub scrub_at: u64,
 }
 
 impl<M: Machine> Node<M> {
-    /// A replica that was never started.
+    /// Creates a replica that has never been started.
     #[must_use]
     pub fn new(id: ReplicaId, disk: DiskId) -> Node<M> {
         Node {
@@ -149,16 +148,16 @@ impl<M: Machine> Node<M> {
             copy: None,
             process: None,
             joins: false,
-            greets: BTreeMap::new(),
+            seed_peers: BTreeMap::new(),
             offered: None,
             staged: None,
             install: None,
             execution: 1,
-            release: Release::FIRST,
-            release_mark: ReleaseMark::FIRST,
+            release: SqliteVersion::FIRST,
+            upgrade_marker: UpgradeMarker::FIRST,
             starts: 0,
             boots: 1,
-            deaths: Deaths::default(),
+            deaths: CrashHistory::default(),
             mark: None,
             answered: Slot::ZERO,
             clock_offset_ms: 0,
@@ -167,47 +166,46 @@ impl<M: Machine> Node<M> {
             fails_next_sync: false,
             full: false,
             log_waits: false,
-            room: AMPLE_ROOM,
+            free_space: UNLIMITED_SPACE,
             wiped: false,
             outdated: false,
             corrupt: false,
-            rotten: false,
+            diverged: false,
             quarantined: None,
-            condemned: false,
+            awaits_rebuild: false,
             forced: false,
             stopped: false,
         }
     }
 
-    /// What the replica tells of its disk.
+    /// The disk status to report to the driver.
     #[must_use]
-    pub fn disk_room(&self) -> DiskRoom {
-        let writes = if self.full { 0 } else { self.room };
-        let waits = if self.full { Waits::Everything } else { Waits::Nothing };
-        DiskRoom { writes, deletions: writes, database: 0, waits }
+    pub fn disk_status(&self) -> DiskReport {
+        let writes = if self.full { 0 } else { self.free_space };
+        let waits = if self.full { Blocked::Everything } else { Blocked::Nothing };
+        DiskReport { writes, deletions: writes, database: 0, waits }
     }
 
-    /// Whether the replica is lost for good.
+    /// Whether the replica is permanently lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.wiped || self.outdated || self.corrupt
     }
 
-    /// Whether the replica must be rebuilt before it can be relied on.
+    /// Whether the replica must be rebuilt before it can be trusted.
     #[must_use]
-    pub fn is_ill(&self) -> bool {
-        self.rotten || self.condemned || self.forced
+    pub fn needs_rebuild(&self) -> bool {
+        self.diverged || self.awaits_rebuild || self.forced
     }
 
-    /// Whether the replica has fetched some of a snapshot of corrupted data. It is corrupted, too, as soon as that is
-    /// installed.
+    /// Whether the replica has fetched any part of a corrupt snapshot, which will corrupt it once installed.
     #[must_use]
-    pub fn catches_rot(&self) -> bool {
+    pub fn has_corrupt_snapshot(&self) -> bool {
         let staged = self.staged.as_ref().map(|staged| &staged.snapshot);
-        staged.into_iter().chain(&self.install).any(|snapshot| snapshot.rotten)
+        staged.into_iter().chain(&self.install).any(|snapshot| snapshot.diverged)
     }
 
-    /// What its clocks show at a true time of the run.
+    /// The replica's clock readings at the given true time.
     #[must_use]
     pub fn now(&self, time: u64) -> Now {
         let ticks = self.process.as_ref().map_or(0, |process| process.ticks(time));
@@ -215,13 +213,13 @@ impl<M: Machine> Node<M> {
         Now { ticks: Ticks(ticks), clock_ms }
     }
 
-    /// The last slot that its process has applied.
+    /// The last slot applied by the current process.
     #[must_use]
     pub fn applied(&self) -> Slot {
         self.process.as_ref().map_or(Slot::ZERO, |process| process.machine.applied())
     }
 
-    /// Whether it has a process that is not paused.
+    /// Whether the replica is running and not paused.
     #[must_use]
     pub fn is_awake(&self) -> bool {
         self.process.as_ref().is_some_and(|process| !process.paused)
@@ -229,7 +227,7 @@ impl<M: Machine> Node<M> {
 }
 
 impl<M: Machine> SimProcess<M> {
-    /// Notes a configuration that is in effect.
+    /// Records a configuration that has taken effect.
     pub fn learn(&mut self, configuration: &Configuration) {
         if self.adopted.as_ref().is_none_or(|known| known.epoch < configuration.epoch) {
             self.adopted = Some(configuration.clone());
@@ -240,7 +238,7 @@ impl<M: Machine> SimProcess<M> {
         (time - self.started_at) * self.pace / 1_000_000
     }
 
-    /// The true time at which its monotonic clock shows `ticks`.
+    /// The true time at which the monotonic clock reaches `ticks`.
     #[must_use]
     pub fn moment(&self, ticks: Ticks) -> u64 {
         self.started_at + ticks.0.saturating_mul(1_000_000).div_ceil(self.pace)

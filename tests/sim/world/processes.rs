@@ -1,4 +1,4 @@
-//! Starts, pauses and ends the processes of simulated replicas.
+//! Starting, pausing and crashing simulated processes.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,9 @@ use d3b_paxos::types::Ticks;
 
 use super::machine::Machine;
 use super::node::{SimDriver, SimProcess};
-use super::oracle::{Violation, demand};
-use super::stalls::PERSON_US;
-use super::world::{Happening, World};
+use super::oracle::{Violation, ensure};
+use super::poison::OPERATOR_DELAY_US;
+use super::world::{SimEvent, World};
 
 impl<M: Machine> World<M> {
     /// Writes the founding configuration to every disk, as if the cluster had formed before the run.
@@ -22,34 +22,34 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// Starts a process, unless one runs already or the replica must stay down.
+    /// Starts a process, unless one is running or the replica must stay down.
     pub(super) fn start(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let seed = self.random.word();
         let incarnation = self.random.word();
         let message_bytes_max = self.scenario.message_bytes_max;
         let inflight_bytes_max = self.scenario.inflight_bytes_max;
         let time = self.time;
-        let planted = self.planted;
+        let mutant = self.mutant;
         let auto = self.scenario.auto_rebuild;
         let node = self.node(id);
         if node.process.is_some() || node.stopped {
             return Ok(());
         }
         if !self.install(id)? {
-            self.note(1_300 + u64::from(id.0), |_| format!("{id} dies while it installs a snapshot"));
+            self.note(1_300 + u64::from(id.0), |_| format!("{id} crashes while installing a snapshot"));
             let delay = self.random.between(1_000, 500_000);
-            self.after(delay, Happening::Start { at: id });
+            self.after(delay, SimEvent::Start { at: id });
             return Ok(());
         }
         let copies = self.random.percent(20);
         let node = self.node(id);
-        if copies && !node.is_lost() && !node.is_ill() {
+        if copies && !node.is_lost() && !node.needs_rebuild() {
             node.copy = M::copy_of(&node.image).map(|image| (node.disk.copy(), image));
         }
         node.starts += 1;
         let start = node.starts;
         let lane_order = u64::from(id.0) << 32 | start;
-        let mut machine = M::open(&mut node.image, id, node.execution, lane_order, planted).map_err(Violation)?;
+        let mut machine = M::open(&mut node.image, id, node.execution, lane_order, mutant).map_err(Violation)?;
         let stall = node.find_stall(&mut machine);
         let settings = CoreSettings {
             id,
@@ -63,14 +63,14 @@ impl<M: Machine> World<M> {
             clock_ahead_ms_max: 10_000,
         };
         let last = node.disk.log.get().last();
-        let begin = Start {
+        let startup = Start {
             settings,
             execution: node.execution,
             sqlite: node.release,
-            release_mark: node.release_mark,
+            upgrade_marker: node.upgrade_marker,
             joins: node.joins,
             repair: Repair { quarantined: node.quarantined.clone(), auto },
-            replicas: node.greets.clone(),
+            replicas: node.seed_peers.clone(),
             configuration: node.disk.log.get().configuration(),
             commit_durable: node.disk.log.get().held(),
             promised: node.disk.log.get().promised(),
@@ -85,16 +85,16 @@ impl<M: Machine> World<M> {
         let execution = node.execution;
         let corrupt = machine.corrupt();
         let now = d3b_paxos::types::Now { ticks: Ticks(0), ..node.now(time) };
-        let driver = Driver::new(begin, node.disk.log.clone(), now);
+        let driver = Driver::new(startup, node.disk.log.clone(), now);
         self.oracle.runs(id, execution);
         let node = self.node(id);
-        let mut driver: SimDriver = match driver {
+        let driver: SimDriver = match driver {
             Ok(driver) => driver,
             Err(error) => return self.lose(id, &error.message),
         };
         let phase = driver.status().phase;
-        let kept_away = matches!(phase, Phase::Quarantined { .. } | Phase::Evicted { .. });
-        demand!(node.quarantined.is_none() || kept_away, "{id} is quarantined, and starts as a {}", phase.name());
+        let is_excluded = matches!(phase, Phase::Quarantined { .. } | Phase::Evicted { .. });
+        ensure!(node.quarantined.is_none() || is_excluded, "{id} is quarantined but started as a {}", phase.name());
         let retention = driver.retention();
         node.process = Some(SimProcess {
             driver,
@@ -107,8 +107,8 @@ impl<M: Machine> World<M> {
             taking: None,
             fetches_snapshot: false,
             wanted: BTreeSet::new(),
-            told_wanting: None,
-            look_up: true,
+            reported_missing: None,
+            needs_scan: true,
             retention,
             reads: Vec::new(),
             to_apply: None,
@@ -124,18 +124,18 @@ impl<M: Machine> World<M> {
         });
         self.note(2 + u64::from(id.0), |_| format!("{id} starts"));
         if stall.is_some() {
-            self.after(PERSON_US, Happening::Person { at: id, start });
+            self.after(OPERATOR_DELAY_US, SimEvent::OperatorCheck { at: id, start });
         }
-        let jitter = self.random.below(self.scenario.upkeep_us);
-        self.after(jitter, Happening::Upkeep { at: id, start });
+        let jitter = self.random.below(self.scenario.maintenance_us);
+        self.after(jitter, SimEvent::Maintenance { at: id, start });
         if !corrupt.is_empty() {
-            self.answer(id, Event::Corrupt(corrupt))?;
+            self.complete(id, Event::Corrupt(corrupt))?;
         }
         self.settle(id)
     }
 
-    /// Kills a process. The batch that the log was writing is on disk or not. After a power cut, the state machine may
-    /// have lost what it had not synced.
+    /// Kills a process. The in-flight log batch may or may not reach the disk. A power failure may also lose the state
+    /// machine's unsynced data.
     pub(super) fn crash(&mut self, id: ReplicaId, power_cut: bool) -> Result<(), Violation> {
         let written = self.random.percent(50);
         let mut random = self.random.fork();
@@ -152,28 +152,30 @@ impl<M: Machine> World<M> {
                 self.oracle.written(id, &batch)?;
             }
         }
-        self.note(100 + u64::from(id.0), |_| format!("{id} dies{}", if power_cut { " in a power cut" } else { "" }));
+        self.note(100 + u64::from(id.0), |_| {
+            format!("{id} crashes{}", if power_cut { " (power failure)" } else { "" })
+        });
         self.connections_break(id);
         self.abandon_clients(id);
         Ok(())
     }
 
-    /// Most peers that can be reached soon see their connection to the dead process break.
+    /// Most reachable peers soon see their connection to the crashed process reset.
     fn connections_break(&mut self, id: ReplicaId) {
         for peer in self.ids().into_iter().filter(|peer| *peer != id) {
             if self.network.is_up((id, peer), self.time) && self.random.percent(70) {
                 let delay = self.network.delay();
-                self.after(delay, Happening::Reset { at: peer, peer: id });
+                self.after(delay, SimEvent::Reset { at: peer, peer: id });
             }
         }
     }
 
-    /// A replica cannot read its log. It must not vote as if the log were empty, so it stays down.
+    /// Stops a replica permanently because it cannot read its log. It must not vote as if the log were empty.
     pub(super) fn lose(&mut self, id: ReplicaId, why: &str) -> Result<(), Violation> {
         let why = why.to_owned();
-        demand!(self.node(id).corrupt, "{id} cannot read a log that nothing has damaged: {why}");
+        ensure!(self.node(id).corrupt, "{id} failed to read an intact log: {why}");
         self.node(id).stopped = true;
-        self.note(200 + u64::from(id.0), |_| format!("{id} stops for good: {why}"));
+        self.note(200 + u64::from(id.0), |_| format!("{id} stops permanently: {why}"));
         self.crash(id, false)
     }
 
@@ -182,7 +184,7 @@ impl<M: Machine> World<M> {
         let Some(process) = node.process.as_mut().filter(|process| process.paused) else { return Ok(()) };
         process.paused = false;
         let held = std::mem::take(&mut process.held);
-        self.note(300 + u64::from(id.0), |_| format!("{id} continues"));
+        self.note(300 + u64::from(id.0), |_| format!("{id} resumes"));
         for event in held {
             self.event(id, event)?;
         }

@@ -1,31 +1,31 @@
-//! Corrupted replicas: how the cluster notices them, what they may still send, and how they are repaired. The engine gets a copy
-//! of the one database that is wrong. The stand-in has only a catalogue, so the whole replica is rebuilt.
+//! Detection, containment and repair of corrupt replicas. The engine repairs only the affected database; the fake has
+//! only a catalogue, so the whole replica is rebuilt.
 //!
-//! A corrupted replica counts as lost, and a majority of voters with correct data is always left. A snapshot of
-//! corrupted data that was not found yet corrupts the replica that installs it. If that could leave no such majority,
-//! the simulator ends the replica that gives the snapshot.
+//! A corrupt replica counts as lost, and a majority of voters with correct data always remains. A snapshot of
+//! undetected corrupt data corrupts the replica that installs it. If that would endanger the majority, the simulator
+//! crashes the donor instead.
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_driver::{ApplyReport, Event, Phase, RepairFailure};
 use d3b_driver::{ForwardResult, PeerMessage};
 use d3b_paxos::starts::StartMessage;
 
-use super::SimBug;
+use super::SimMutant;
 use super::machine::Machine;
-use super::oracle::{Violation, demand};
-use super::world::{Happening, World};
+use super::oracle::{Violation, ensure};
+use super::world::{SimEvent, World};
 
 /// Whether a quarantined replica may send this message.
-pub(super) fn stays_away(message: &PeerMessage) -> bool {
+pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::SnapshotRequest
-        | PeerMessage::SnapshotRefused { .. }
-        // Blobs are checked by their digests, so its blobs are as good as others.
+        | PeerMessage::SnapshotUnavailable { .. }
+        // Blobs are verified by digest, so a quarantined replica's blobs are safe to use.
         | PeerMessage::BlobHeld { .. }
-        | PeerMessage::BlobUnderWay { .. }
-        | PeerMessage::BlobRefused { .. }
-        // Its memory of other replicas' starts is not affected.
-        | PeerMessage::Start { message: StartMessage::Noted { .. } | StartMessage::Forgotten { .. }, .. }
+        | PeerMessage::BlobFetching { .. }
+        | PeerMessage::BlobFetchFailed { .. }
+        // Its record of other replicas' starts is unaffected.
+        | PeerMessage::Start { message: StartMessage::Recorded { .. } | StartMessage::RolledBack { .. }, .. }
         | PeerMessage::ForwardReply { result: ForwardResult::NotLeader { .. }, .. }
         | PeerMessage::MemberReply { result: Err(_), .. } => true,
         PeerMessage::Paxos(_)
@@ -52,10 +52,10 @@ pub(super) fn stays_away(message: &PeerMessage) -> bool {
 }
 
 impl<M: Machine> World<M> {
-    // What goes wrong.
+    // Injecting corruption.
 
-    /// Corrupts a replica's databases. Returns false if too few correct replicas would be left, or if there is no data.
-    pub(super) fn rot(&mut self, victim: ReplicaId) -> Result<bool, Violation> {
+    /// Corrupts a replica's databases. Returns false if it has no data or too few correct replicas would remain.
+    pub(super) fn corrupt_data(&mut self, victim: ReplicaId) -> Result<bool, Violation> {
         if !self.may_lose(victim) {
             return Ok(false);
         }
@@ -63,13 +63,13 @@ impl<M: Machine> World<M> {
         let mut random = self.random.fork();
         let node = self.node(victim);
         let Some(process) = &mut node.process else { return Ok(false) };
-        node.rotten = process.machine.rot(registers, &mut random).map_err(Violation)?;
-        Ok(node.rotten)
+        node.diverged = process.machine.corrupt_data(registers, &mut random).map_err(Violation)?;
+        Ok(node.diverged)
     }
 
-    /// The operator has a replica rebuilt whose data is right. Returns false if the replica takes no part.
-    pub(super) fn rebuild_anyway(&mut self, victim: ReplicaId) -> Result<bool, Violation> {
-        if !self.may_lose(victim) || !self.takes_part(victim) {
+    /// Forces the rebuild of a healthy replica. Returns false if it is not currently participating.
+    pub(super) fn force_rebuild(&mut self, victim: ReplicaId) -> Result<bool, Violation> {
+        if !self.may_lose(victim) || !self.is_participating(victim) {
             return Ok(false);
         }
         self.node(victim).forced = true;
@@ -77,42 +77,42 @@ impl<M: Machine> World<M> {
         Ok(true)
     }
 
-    /// Whether a replica may be corrupted by another one's snapshot.
-    pub(super) fn may_catch_rot(&self, id: ReplicaId) -> bool {
+    /// Whether the cluster can tolerate this replica installing a corrupt snapshot.
+    pub(super) fn may_install_corrupt_data(&self, id: ReplicaId) -> bool {
         let mut lost = self.lost();
         lost.insert(id);
-        self.is_rough && self.tolerates(&lost)
+        self.faults_enabled && self.tolerates(&lost)
     }
 
-    /// Ends a replica before its snapshot corrupts too many others, and drops that snapshot.
-    pub(super) fn stop_giver(&mut self, from: ReplicaId) -> Result<(), Violation> {
+    /// Crashes a donor and discards its snapshot before it corrupts too many replicas.
+    pub(super) fn crash_donor(&mut self, from: ReplicaId) -> Result<(), Violation> {
         self.crash(from, false)?;
-        let rough = self.is_rough;
+        let faults_enabled = self.faults_enabled;
         let node = self.node(from);
         node.offered = None;
-        node.stopped |= !rough;
-        if rough {
+        node.stopped |= !faults_enabled;
+        if faults_enabled {
             let delay = self.random.between(1_000_000, 3_000_000);
-            self.after(delay, Happening::Start { at: from });
+            self.after(delay, SimEvent::Start { at: from });
         }
         Ok(())
     }
 
-    // What is done about it.
+    // Detection and repair.
 
-    /// Scrubs a replica's databases if that is due.
+    /// Scrubs a replica's databases if a scrub is due.
     pub(super) fn scrub_if_due(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
         let interval = self.scenario.scrub_us;
-        let takes_part = self.takes_part(id);
+        let is_participating = self.is_participating(id);
         let node = self.node(id);
-        let rotten = node.rotten;
-        let Some(process) = node.process.as_mut().filter(|process| takes_part && process.scrub_at <= time) else {
+        let diverged = node.diverged;
+        let Some(process) = node.process.as_mut().filter(|process| is_participating && process.scrub_at <= time) else {
             return Ok(());
         };
         process.scrub_at = time + interval;
         for content in process.machine.scrub() {
-            if !rotten && !self.has_updates() {
+            if !diverged && !self.has_updates() {
                 self.oracle.content(id, &content)?;
             }
             let super::machine::ScrubbedContent { database, slot, chain, digest } = content;
@@ -121,51 +121,50 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    /// A driver quarantines its replica. From now on the simulator checks that the replica sends nothing that it must
-    /// not.
+    /// Handles a driver quarantining its replica. From now on, the simulator checks which messages the replica sends.
     pub(super) fn quarantine(&mut self, id: ReplicaId, reason: String) -> Result<(), Violation> {
-        let is_doubted = self.is_doubted(id);
+        let is_unverified = self.is_unverified(id);
         let node = self.node(id);
-        demand!(node.is_ill() || is_doubted, "{id} holds what was chosen, and is quarantined: {reason}");
-        let rotten = node.rotten;
+        ensure!(node.needs_rebuild() || is_unverified, "{id} was quarantined although its data is correct: {reason}");
+        let diverged = node.diverged;
         let auto = self.scenario.auto_rebuild;
-        let careless = self.planted == Some(SimBug::CarelessQuarantine);
+        let careless = self.mutant == Some(SimMutant::CarelessQuarantine);
         self.note(1_600 + u64::from(id.0), |_| format!("*** {id} is quarantined: {reason}"));
-        if self.is_rough && self.random.below(8) == 0 {
-            // The process dies before the quarantine is on disk, so the next one has to find the corruption again.
+        if self.faults_enabled && self.random.below(8) == 0 {
+            // Crash before the quarantine is persisted, so that the next process must detect the corruption again.
             self.crash(id, false)?;
             let delay = self.random.between(1_000, 500_000);
-            self.after(delay, Happening::Start { at: id });
+            self.after(delay, SimEvent::Start { at: id });
             return Ok(());
         }
         let node = self.node(id);
-        node.condemned = true;
+        node.awaits_rebuild = true;
         node.forced = false;
         node.quarantined = Some(reason).filter(|_| !careless);
-        self.quarantined += u32::from(rotten);
+        self.quarantined += u32::from(diverged);
         if !auto && self.random.percent(60) {
             let delay = self.random.between(0, 3_000_000);
-            self.after(delay, Happening::Rebuild { at: id });
+            self.after(delay, SimEvent::Rebuild { at: id });
         }
         Ok(())
     }
 
-    /// A driver takes a database out of service because of what it holds.
+    /// Handles a driver taking a divergent database out of service.
     pub(super) fn stop_serving(&mut self, id: ReplicaId, database: DatabaseId, problem: &str) -> Result<(), Violation> {
-        let is_doubted = self.is_doubted(id);
+        let is_unverified = self.is_unverified(id);
         let node = self.node(id);
-        demand!(
-            node.rotten || is_doubted,
-            "{id} holds what was chosen in {database}, and does not serve it: {problem}"
+        ensure!(
+            node.diverged || is_unverified,
+            "{id} took {database} out of service although its data is correct: {problem}"
         );
         let Some(process) = &mut node.process else { return Ok(()) };
         process.machine.stop_serving(database).map_err(Violation)?;
         let corrupt = process.machine.corrupt();
-        self.note(1_650 + u64::from(id.0), |_| format!("*** {id} does not serve {database}: {problem}"));
-        self.answer(id, Event::Corrupt(corrupt))
+        self.note(1_650 + u64::from(id.0), |_| format!("*** {id} takes {database} out of service: {problem}"));
+        self.complete(id, Event::Corrupt(corrupt))
     }
 
-    /// Entries for a database wait from now on, until a copy of a peer is here.
+    /// Starts a repair. The database's entries wait until a peer's copy arrives.
     pub(super) fn begin_repair(
         &mut self,
         id: ReplicaId,
@@ -176,15 +175,15 @@ impl<M: Machine> World<M> {
         let start = node.starts;
         let Some(process) = &mut node.process else { return Ok(()) };
         let Some(after) = process.machine.begin_repair(database).map_err(Violation)? else {
-            let result = Err(RepairFailure::Other("it is in use".to_owned()));
-            return self.answer(id, Event::DatabaseRepaired { database, result });
+            let result = Err(RepairFailure::Other("the database is in use".to_owned()));
+            return self.complete(id, Event::DatabaseRepaired { database, result });
         };
         let delay = self.random.around(self.scenario.snapshot_us);
-        self.after(delay, Happening::Repair { at: id, start, database, from, after });
+        self.after(delay, SimEvent::Repair { at: id, start, database, from, after });
         Ok(())
     }
 
-    /// Puts the copy of a peer in the place of a database, if the peer gives one.
+    /// Replaces a database with a peer's copy, if the peer provides one.
     pub(super) fn end_repair(
         &mut self,
         id: ReplicaId,
@@ -193,118 +192,123 @@ impl<M: Machine> World<M> {
         after: Slot,
     ) -> Result<(), Violation> {
         let up = self.network.is_up((id, from), self.time) && self.network.is_up((from, id), self.time);
-        let giver = &self.nodes[&from];
-        let taints = giver.rotten;
-        let gives = up && giver.is_awake() && !giver.condemned && !self.nodes[&id].full;
-        let copy = match &giver.process {
-            Some(process) if gives => process.machine.copy_database(database, after),
+        let donor = &self.nodes[&from];
+        let taints = donor.diverged;
+        let can_serve = up && donor.is_awake() && !donor.awaits_rebuild && !self.nodes[&id].full;
+        let copy = match &donor.process {
+            Some(process) if can_serve => process.machine.copy_database(database, after),
             Some(_) | None => Err("the connection or the disk failed".to_owned()),
         };
-        let copy = if copy.is_ok() && taints && !self.may_catch_rot(id) {
-            self.stop_giver(from)?;
-            Err("the giver has ended".to_owned())
+        let copy = if copy.is_ok() && taints && !self.may_install_corrupt_data(id) {
+            self.crash_donor(from)?;
+            Err("the donor crashed".to_owned())
         } else {
             copy
         };
-        let node = self.nodes.get_mut(&id).expect("a replica of this world");
+        let node = self.nodes.get_mut(&id).expect("unknown replica");
         let Some(process) = &mut node.process else { return Ok(()) };
         let repaired = process.machine.end_repair(database, after, copy.as_ref().ok()).map_err(Violation)?;
-        // The results of the entries that have waited.
+        // Collect the results of the entries that were waiting.
         let progress = process.machine.apply(&[], &node.disk.blobs).map_err(Violation)?;
         let report = ApplyReport::new(process.identity, process.machine.settled(), progress.applied, false);
         let corrupt = process.machine.corrupt();
         if repaired.is_some() {
-            node.rotten = taints;
+            node.diverged = taints;
             self.repaired += 1;
         }
         self.note(1_660 + u64::from(id.0), |_| {
-            format!("*** {id} repairs {database} with {from}: {}", repaired.is_some())
+            format!("*** {id} repairs {database} from {from}: {}", repaired.is_some())
         });
         self.event(id, Event::Applied(report))?;
         self.event(id, Event::Corrupt(corrupt))?;
-        let late = || RepairFailure::Other("it came too late".to_owned());
+        let late = || RepairFailure::Other("the copy arrived too late".to_owned());
         let result = copy.map_err(RepairFailure::Other).and_then(|_| repaired.ok_or_else(late));
         self.event(id, Event::DatabaseRepaired { database, result })
     }
 
-    /// The operator wants a replica to be rebuilt. If it is not quarantined, the driver must ignore that.
-    pub(super) fn ask_to_rebuild(&mut self, id: ReplicaId) -> Result<(), Violation> {
-        self.note(1_700 + u64::from(id.0), |_| format!("*** the operator wants {id} to be rebuilt"));
+    /// Requests a rebuild as the operator. The driver must ignore it unless the replica is quarantined.
+    pub(super) fn request_rebuild(&mut self, id: ReplicaId) -> Result<(), Violation> {
+        self.note(1_700 + u64::from(id.0), |_| format!("*** the operator requests a rebuild of {id}"));
         self.event(id, Event::Rebuild { force: false })
     }
 
-    fn takes_part(&self, id: ReplicaId) -> bool {
+    fn is_participating(&self, id: ReplicaId) -> bool {
         let process = self.nodes[&id].process.as_ref().filter(|process| !process.paused);
         let phase = process.map(|process| process.driver.status().phase);
         matches!(phase, Some(Phase::Follower | Phase::Candidate | Phase::Leader))
     }
 
-    // What is demanded.
+    // Liveness checks.
 
-    /// The members that are corrupted or quarantined, and can be rebuilt.
-    pub(super) fn ill(&self) -> Vec<ReplicaId> {
+    /// The corrupt or quarantined members that can be rebuilt.
+    pub(super) fn unhealthy_members(&self) -> Vec<ReplicaId> {
         let members = &self.oracle.core.last_configuration().members;
-        let ill = self.nodes.values().filter(|node| node.is_ill() && !node.stopped && !node.is_lost());
-        ill.map(|node| node.id).filter(|id| members.contains_key(id)).collect()
+        let unhealthy_members =
+            self.nodes.values().filter(|node| node.needs_rebuild() && !node.stopped && !node.is_lost());
+        unhealthy_members.map(|node| node.id).filter(|id| members.contains_key(id)).collect()
     }
 
-    /// Demands that every corrupted member is quarantined, and that those that are to be rebuilt are rebuilt.
-    pub(super) fn demand_repairs(&mut self, timeout_us: u64) -> Result<(), Violation> {
+    /// Checks that every corrupt member is eventually quarantined, and that requested rebuilds complete.
+    pub(super) fn check_repairs(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let undetected = |world: &World<M>| -> Vec<ReplicaId> {
-            world.ill().into_iter().filter(|id| !world.nodes[id].condemned).collect()
+            world.unhealthy_members().into_iter().filter(|id| !world.nodes[id].awaits_rebuild).collect()
         };
         let end = self.time + timeout_us;
         let found = self.run_until(end, |world| undetected(world).is_empty())?;
-        demand!(found, "{:?} are corrupted, and no replica finds it", undetected(self));
+        ensure!(found, "corruption on {:?} was not detected", undetected(self));
         let asks = self.random.percent(70);
         if !asks && !self.scenario.auto_rebuild {
             return Ok(());
         }
-        for id in self.ill() {
+        for id in self.unhealthy_members() {
             if !self.scenario.auto_rebuild {
-                self.ask_to_rebuild(id)?;
+                self.request_rebuild(id)?;
             }
         }
         let end = self.time + timeout_us;
         let rebuilt = self.run_until(end, |world| {
-            let told = world.oracle.told();
-            let back = |id: &ReplicaId| world.takes_part(*id) && world.nodes[id].applied() >= told;
-            world.ill().is_empty() && world.well().iter().all(back)
+            let visible_slot = world.oracle.visible_slot();
+            let back = |id: &ReplicaId| world.is_participating(*id) && world.nodes[id].applied() >= visible_slot;
+            world.unhealthy_members().is_empty() && world.healthy_members().iter().all(back)
         })?;
-        demand!(rebuilt, "{:?} are to be rebuilt, and are not: {}", self.ill(), self.complaints());
+        ensure!(rebuilt, "{:?} were not rebuilt: {}", self.unhealthy_members(), self.diagnostics());
         Ok(())
     }
 
-    /// Demands that every member with an old disk learns that it is old.
-    pub(super) fn demand_old_disks_found(&mut self, timeout_us: u64) -> Result<(), Violation> {
+    /// Checks that every member with a stale disk is eventually evicted.
+    pub(super) fn check_stale_disks_detected(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let unaware = |world: &World<M>| -> Vec<ReplicaId> {
             let members = &world.oracle.core.last_configuration().members;
             let old =
                 world.nodes.values().filter(|node| node.outdated && !node.stopped && members.contains_key(&node.id));
-            let takes_part = |node: &&super::node::Node<M>| {
+            let is_participating = |node: &&super::node::Node<M>| {
                 let phase = node.process.as_ref().map(|process| process.driver.status().phase);
                 !matches!(phase, Some(Phase::Evicted { .. }))
             };
-            old.filter(takes_part).map(|node| node.id).collect()
+            old.filter(is_participating).map(|node| node.id).collect()
         };
         let end = self.time + timeout_us;
         let found = self.run_until(end, |world| unaware(world).is_empty())?;
-        demand!(found, "{:?} do not learn that their disks are old: {}", unaware(self), self.complaints());
+        ensure!(found, "{:?} did not detect their stale disks: {}", unaware(self), self.diagnostics());
         Ok(())
     }
 
-    /// Demands that the execution version rises if every voter and learner has it and is healthy.
-    pub(super) fn demand_version(&mut self, timeout_us: u64) -> Result<(), Violation> {
+    /// Checks that the execution version is raised once all voters and learners support it and are healthy.
+    pub(super) fn check_version_raised(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let last = self.oracle.core.last_configuration();
-        let well = self.well();
+        let healthy_ids = self.healthy_members();
         let builds = last.without_readers().map(|id| self.nodes[&id].execution);
         let lowest = builds.min().unwrap_or(0);
-        if lowest <= last.execution || last.without_readers().any(|id| !well.contains(&id)) {
+        if lowest <= last.execution || last.without_readers().any(|id| !healthy_ids.contains(&id)) {
             return Ok(());
         }
         let end = self.time + timeout_us;
         let risen = self.run_until(end, |world| world.oracle.core.last_configuration().execution >= lowest)?;
-        demand!(risen, "every member has execution version {lowest}, and it does not begin: {}", self.complaints());
+        ensure!(
+            risen,
+            "all members support execution version {lowest}, but it was not activated: {}",
+            self.diagnostics()
+        );
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The event loop of the simulator. It plays time, the network, the disks and the clients around the replicas, in one
-//! thread, with one queue of events and with random numbers from the seed only.
+//! The simulator's event loop. It drives time, the network, disks and clients from a single queue in one thread, using
+//! only seeded randomness.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,84 +9,83 @@ use d3b_driver::{Effect, Event, PeerMessage, Turn};
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Configuration, Member};
 
-use super::SimBug;
+use super::SimMutant;
 use super::clients::{ClientHistory, SimClient};
 use super::disk::Written;
 use super::machine::Machine;
 use super::members::Operator;
 use super::network::SimNetwork;
-use super::node::{AMPLE_ROOM, Node};
-use super::oracle::{SimOracle, Violation, demand};
+use super::node::{Node, UNLIMITED_SPACE};
+use super::oracle::{SimOracle, Violation, ensure};
 use super::queue::Queue;
-use super::repairs::stays_away;
+use super::repairs::allowed_in_quarantine;
 use super::scenario::{Fault, Scenario};
-use super::story::{describe, fact};
+use super::trace::{describe, fact};
 use crate::rng::Random;
 
-/// A run with this number of events is taken for a livelock.
+/// A run that reaches this many events is considered livelocked.
 const EVENTS_MAX: u64 = 20_000_000;
-/// How many events are kept for a paused process. More are lost.
+/// Maximum number of events queued for a paused process. Further events are dropped.
 const HELD_MAX: usize = 10_000;
-/// How many requests a handful of clients can have under way at one replica.
+/// Upper bound on the requests that the few simulated clients can have in flight at one replica.
 const LOAD_MAX: usize = 2_000;
-/// How many effects a driver may return at once.
+/// Maximum number of effects a driver may return at once.
 const EFFECTS_MAX: usize = 100_000;
 
-/// An event of the simulation. `start` is the number of the process that it is for; an event for a process that has
-/// ended is dropped.
+/// A simulation event. `start` identifies the target process; events for a process that has exited are dropped.
 #[derive(Debug)]
-pub enum Happening {
+pub enum SimEvent {
     /// A message arrives.
     Deliver { from: ReplicaId, to: ReplicaId, message: PeerMessage },
-    /// One end of a connection sees it break.
+    /// One end of a connection sees it reset.
     Reset { at: ReplicaId, peer: ReplicaId },
-    /// A deadline of a driver has come.
+    /// A driver's deadline is reached.
     Tick { at: ReplicaId, start: u64 },
-    /// A driver decides on the events that it has taken.
+    /// A driver runs `decide` for the events it has handled.
     Settle { at: ReplicaId, start: u64 },
-    /// The log has written its batch.
+    /// A log write completes.
     Written { at: ReplicaId, start: u64 },
     /// The state machine applies the next entries.
     Apply { at: ReplicaId, start: u64 },
-    /// The fetching of a blob ends, with or without success.
+    /// A blob fetch completes or fails.
     Fetched { at: ReplicaId, start: u64, from: ReplicaId, reference: BlobReference, offered: bool },
-    /// The files of a snapshot have been copied.
+    /// A snapshot's files have been copied.
     Taken { at: ReplicaId, start: u64, to: ReplicaId },
-    /// The fetching of a piece of a snapshot ends, with or without success.
+    /// A snapshot chunk fetch completes or fails.
     Piece { at: ReplicaId, start: u64, from: ReplicaId, manifest: Digest },
-    /// A process restarts because its driver wants it to.
-    Again { at: ReplicaId, start: u64 },
-    /// Periodic work: the state machine is synced, and unneeded blobs are dropped.
-    Upkeep { at: ReplicaId, start: u64 },
-    /// The result of work on another thread reaches the driver.
+    /// A process restarts at its driver's request.
+    Restart { at: ReplicaId, start: u64 },
+    /// Periodic maintenance: checkpointing and blob collection.
+    Maintenance { at: ReplicaId, start: u64 },
+    /// The result of background work reaches the driver.
     Late { at: ReplicaId, start: u64, event: Event<Written> },
     /// A client sends its next request.
     Client { index: usize, turn: u64 },
-    /// A client gives up waiting.
-    Patience { index: usize, turn: u64 },
-    /// A transaction has ended that had a turn.
+    /// A client times out.
+    ClientTimeout { index: usize, turn: u64 },
+    /// A transaction that held the write lock ends.
     TurnEnd { at: ReplicaId, turn: Turn, committed: bool },
     /// The operator makes its next request.
     Operator,
-    /// A replica gets the copy of a peer for a database that it does not serve.
+    /// A peer's copy of an out-of-service database arrives.
     Repair { at: ReplicaId, start: u64, database: DatabaseId, from: ReplicaId, after: Slot },
-    /// The operator wants a quarantined replica to be rebuilt.
+    /// The operator requests the rebuild of a quarantined replica.
     Rebuild { at: ReplicaId },
-    /// The operator looks after a stalled replica.
-    Person { at: ReplicaId, start: u64 },
-    /// The next fault strikes.
+    /// The operator checks on a stalled replica.
+    OperatorCheck { at: ReplicaId, start: u64 },
+    /// The next fault is injected.
     Fault,
     /// A process starts.
     Start { at: ReplicaId },
-    /// A paused process continues.
+    /// A paused process resumes.
     Resume { at: ReplicaId },
-    /// Every link works again.
+    /// All links are restored.
     Heal,
-    /// A disk works as usual again.
-    Mend { at: ReplicaId },
+    /// A disk's faults are cleared.
+    RestoreDisk { at: ReplicaId },
 }
 
-/// A simulated cluster with everything around it.
+/// A simulated cluster and its environment.
 pub struct World<M: Machine> {
     pub(super) scenario: Scenario,
     pub(super) random: Random,
@@ -98,43 +97,44 @@ pub struct World<M: Machine> {
     pub(super) clients: Vec<SimClient>,
     pub(super) history: ClientHistory,
     pub(super) operator: Operator,
-    /// The clients that wait for an answer, by replica and ticket.
+    /// Clients waiting for a response, by replica and ticket.
     pub(super) waiting: BTreeMap<(ReplicaId, u64), usize>,
-    /// How often each fault struck.
+    /// Injection count per fault.
     pub(super) faults: BTreeMap<Fault, u32>,
-    /// Whether faults strike and clients draw requests.
-    pub(super) is_rough: bool,
-    /// Whether blobs are damaged on their way.
+    /// Whether the run is in the phase with faults and random client requests.
+    pub(super) faults_enabled: bool,
+    /// Whether blobs are corrupted in transit.
     pub(super) flips_blobs: bool,
-    pub(super) planted: Option<SimBug>,
-    /// How many replicas were quarantined because of their data.
+    pub(super) mutant: Option<SimMutant>,
+    /// Number of replicas quarantined for divergent data.
     pub(super) quarantined: u32,
-    /// How many quarantined replicas were rebuilt.
+    /// Number of quarantined replicas that were rebuilt.
     pub(super) rebuilt: u32,
-    /// How many databases were repaired alone.
+    /// Number of single-database repairs.
     pub(super) repaired: u32,
-    /// How many snapshots were installed.
+    /// Number of snapshots installed.
     pub(super) installed: u32,
-    /// How many of the operator's changes of the members got into the log.
-    pub(super) answered_changes: u32,
-    /// Whether the next leader dies at the moment when an entry of its ballot is chosen.
+    /// Number of the operator's membership changes that were committed.
+    pub(super) committed_changes: u32,
+    /// Whether to crash the leader the next time an entry with its ballot is chosen.
     pub(super) ambush: bool,
     pub(super) events: u64,
     digest: u64,
-    /// The readable trace, if it is recorded.
+    /// The human-readable trace, if enabled.
     trace: Option<String>,
 }
 
 impl<M: Machine> World<M> {
-    /// A cluster before its first event.
     #[must_use]
-    pub fn new(scenario: Scenario, mut random: Random, tell: bool) -> World<M> {
-        let greets: BTreeMap<_, _> = (1..=scenario.replicas).map(ReplicaId).map(|id| (id, address(id))).collect();
-        let founder = |id: &ReplicaId| (*id, Node { greets: greets.clone(), ..Node::new(*id, disk_id(*id, 0)) });
-        let reader =
-            |id| (id, Node { greets: greets.clone(), joins: true, ..Node::new(id, disk_id(id, 0).for_reader()) });
+    pub fn new(scenario: Scenario, mut random: Random, record_trace: bool) -> World<M> {
+        let seed_peers: BTreeMap<_, _> = (1..=scenario.replicas).map(ReplicaId).map(|id| (id, address(id))).collect();
+        let founder =
+            |id: &ReplicaId| (*id, Node { seed_peers: seed_peers.clone(), ..Node::new(*id, disk_id(*id, 0)) });
+        let reader = |id| {
+            (id, Node { seed_peers: seed_peers.clone(), joins: true, ..Node::new(id, disk_id(id, 0).for_reader()) })
+        };
         let readers = (1..=scenario.readers).map(|number| reader(ReplicaId(scenario.replicas + number)));
-        let nodes: BTreeMap<ReplicaId, Node<M>> = greets.keys().map(founder).chain(readers).collect();
+        let nodes: BTreeMap<ReplicaId, Node<M>> = seed_peers.keys().map(founder).chain(readers).collect();
         let member =
             |node: &Node<M>| (node.id, Member { votes: !node.joins, ..Member::voter(node.disk.id, address(node.id)) });
         let founding = Configuration::founding(ClusterId([7; 16]), nodes.values().map(member).collect());
@@ -154,18 +154,18 @@ impl<M: Machine> World<M> {
             operator,
             waiting: BTreeMap::new(),
             faults: BTreeMap::new(),
-            is_rough: true,
+            faults_enabled: true,
             flips_blobs: false,
-            planted: None,
+            mutant: None,
             quarantined: 0,
             rebuilt: 0,
             repaired: 0,
             installed: 0,
-            answered_changes: 0,
+            committed_changes: 0,
             ambush: false,
             events: 0,
             digest: 0,
-            trace: tell.then(String::new),
+            trace: record_trace.then(String::new),
             scenario,
         }
     }
@@ -176,7 +176,7 @@ impl<M: Machine> World<M> {
     }
 
     pub(super) fn node(&mut self, id: ReplicaId) -> &mut Node<M> {
-        self.nodes.get_mut(&id).expect("a replica of this world")
+        self.nodes.get_mut(&id).expect("unknown replica")
     }
 
     /// A digest of all events so far.
@@ -185,12 +185,12 @@ impl<M: Machine> World<M> {
         self.digest
     }
 
-    /// The trace so far.
-    pub fn take_story(&mut self) -> String {
+    /// Takes the trace recorded so far.
+    pub fn take_trace(&mut self) -> String {
         self.trace.replace(String::new()).unwrap_or_default()
     }
 
-    /// Adds an event to the digest, and a line to the trace if it is recorded.
+    /// Adds an event to the digest and, if tracing is enabled, a line to the trace.
     pub(super) fn note(&mut self, fact: u64, line: impl FnOnce(&World<M>) -> String) {
         let mut mixed = Random::new(self.digest ^ fact ^ self.time.rotate_left(32));
         self.digest = mixed.word();
@@ -204,24 +204,25 @@ impl<M: Machine> World<M> {
     }
 
     /// Schedules an event after a delay.
-    pub(super) fn after(&mut self, delay: u64, happening: Happening) {
-        self.at(self.time + delay, happening);
+    pub(super) fn after(&mut self, delay: u64, sim_event: SimEvent) {
+        self.at(self.time + delay, sim_event);
     }
 
-    fn at(&mut self, time: u64, happening: Happening) {
-        self.queue.push(time.max(self.time), happening);
+    fn at(&mut self, time: u64, sim_event: SimEvent) {
+        self.queue.push(time.max(self.time), sim_event);
     }
 
-    /// Runs events until a moment, or until a condition holds. Returns whether the condition holds.
+    /// Runs until `done` holds or time `end` is reached. Returns whether `done` holds.
     ///
     /// # Errors
-    /// An invariant was broken.
+    ///
+    /// Returns the first violated invariant.
     pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&mut World<M>) -> bool) -> Result<bool, Violation> {
-        while let Some((time, happening)) = self.queue.pop_until(end) {
+        while let Some((time, sim_event)) = self.queue.pop_until(end) {
             self.time = time;
             self.events += 1;
-            demand!(self.events < EVENTS_MAX, "{EVENTS_MAX} events have happened: this is a livelock");
-            self.happen(happening)?;
+            ensure!(self.events < EVENTS_MAX, "livelock: exceeded {EVENTS_MAX} events");
+            self.dispatch(sim_event)?;
             if done(self) {
                 return Ok(true);
             }
@@ -230,71 +231,71 @@ impl<M: Machine> World<M> {
         Ok(done(self))
     }
 
-    fn happen(&mut self, happening: Happening) -> Result<(), Violation> {
-        match happening {
-            Happening::Deliver { from, to, message } => self.event(to, Event::Peer { from, message }),
-            Happening::Reset { at, peer } => self.event(at, Event::ConnectionReset(peer)),
-            Happening::Tick { at, start } => self.tick(at, start),
-            Happening::Settle { at, start } if self.is_process(at, start) => self.settle(at),
-            Happening::Written { at, start } if self.is_process(at, start) => self.written(at),
-            Happening::Apply { at, start } if self.is_process(at, start) => self.apply(at),
-            Happening::Fetched { at, start, from, reference, offered } if self.is_process(at, start) => {
+    fn dispatch(&mut self, sim_event: SimEvent) -> Result<(), Violation> {
+        match sim_event {
+            SimEvent::Deliver { from, to, message } => self.event(to, Event::Peer { from, message }),
+            SimEvent::Reset { at, peer } => self.event(at, Event::ConnectionReset(peer)),
+            SimEvent::Tick { at, start } => self.tick(at, start),
+            SimEvent::Settle { at, start } if self.is_process(at, start) => self.settle(at),
+            SimEvent::Written { at, start } if self.is_process(at, start) => self.written(at),
+            SimEvent::Apply { at, start } if self.is_process(at, start) => self.apply(at),
+            SimEvent::Fetched { at, start, from, reference, offered } if self.is_process(at, start) => {
                 self.fetched(at, from, reference, offered)
             }
-            Happening::Upkeep { at, start } if self.is_process(at, start) => self.upkeep(at),
-            Happening::Taken { at, start, to } if self.is_process(at, start) => self.taken(at, to),
-            Happening::Piece { at, start, from, manifest } if self.is_process(at, start) => {
+            SimEvent::Maintenance { at, start } if self.is_process(at, start) => self.maintain(at),
+            SimEvent::Taken { at, start, to } if self.is_process(at, start) => self.taken(at, to),
+            SimEvent::Piece { at, start, from, manifest } if self.is_process(at, start) => {
                 self.piece(at, from, manifest)
             }
-            Happening::Again { at, start } if self.is_process(at, start) => self.again(at),
-            Happening::Repair { at, start, database, from, after } if self.is_process(at, start) => {
+            SimEvent::Restart { at, start } if self.is_process(at, start) => self.restart(at),
+            SimEvent::Repair { at, start, database, from, after } if self.is_process(at, start) => {
                 self.end_repair(at, database, from, after)
             }
-            Happening::Late { at, start, event } if self.is_process(at, start) => self.event(at, event),
-            Happening::Settle { .. }
-            | Happening::Late { .. }
-            | Happening::Written { .. }
-            | Happening::Apply { .. }
-            | Happening::Fetched { .. }
-            | Happening::Taken { .. }
-            | Happening::Piece { .. }
-            | Happening::Again { .. }
-            | Happening::Repair { .. }
-            | Happening::Upkeep { .. } => Ok(()),
-            Happening::Client { index, turn } => self.client_turn(index, turn),
-            Happening::Patience { index, turn } => self.client_gives_up(index, turn),
-            Happening::TurnEnd { at, turn, committed } => self.event(at, Event::TurnEnd { turn, committed }),
-            Happening::Operator => self.operate(),
-            Happening::Rebuild { at } => self.ask_to_rebuild(at),
-            Happening::Person { at, start } if self.is_process(at, start) => self.look_after_stalled(at),
-            Happening::Person { .. } => Ok(()),
-            Happening::Fault => self.next_fault(),
-            Happening::Start { at } => self.start(at),
-            Happening::Resume { at } => self.resume(at),
-            Happening::Heal => {
+            SimEvent::Late { at, start, event } if self.is_process(at, start) => self.event(at, event),
+            SimEvent::Settle { .. }
+            | SimEvent::Late { .. }
+            | SimEvent::Written { .. }
+            | SimEvent::Apply { .. }
+            | SimEvent::Fetched { .. }
+            | SimEvent::Taken { .. }
+            | SimEvent::Piece { .. }
+            | SimEvent::Restart { .. }
+            | SimEvent::Repair { .. }
+            | SimEvent::Maintenance { .. } => Ok(()),
+            SimEvent::Client { index, turn } => self.client_turn(index, turn),
+            SimEvent::ClientTimeout { index, turn } => self.client_gives_up(index, turn),
+            SimEvent::TurnEnd { at, turn, committed } => self.event(at, Event::TurnEnd { turn, committed }),
+            SimEvent::Operator => self.operate(),
+            SimEvent::Rebuild { at } => self.request_rebuild(at),
+            SimEvent::OperatorCheck { at, start } if self.is_process(at, start) => self.check_on_stalled(at),
+            SimEvent::OperatorCheck { .. } => Ok(()),
+            SimEvent::Fault => self.next_fault(),
+            SimEvent::Start { at } => self.start(at),
+            SimEvent::Resume { at } => self.resume(at),
+            SimEvent::Heal => {
                 self.network.heal();
                 self.note(1, |_| "the network heals".to_owned());
                 Ok(())
             }
-            Happening::Mend { at } => {
-                self.mend(at);
+            SimEvent::RestoreDisk { at } => {
+                self.restore_disk(at);
                 Ok(())
             }
         }
     }
 
-    /// Makes a disk work as usual again, and ends a write that hangs.
-    pub(super) fn mend(&mut self, id: ReplicaId) {
+    /// Clears a disk's faults and completes any hung write.
+    pub(super) fn restore_disk(&mut self, id: ReplicaId) {
         let usual = self.scenario.sync_us;
         let node = self.node(id);
         node.slowness = 1;
         node.fails_next_sync = false;
         node.full = false;
         node.log_waits = false;
-        node.room = AMPLE_ROOM;
+        node.free_space = UNLIMITED_SPACE;
         let start = node.starts;
         if node.process.as_ref().is_some_and(|process| process.writing.is_some()) {
-            self.after(usual, Happening::Written { at: id, start });
+            self.after(usual, SimEvent::Written { at: id, start });
         }
     }
 
@@ -304,7 +305,7 @@ impl<M: Machine> World<M> {
 
     // The driver.
 
-    /// Passes an event to a replica's driver. In some cases the driver decides later, on several events together.
+    /// Passes an event to a replica's driver. Sometimes delays `decide` to batch several events.
     pub(super) fn event(&mut self, id: ReplicaId, event: Event<Written>) -> Result<(), Violation> {
         let time = self.time;
         let waits = self.random.percent(self.scenario.burst_percent);
@@ -320,13 +321,13 @@ impl<M: Machine> World<M> {
         }
         let fact = u64::from(id.0) << 8 | fact(&event);
         self.note(fact, |_| format!("{id} <- {}", describe(&event)));
-        let process = self.node(id).process.as_mut().expect("the process that was just there");
+        let process = self.node(id).process.as_mut().expect("process was checked above");
         if let Err(error) = process.driver.handle(now, event) {
             return self.lose(id, &error.message);
         }
         if waits {
             if !std::mem::replace(&mut process.unsettled, true) {
-                self.after(50, Happening::Settle { at: id, start });
+                self.after(50, SimEvent::Settle { at: id, start });
             }
             return Ok(());
         }
@@ -338,7 +339,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         let time = self.time;
-        let process = self.node(id).process.as_mut().expect("a process that was just there");
+        let process = self.node(id).process.as_mut().expect("process was checked above");
         if process.tick_at != Some(time) {
             return Ok(());
         }
@@ -346,7 +347,7 @@ impl<M: Machine> World<M> {
         if process.paused { Ok(()) } else { self.settle(id) }
     }
 
-    /// Has a driver decide, and carries out its effects, until there are none.
+    /// Runs `decide` and executes the resulting effects until there are none.
     pub(super) fn settle(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
         let node = self.node(id);
@@ -362,16 +363,16 @@ impl<M: Machine> World<M> {
             let load = process.driver.load();
             let most =
                 [load.writes, load.reads, load.proposals, load.offers, load.turns].into_iter().max().unwrap_or(0);
-            demand!(
+            ensure!(
                 most < LOAD_MAX && load.batches <= 1,
-                "{id} keeps more requests than its clients can have made: {load:?}"
+                "{id} holds more requests than its clients could have sent: {load:?}"
             );
             if effects.is_empty() {
                 break;
             }
-            demand!(effects.len() < EFFECTS_MAX, "{id} wants {} things done at once", effects.len());
+            ensure!(effects.len() < EFFECTS_MAX, "{id} returned {} effects at once", effects.len());
             for effect in effects {
-                self.carry_out(id, effect)?;
+                self.execute_effect(id, effect)?;
                 if self.nodes[&id].process.is_none() {
                     return Ok(());
                 }
@@ -389,11 +390,11 @@ impl<M: Machine> World<M> {
         let due = process.moment(process.driver.next_deadline()).max(time + 1_000);
         if process.tick_at.is_none_or(|at| due < at || at < time) {
             process.tick_at = Some(due);
-            self.at(due, Happening::Tick { at: id, start });
+            self.at(due, SimEvent::Tick { at: id, start });
         }
     }
 
-    fn carry_out(&mut self, id: ReplicaId, effect: Effect<Written>) -> Result<(), Violation> {
+    fn execute_effect(&mut self, id: ReplicaId, effect: Effect<Written>) -> Result<(), Violation> {
         match effect {
             Effect::Persist(batch) => {
                 let usual = self.scenario.sync_us;
@@ -402,22 +403,22 @@ impl<M: Machine> World<M> {
                 let delay = delay * node.slowness;
                 let start = node.starts;
                 let Some(process) = &mut node.process else { return Ok(()) };
-                demand!(process.writing.is_none(), "{id} writes two batches at once");
+                ensure!(process.writing.is_none(), "{id} has two batches in flight");
                 process.writing = Some(batch);
-                self.after(delay, Happening::Written { at: id, start });
+                self.after(delay, SimEvent::Written { at: id, start });
                 Ok(())
             }
             Effect::PersistConfiguration(configuration) => {
                 self.note(400 + u64::from(id.0), |_| format!("{id} is formed"));
                 self.oracle.core.forms(&configuration);
                 let node = self.node(id);
-                demand!(node.disk.log.get().configuration().is_none(), "{id} is formed twice");
+                ensure!(node.disk.log.get().configuration().is_none(), "{id} was formed twice");
                 node.disk.log.get_mut().form(configuration.clone());
-                self.answer(id, Event::ConfigurationPersisted(configuration))
+                self.complete(id, Event::ConfigurationPersisted(configuration))
             }
             Effect::PersistStarts(starts) => {
                 self.node(id).disk.starts = (*starts).clone();
-                self.answer(id, Event::StartsPersisted(starts))
+                self.complete(id, Event::StartsPersisted(starts))
             }
             Effect::Send { to, message } => self.send(id, to, message),
             Effect::SendDependent { proof, messages } => {
@@ -427,7 +428,7 @@ impl<M: Machine> World<M> {
             Effect::Apply { range, voided } => {
                 let node = self.node(id);
                 let Some(process) = &mut node.process else { return Ok(()) };
-                demand!(process.to_apply.is_none(), "{id} is to apply {range:?} while it applies");
+                ensure!(process.to_apply.is_none(), "{id} was asked to apply {range:?} while still applying");
                 process.to_apply = Some(*range.end());
                 process.voided = voided;
                 self.apply_later(id);
@@ -435,10 +436,13 @@ impl<M: Machine> World<M> {
             }
             Effect::FetchBlob { from, reference } => self.fetch(id, from, reference, true),
             Effect::Connect(_) => Ok(()),
-            Effect::CutLog(base) => {
+            Effect::CompactLog(base) => {
                 let node = self.node(id);
                 let durable = node.process.as_ref().map_or(Slot::ZERO, |process| process.machine.resume_after());
-                demand!(base <= durable, "{id} cuts its log at {base}, and what it applied is durable up to {durable}");
+                ensure!(
+                    base <= durable,
+                    "{id} compacted its log to {base}, but its state is only durable up to {durable}"
+                );
                 node.disk.log.get_mut().cut(base);
                 Ok(())
             }
@@ -448,18 +452,18 @@ impl<M: Machine> World<M> {
                 Ok(())
             }
             Effect::InstallSnapshot { manifest } => self.decide(id, manifest),
-            Effect::StartOver(configuration) => {
+            Effect::RestartWith(configuration) => {
                 let node = self.node(id);
                 let start = node.starts;
                 node.disk.log.get_mut().form(configuration);
-                self.after(0, Happening::Again { at: id, start });
+                self.after(0, SimEvent::Restart { at: id, start });
                 Ok(())
             }
             Effect::MemberRequestDone { ticket, result } => self.member_request_done(id, ticket, result),
             Effect::PersistQuarantine(reason) => self.quarantine(id, reason),
-            Effect::PersistReleaseMark(mark) => {
+            Effect::PersistUpgradeMarker(mark) => {
                 self.note(1_850 + u64::from(id.0), |_| format!("*** {id} stores {mark:?}"));
-                self.node(id).release_mark = mark;
+                self.node(id).upgrade_marker = mark;
                 Ok(())
             }
             Effect::ReadChains { asker, databases } => {
@@ -467,15 +471,15 @@ impl<M: Machine> World<M> {
                 let start = node.starts;
                 let found = node.process.as_ref().and_then(|it| it.machine.chains(databases));
                 let delay = self.random.around(self.scenario.apply_us);
-                self.after(delay, Happening::Late { at: id, start, event: Event::ChainsRead { asker, found } });
+                self.after(delay, SimEvent::Late { at: id, start, event: Event::ChainsRead { asker, found } });
                 self.report_deferred(id)
             }
-            Effect::StopServing { database, problem } => self.stop_serving(id, database, &problem),
+            Effect::StopServing { database, reason } => self.stop_serving(id, database, &reason),
             Effect::RepairDatabase { database, from } => self.begin_repair(id, database, from),
-            // The simulated scrubber reads all databases in each of its rounds.
+            // The simulated scrubber already reads every database in each round.
             Effect::CheckDatabase { .. } => Ok(()),
-            Effect::Void(entry) => Err(Violation(format!("the engine has failed to apply slot {}", entry.slot))),
-            Effect::ServeRemains { database } => Err(Violation(format!("{database} is damaged on every replica"))),
+            Effect::Void(entry) => Err(Violation(format!("the engine failed to apply slot {}", entry.slot))),
+            Effect::ServeRemains { database } => Err(Violation(format!("{database} is corrupt on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),
             Effect::TurnDone { ticket, .. } => {
@@ -485,8 +489,9 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// Answers an effect at once, while the other effects of the same decision are still being carried out.
-    pub(super) fn answer(&mut self, id: ReplicaId, event: Event<Written>) -> Result<(), Violation> {
+    /// Delivers an effect's completion immediately, while other effects from the same decision are still being
+    /// executed.
+    pub(super) fn complete(&mut self, id: ReplicaId, event: Event<Written>) -> Result<(), Violation> {
         let time = self.time;
         let node = self.node(id);
         let now = node.now(time);
@@ -495,12 +500,12 @@ impl<M: Machine> World<M> {
     }
 
     fn send(&mut self, from: ReplicaId, to: ReplicaId, message: PeerMessage) -> Result<(), Violation> {
-        let condemned = self.nodes[&from].condemned;
-        demand!(!condemned || stays_away(&message), "{from} is quarantined and says {message:?}");
+        let awaits_rebuild = self.nodes[&from].awaits_rebuild;
+        ensure!(!awaits_rebuild || allowed_in_quarantine(&message), "{from} is quarantined but sent {message:?}");
         if let PeerMessage::Paxos(envelope) = &message {
             let node = &self.nodes[&from];
-            demand!(!node.wiped || votes_nothing(envelope), "{from} has lost its disk and votes: {envelope:?}");
-            demand!(!node.outdated || votes_nothing(envelope), "the disk of {from} is old, and it votes: {envelope:?}");
+            ensure!(!node.wiped || is_non_voting(envelope), "{from} voted after losing its disk: {envelope:?}");
+            ensure!(!node.outdated || is_non_voting(envelope), "{from} voted with a stale disk: {envelope:?}");
             self.oracle.core.sends(envelope, &node.disk.log.get(), node.applied())?;
             if let Message::Accept { entries, .. } = &envelope.message {
                 entries.iter().for_each(|entry| self.oracle.proposes(entry));
@@ -508,26 +513,26 @@ impl<M: Machine> World<M> {
         }
         let mut arrivals = self.network.arrivals((from, to), self.time);
         let last = arrivals.pop();
-        // A connection delivers a frame once or not at all. The protocol could bear duplicates, but a refused write
-        // could not.
+        // Connections deliver a frame at most once. Paxos tolerates duplicates, but forwarded writes that were rejected
+        // would not.
         if matches!(message, PeerMessage::Forward { .. } | PeerMessage::ForwardReply { .. }) {
             arrivals.clear();
         }
         for arrival in arrivals {
-            self.at(arrival, Happening::Deliver { from, to, message: message.clone() });
+            self.at(arrival, SimEvent::Deliver { from, to, message: message.clone() });
         }
         if let Some(arrival) = last {
-            self.at(arrival, Happening::Deliver { from, to, message });
+            self.at(arrival, SimEvent::Deliver { from, to, message });
         }
         Ok(())
     }
 }
 
-/// The id of a replica's disk after `exchange` replacements.
+/// The ID of a replica's disk after `exchange` replacements.
 pub(super) fn disk_id(id: ReplicaId, exchange: u8) -> DiskId {
     let mut bytes = [exchange; 16];
-    bytes[0] = u8::try_from(id.0).expect("ids are small");
-    // The disk of a reader begins with other bytes.
+    bytes[0] = u8::try_from(id.0).expect("replica ID out of range");
+    // A read replica's disk ID overwrites the leading bytes.
     bytes[15] = bytes[0];
     DiskId(bytes)
 }
@@ -536,8 +541,9 @@ pub(super) fn address(id: ReplicaId) -> String {
     format!("127.0.0.1:{}", 8_000 + id.0)
 }
 
-/// Whether a replica that has forgotten its promises may send this message: it is no vote, and asks for none.
-fn votes_nothing(envelope: &d3b_paxos::message::Envelope) -> bool {
+/// Whether a replica that has lost its promises may send this message, meaning that it neither casts nor requests a
+/// vote.
+fn is_non_voting(envelope: &d3b_paxos::message::Envelope) -> bool {
     use d3b_paxos::message::Message;
     match &envelope.message {
         Message::PreVote { .. }

@@ -1,7 +1,7 @@
-//! A cluster of shipped cores with disks in memory. Every step checks the rules of the protocol.
+//! An in-memory cluster of production Paxos cores that checks the protocol invariants at every step.
 //!
-//! Nothing happens by itself: the test says which message arrives, which disk finishes its write, and which process
-//! ends. `tests/consensus/paxos` decides that by a seed, `tests/consensus/golden` by a script, and `tests/consensus/model` tries every order.
+//! The caller drives everything: which message is delivered, which disk write completes and which process crashes. The
+//! `paxos` tests choose by seed, `golden` follows a script, and `model` explores every interleaving.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +12,23 @@ use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, ProposalId, ReadId
 use d3b_paxos::{ConfirmedRead, CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role};
 
 use super::{CLOCK_MS, Hashed, MemoryLog, disk_of, start};
-use crate::oracle::{Checked, LogOracle, demand};
+use crate::oracle::{Checked, LogOracle, ensure};
 
-/// A replica that is down ignores every step. A step with an unknown id panics.
+/// Steps for a stopped replica are ignored. Steps for an unknown replica ID panic.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct CoreCluster {
     nodes: BTreeMap<ReplicaId, Hashed<CoreNode>>,
     pub oracle: Hashed<LogOracle>,
     pub ticks: u64,
-    /// The last slot that any replica has applied. Clients may have seen it.
+    /// The highest slot applied by any replica, and therefore possibly visible to clients.
     pub visible: Slot,
-    /// The reads that wait, each with the lowest index that it may get.
+    /// Pending reads, each with the minimum read index it may be given.
     reads: BTreeMap<(ReplicaId, ReadId), Slot>,
-    /// Whether messages, ballots and adopted configurations are checked. If not, only chosen, applied and read values are.
+    /// Whether to check messages, ballots and adopted configurations in addition to chosen, applied and read values.
     pub checks_messages: bool,
 }
 
-/// A replica with its disk and its state machine.
+/// A replica with its disk and state machine.
 #[derive(Debug, Clone, Hash)]
 pub struct CoreNode {
     /// `None` while the process is down.
@@ -36,30 +36,30 @@ pub struct CoreNode {
     /// The log while the process is down. A running core owns its log.
     closed_log: MemoryLog,
     pub disk: DiskId,
-    /// The batch that is being written, and the messages to send when it is durable. The batch has no id here: two equal
-    /// states may have written different batches before.
+    /// The in-flight batch and the messages to send once it is durable. The batch ID is zeroed so that states that
+    /// differ only in their write history compare equal.
     writing: Option<(PersistBatch, Vec<Envelope>)>,
-    /// The last slot that the state machine has applied.
+    /// The last slot applied by the state machine.
     pub applied: Slot,
-    /// The last slot that the core has handed out to be applied.
+    /// The last slot the core has released for applying.
     pub to_apply: Slot,
-    /// The wall clock at tick 0, in milliseconds since 1970.
+    /// Wall-clock time at tick 0, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
-    /// The highest ballot that the replica has sent a Prepare for from this disk.
+    /// The highest ballot for which this replica has sent a Prepare while using this disk.
     campaigned: Ballot,
-    /// Whether the core was told not to vote, because its disk may be an old copy.
+    /// Whether voting is disabled because the disk may be a stale copy.
     is_silenced: bool,
 }
 
-/// What a core has asked for, and the test must carry out.
+/// Effects requested by a core, which the test must execute.
 #[derive(Debug, Default, PartialEq)]
 pub struct CoreOutput {
     pub messages: Vec<Envelope>,
     pub reads: Vec<ConfirmedRead>,
     pub replies: Vec<Reply>,
-    /// Whether a new batch waits for [`CoreCluster::persist`].
+    /// Whether a new batch is waiting for [`CoreCluster::persist`].
     pub writes: bool,
-    /// Whether new slots wait for [`CoreCluster::apply_next`].
+    /// Whether new slots are waiting for [`CoreCluster::apply_next`].
     pub applies: bool,
 }
 
@@ -85,14 +85,14 @@ impl CoreNode {
         self.core.as_ref().filter(|core| core.role() == role).map(Replica::promised)
     }
 
-    /// What a snapshot at a slot tells the log of its receiver.
+    /// The record and configuration that a snapshot at `slot` installs in the receiver's log.
     pub fn snapshot(&self, slot: Slot) -> Option<(Record, Configuration)> {
         self.log().record(slot).cloned().zip(self.log().configuration())
     }
 }
 
 impl CoreCluster {
-    /// The founding members before their first start.
+    /// Creates the founding members without starting them.
     pub fn new(founding: &Configuration) -> CoreCluster {
         let mut cluster = CoreCluster {
             nodes: BTreeMap::new(),
@@ -108,7 +108,7 @@ impl CoreCluster {
         cluster
     }
 
-    /// Adds a replica with an empty disk, unless it is there.
+    /// Adds a replica with an empty disk, unless it already exists.
     pub fn add(&mut self, id: ReplicaId) -> &mut CoreNode {
         let node = CoreNode {
             core: None,
@@ -133,11 +133,11 @@ impl CoreCluster {
     }
 
     pub fn node(&self, id: ReplicaId) -> &CoreNode {
-        self.nodes.get(&id).unwrap_or_else(|| panic!("there is no replica {id}"))
+        self.nodes.get(&id).unwrap_or_else(|| panic!("unknown replica {id}"))
     }
 
     pub fn node_mut(&mut self, id: ReplicaId) -> &mut CoreNode {
-        self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no replica {id}"))
+        self.nodes.get_mut(&id).unwrap_or_else(|| panic!("unknown replica {id}"))
     }
 
     pub fn now(&self, id: ReplicaId) -> Now {
@@ -160,7 +160,7 @@ impl CoreCluster {
         let id = settings.id;
         let now = self.now(settings.id);
         let node = self.node_mut(id);
-        demand(!node.runs(), || format!("{id} is running"))?;
+        ensure(!node.runs(), || format!("{id} is already running"))?;
         let configuration = node.log().configuration().ok_or_else(|| format!("{id} has no configuration"))?;
         node.applied = applied;
         node.to_apply = applied;
@@ -169,7 +169,7 @@ impl CoreCluster {
         Ok(node.core.insert(start(settings, log, &configuration, applied, now)))
     }
 
-    /// Ends a process. Returns its current batch, which is lost unless the test gives it to [`CoreCluster::write`].
+    /// Crashes a process. Returns its in-flight batch, which is lost unless passed to [`CoreCluster::write`].
     pub fn crash(&mut self, id: ReplicaId) -> Option<PersistBatch> {
         self.reads.retain(|(reader, _), _| *reader != id);
         let node = self.node_mut(id);
@@ -177,7 +177,7 @@ impl CoreCluster {
         node.writing.take().map(|(batch, _)| batch)
     }
 
-    /// Ends a process, and takes its disk back to the time when it held only this configuration.
+    /// Crashes a process and rolls its disk back to contain only `configuration`.
     pub fn erase(&mut self, id: ReplicaId, configuration: Option<Configuration>) {
         self.crash(id);
         self.oracle.wiped(id);
@@ -189,7 +189,7 @@ impl CoreCluster {
         }
     }
 
-    /// Ends a process, and replaces its disk by an empty one with another id.
+    /// Crashes a process and replaces its disk with an empty one that has a different ID.
     pub fn wipe(&mut self, id: ReplicaId) {
         self.erase(id, self.node(id).log().configuration());
         let node = self.node_mut(id);
@@ -215,9 +215,9 @@ impl CoreCluster {
         }
         let promised = core.promised();
         core.step(now, input).map_err(|error| error.message)?;
-        demand(core.promised() >= promised, || format!("the promise of {id} fell"))?;
-        let begun = node.ballot_as(Role::Candidate).filter(|ballot| checks_ballots && Some(*ballot) != candidacy);
-        demand(begun.is_none_or(|ballot| ballot > node.campaigned), || format!("{id} uses a ballot again"))
+        ensure(core.promised() >= promised, || format!("promised ballot of {id} decreased"))?;
+        let new_ballot = node.ballot_as(Role::Candidate).filter(|ballot| checks_ballots && Some(*ballot) != candidacy);
+        ensure(new_ballot.is_none_or(|ballot| ballot > node.campaigned), || format!("{id} reused a ballot"))
     }
 
     pub fn propose(&mut self, at: ReplicaId, id: ProposalId, command: Bytes, seed: u64) -> Checked {
@@ -230,17 +230,17 @@ impl CoreCluster {
         core.tick(now).map_err(|error| error.message)
     }
 
-    /// Cuts a log below a slot.
+    /// Truncates the log below `base`.
     pub fn cut(&mut self, id: ReplicaId, base: Slot) -> Checked {
-        demand(base <= self.node(id).applied, || format!("{id} has not applied slot {base}"))?;
-        self.step(id, Input::Cut(base))?;
+        ensure(base <= self.node(id).applied, || format!("{id} has not applied slot {base}"))?;
+        self.step(id, Input::Compact(base))?;
         self.node_mut(id).log_mut().cut(base);
         Ok(())
     }
 
     // Outputs.
 
-    /// Takes what a core asks for.
+    /// Drains and checks a core's pending output.
     pub fn ready(&mut self, id: ReplicaId) -> Checked<CoreOutput> {
         let node = self.node_mut(id);
         let Some(core) = &mut node.core else { return Ok(CoreOutput::default()) };
@@ -249,14 +249,18 @@ impl CoreCluster {
         let writes = persist.is_some();
         let applies = apply.is_some();
         let epoch = core.configuration().epoch;
-        demand(writes || send_after_persist.is_empty(), || format!("messages of {id} wait for no batch"))?;
+        ensure(writes || send_after_persist.is_empty(), || {
+            format!("{id} deferred messages without a batch to persist")
+        })?;
         if let Some(batch) = persist {
-            demand(node.writing.is_none(), || format!("{id} writes two batches at once"))?;
-            demand(core.outstanding() == Some(batch.id), || format!("{id} waits for another batch than it writes"))?;
+            ensure(node.writing.is_none(), || format!("{id} has two batches in flight"))?;
+            ensure(core.outstanding() == Some(batch.id), || {
+                format!("{id} is waiting for a different batch than the one in flight")
+            })?;
             node.writing = Some((PersistBatch { id: PersistId(0), ..batch }, send_after_persist));
         }
         if let Some(range) = apply {
-            demand(*range.start() == node.to_apply.next(), || {
+            ensure(*range.start() == node.to_apply.next(), || {
                 format!("{id} applies {range:?} after {}", node.to_apply)
             })?;
             node.to_apply = *range.end();
@@ -270,8 +274,8 @@ impl CoreCluster {
         self.check_messages(&send_now)?;
         for ConfirmedRead { id: read, index } in &reads {
             let visible = self.end_read(id, *read)?;
-            demand(*index >= visible, || {
-                format!("a read of {id} is stale: index {index}, but slot {visible} was visible before")
+            ensure(*index >= visible, || {
+                format!("stale read on {id}: read index {index}, but slot {visible} was already visible")
             })?;
         }
         for reply in &replies {
@@ -283,27 +287,27 @@ impl CoreCluster {
     }
 
     fn end_read(&mut self, id: ReplicaId, read: ReadId) -> Checked<Slot> {
-        self.reads.remove(&(id, read)).ok_or_else(|| format!("{id} answers a read that does not wait"))
+        self.reads.remove(&(id, read)).ok_or_else(|| format!("{id} completed a read that was not pending"))
     }
 
-    /// Makes the current batch durable, and tells the core. Returns the messages that have waited for it.
+    /// Persists the in-flight batch and notifies the core. Returns the messages that were waiting for it.
     pub fn persist(&mut self, id: ReplicaId) -> Checked<Vec<Envelope>> {
         let node = self.node_mut(id);
         let Some((batch, messages)) = node.writing.take() else { return Ok(Vec::new()) };
         let outstanding = node.core.as_ref().and_then(Replica::outstanding);
-        let outstanding = outstanding.ok_or_else(|| format!("{id} has forgotten its batch"))?;
+        let outstanding = outstanding.ok_or_else(|| format!("{id} lost track of its in-flight batch"))?;
         self.write(id, batch)?;
         self.check_messages(&messages)?;
         self.step(id, Input::Persisted(outstanding))?;
         Ok(messages)
     }
 
-    /// Puts a batch on a disk.
+    /// Writes a batch to a replica's disk.
     pub fn write(&mut self, id: ReplicaId, mut batch: PersistBatch) -> Checked {
         let node = self.node_mut(id);
         node.log_mut().write(&batch);
         if node.is_silenced && node.core.as_ref().is_none_or(|core| !core.status().votes) {
-            // It tells no other replica what it has accepted.
+            // A non-voting replica never reports what it accepted, so its records do not count toward a quorum.
             batch.records.clear();
         }
         if !self.checks_messages {
@@ -313,7 +317,7 @@ impl CoreCluster {
         batch.records.iter().try_for_each(|record| self.oracle.check_slot(record.slot))
     }
 
-    /// Applies the next slot that the core has handed out, if there is one.
+    /// Applies the next released slot, if any.
     pub fn apply_next(&mut self, id: ReplicaId) -> Checked<Option<Slot>> {
         let node = self.node(id);
         if !node.runs() || node.applied >= node.to_apply {
@@ -328,7 +332,7 @@ impl CoreCluster {
         Ok(Some(slot))
     }
 
-    /// Checks that what messages say is durable, and that what they call chosen is chosen.
+    /// Checks that messages only claim durable state, and that slots they report as chosen really are.
     fn check_messages(&mut self, messages: &[Envelope]) -> Checked {
         if !self.checks_messages {
             return Ok(());
@@ -343,7 +347,9 @@ impl CoreCluster {
             {
                 let is_chosen =
                     (node.applied.0 + 1..=commit.0).all(|slot| self.oracle.chosen().contains_key(&Slot(slot)));
-                demand(is_chosen, || format!("{from} announces the slots up to {commit}, and not all are chosen"))?;
+                ensure(is_chosen, || {
+                    format!("{from} announced commit index {commit}, but not all slots up to it are chosen")
+                })?;
             }
             if let Message::Prepare { ballot, .. } = envelope.message
                 && ballot > node.campaigned

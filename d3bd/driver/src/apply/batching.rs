@@ -1,30 +1,31 @@
-//! Lets a follower without clients wake its engine once for many batches of the log. After a pause, an entry goes on at once.
+//! Batches entries on followers that have no clients, so that the engine wakes up once for many log writes. The first
+//! entry after an idle period is applied immediately.
 
 use d3b_paxos::types::Ticks;
 
-/// For how long a follower without clients gathers entries. It spans many batches, because its timer also wakes a thread.
-const GATHERED_MAX: Ticks = Ticks(20);
-/// For how long a replica counts as one with clients after a request.
-pub const CLIENTS_STAY: Ticks = Ticks(1_000);
+/// The batching window. It spans many log writes, because its timer also costs a thread wakeup.
+const BATCH_WINDOW: Ticks = Ticks(20);
+/// How long batching stays disabled after a client request.
+pub const CLIENT_ACTIVITY_WINDOW: Ticks = Ticks(1_000);
 
 #[derive(Debug, Default)]
-pub(crate) struct Gathering {
-    /// The engine gets no entries before this time.
+pub(crate) struct Batching {
+    /// No entries are dispatched to the engine before this time.
     pub(crate) until: Ticks,
-    /// Nothing is gathered before this time.
+    /// Batching is disabled until this time.
     eager_until: Ticks,
 }
 
-impl Gathering {
-    /// A request is under way here, or this replica leads.
-    pub(crate) fn hurry(&mut self, now: Ticks) {
-        *self = Gathering { until: now, eager_until: Ticks(now.0 + CLIENTS_STAY.0) };
+impl Batching {
+    /// Disables batching for a while. Called when this replica has a request in flight or is the leader.
+    pub(crate) fn suspend(&mut self, now: Ticks) {
+        *self = Batching { until: now, eager_until: Ticks(now.0 + CLIENT_ACTIVITY_WINDOW.0) };
     }
 
-    /// The engine has got entries.
+    /// Opens a batching window. Called after entries are dispatched to the engine.
     pub(crate) fn begin(&mut self, now: Ticks) {
         if now >= self.eager_until {
-            self.until = Ticks(now.0 + GATHERED_MAX.0);
+            self.until = Ticks(now.0 + BATCH_WINDOW.0);
         }
     }
 }
@@ -36,11 +37,12 @@ mod tests {
     use crate::health::quarantine::tests::{Empty, Written, now, start};
     use crate::{Driver, Effect, Event, ReadRequest, Repair, Stage};
 
-    /// Lets the engine take what it was given, and a slot be chosen. Returns the last slot that the engine is given then.
+    /// Marks earlier entries as consumed and `slot` as chosen. Returns the last slot that is then dispatched to the
+    /// engine.
     fn choose(driver: &mut Driver<Empty, Written>, slot: u64, at: u64) -> Option<u64> {
-        let Stage::Active(active) = &mut driver.local.stage else { panic!("it takes part") };
-        active.taken = active.handed;
-        active.to_apply = Some(active.handed.next()..=Slot(slot));
+        let Stage::Active(active) = &mut driver.local.stage else { panic!("the replica is not active") };
+        active.consumed = active.dispatched;
+        active.to_apply = Some(active.dispatched.next()..=Slot(slot));
         driver.decide(now(at)).unwrap().into_iter().find_map(|effect| match effect {
             Effect::Apply { range, .. } => Some(range.end().0),
             _ => None,
@@ -48,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_gathers_entries_until_it_has_a_client() {
+    fn follower_batches_entries_until_client_request() {
         for client in [Event::Read(ReadRequest { ticket: Ticket(1), deadline: now(900).ticks }), Event::LocalRead] {
             let driver = &mut Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
             assert_eq!([choose(driver, 1, 10), choose(driver, 2, 11), choose(driver, 3, 29)], [Some(1), None, None]);

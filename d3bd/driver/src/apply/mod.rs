@@ -1,4 +1,4 @@
-//! Gives chosen entries to the engine, and takes its reports.
+//! Dispatches chosen entries to the engine and processes its reports.
 
 pub(crate) mod batching;
 
@@ -10,12 +10,12 @@ use crate::active::{Active, Context};
 use crate::{ApplyReport, Driver, DurabilityProof, Effect, OwnOutcome, WriteFailure};
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    /// The engine has applied entries: answers the clients whose writes are done.
+    /// Handles a report from the engine, and completes the writes that it covers.
     pub(crate) fn handle_applied(&mut self, report: ApplyReport) -> Result<(), StorageError> {
-        debug_assert!(self.local.applied <= report.applied, "what is applied stays applied");
-        // This counts deferred entries, whose fingerprints come in later reports.
+        debug_assert!(self.local.applied <= report.applied, "the applied slot must not decrease");
+        // Includes deferred entries, whose fingerprints arrive in later reports.
         self.local.applied = report.applied;
-        self.local.releases.note_applied(&report);
+        self.local.upgrade.record_applied(&report);
         for (database, slot, fingerprint) in report.fingerprints {
             if !self.repairs.has(database) {
                 self.fingerprints.record_chain(database, slot, fingerprint);
@@ -26,11 +26,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 }
 
 impl<S: Storage> Active<S> {
-    /// Gives the next range of entries to the engine, unless the engine has not taken all of the last one, or entries are
-    /// gathered. The range ends before the entry at which this replica is stalled.
+    /// Dispatches the next range of entries, unless the engine is still busy with the previous one or a batching window
+    /// is open. The range stops short of a poison entry.
     pub(crate) fn apply_next<D>(&mut self, ctx: &mut Context<'_, D>) {
         let stalled = ctx.start.pending_stall(ctx.applied, Some(&self.core.configuration().voided));
-        if self.taken < self.handed || ctx.now.ticks < self.gathering.until {
+        if self.consumed < self.dispatched || ctx.now.ticks < self.batching.until {
             return;
         }
         let Some(range) = self.to_apply.take() else { return };
@@ -42,9 +42,9 @@ impl<S: Storage> Active<S> {
         }
         let in_range = |voided: &Voided| voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
         let voided = in_range(&self.core.configuration().voided);
-        debug_assert!(start > self.handed, "the engine gets each entry once");
-        self.handed = end;
-        self.gathering.begin(ctx.now.ticks);
+        debug_assert!(start > self.dispatched, "an entry was dispatched twice");
+        self.dispatched = end;
+        self.batching.begin(ctx.now.ticks);
         ctx.effects.push(Effect::Apply { range: start..=end, voided });
     }
 
@@ -56,15 +56,15 @@ impl<S: Storage> Active<S> {
         finished: bool,
     ) -> Result<(), StorageError> {
         if finished {
-            self.taken = self.handed;
+            self.consumed = self.dispatched;
         }
         for own in outcomes {
             if self.writes.remove(own.ticket) {
                 let result = match own.outcome {
-                    // The database is damaged here. The other replicas may have executed the write.
+                    // The database is out of service locally, but other replicas may have executed the write.
                     Err(rejection) if rejection.code == Code::DatabaseFenced => Err(WriteFailure::OutcomeUnknown),
-                    // Another release of SQLite has taken over since the write began.
-                    _ if !ctx.releases.is_witness() => Err(WriteFailure::OutcomeUnknown),
+                    // The active SQLite version changed while the write was in flight.
+                    _ if !ctx.upgrade.is_authoritative() => Err(WriteFailure::OutcomeUnknown),
                     outcome => Ok((own.slot, outcome)),
                 };
                 ctx.effects.push(Effect::WriteDone { ticket: own.ticket, result });

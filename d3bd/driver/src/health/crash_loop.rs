@@ -1,70 +1,71 @@
-//! Finds entries that kill the process that applies them. The replica's disk remembers the deaths.
+//! Crash loop detection: identifies poison entries, which crash the process that applies them. The crash history is
+//! stored on disk.
 //!
-//! 1. A process marks the slots that its jobs may be executing. It may answer a marked entry, and notes that first.
-//! 2. If the process dies, the next one finds the mark. It cannot know which of the entries was to blame, so it applies
-//!    each of them alone. It marks only entries whose effects are not in the databases yet.
-//! 3. An entry that was alone in two deaths is not applied a third time: the replica is stalled there (see
-//!    `stalled.rs`).
+//! 1. A process writes a crash marker covering the slots that its jobs may be executing. Before it responds to the
+//!    client of a marked entry, it records that too.
+//! 2. After a crash, the next process finds the marker. It cannot tell which entry was responsible, so it applies the
+//!    suspects one at a time. It marks only entries whose effects are not yet in the databases.
+//! 3. An entry that was the sole suspect in two crashes is not applied a third time. The replica stalls at that slot
+//!    (see `stall.rs`).
 
 use std::ops::RangeInclusive;
 
 use d3b::Slot;
 use serde::{Deserialize, Serialize};
 
-/// How many processes may die of an entry before the replica stops applying it.
-const DEATHS_MAX: u32 = 2;
+/// The number of crashes after which an entry is treated as a poison entry.
+const CRASHES_MAX: u32 = 2;
 
-/// An entry that this replica does not apply, because it killed the processes that tried.
+/// A poison entry at which a replica has stopped applying the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stall {
-    /// The slot of the entry.
     pub slot: Slot,
-    /// Whether it is certain that this replica never applied the entry. Otherwise the replica may have applied it, answered
-    /// its client, and lost the effect when the process died or the power was cut.
+    /// Whether the replica has definitely never applied the entry. If false, it may have applied the entry and
+    /// responded to the client, and then lost the effect in a crash or power failure.
     pub certain: bool,
 }
 
-/// What a process finds on its disk when it starts.
+/// The evidence about the previous process that is found at startup.
 #[derive(Debug, Clone)]
-pub struct Found {
-    /// The entries that the last process was applying when it died.
+pub struct CrashEvidence {
+    /// The entries that the previous process was applying when it crashed.
     pub mark: Option<RangeInclusive<Slot>>,
-    /// The last entry whose client the last process may have answered. Its transaction may still have been open, so that
-    /// the effect is lost.
-    pub answered: Slot,
-    /// Identifies the boot of the machine. Within one boot, whatever a process has committed outlives it, synced or not.
-    /// `None` if the system does not tell; then every process may be the first one after a power cut.
+    /// The last entry for which the previous process may have responded to a client. Its transaction may still have
+    /// been open, in which case the effect was lost.
+    pub acknowledged: Slot,
+    /// The operating system's boot ID. Within one boot, committed data survives a process crash even if it was not
+    /// synced. If `None`, every start is assumed to follow a power failure.
     pub boot: Option<String>,
     /// Every entry up to this slot is durably applied.
     pub durable: Slot,
-    /// The last slot of the log.
+    /// The last slot in the log.
     pub last: Slot,
 }
 
-/// The deaths that still matter. A process writes and syncs them before it applies anything.
+/// The crashes that are still relevant. A process persists this before it applies any entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deaths {
-    /// The boot in which the last process started.
+pub struct CrashHistory {
+    /// The boot ID when the previous process started.
     boot: Option<String>,
-    /// Entries up to this slot may have been applied and answered by a process whose death undid it, or before a power cut.
+    /// Entries up to this slot may have been applied and acknowledged, and then undone by a crash or power failure.
     forgotten: Slot,
-    /// The first and the last of the entries that are applied one by one.
+    /// The inclusive range of entries to apply one at a time.
     suspects: Option<(Slot, Slot)>,
-    /// The entry that was alone in the last death, and how many processes have died of it.
+    /// The most recent sole suspect, and the number of crashes attributed to it.
     alone: Option<(Slot, u32)>,
     stall: Option<Stall>,
 }
 
-impl Deaths {
-    /// The deaths as the next process knows them, after what it found on its disk.
+impl CrashHistory {
+    /// Returns the history updated with the evidence found at startup.
     #[must_use]
-    pub fn after(mut self, found: Found) -> Deaths {
-        let Found { mark, answered, boot, durable, last } = found;
+    pub fn after(mut self, found: CrashEvidence) -> CrashHistory {
+        let CrashEvidence { mark, acknowledged, boot, durable, last } = found;
         if boot.is_none() || self.boot != boot {
             self.boot = boot;
             self.forgotten = last;
         }
-        self.forgotten = self.forgotten.max(answered);
+        self.forgotten = self.forgotten.max(acknowledged);
         self.suspects = self.suspects.filter(|(_, end)| *end > durable);
         self.alone = self.alone.filter(|(slot, _)| *slot > durable);
         self.stall = self.stall.filter(|stall| stall.slot > durable);
@@ -80,20 +81,20 @@ impl Deaths {
         if first != end {
             return;
         }
-        let before = self.alone.filter(|(slot, _)| *slot == first).map_or(0, |(_, deaths)| deaths);
+        let before = self.alone.filter(|(slot, _)| *slot == first).map_or(0, |(_, history)| history);
         self.alone = Some((first, before + 1));
-        if before + 1 >= DEATHS_MAX {
+        if before + 1 >= CRASHES_MAX {
             self.stall = Some(Stall { slot: first, certain: first > self.forgotten });
         }
     }
 
-    /// The entry at which this replica is stalled.
+    /// Returns the poison entry at which this replica is stalled, if any.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {
         self.stall
     }
 
-    /// The last entry that an earlier process may have applied and acknowledged.
+    /// Returns the last entry that an earlier process may have applied and acknowledged.
     #[must_use]
     pub fn possibly_applied(&self) -> Slot {
         self.forgotten
@@ -104,7 +105,7 @@ impl Deaths {
         self.suspects.is_some_and(|(first, last)| (first..=last).contains(&slot))
     }
 
-    /// The last entry, from `next` to `end`, that may be given to the engine together with `next`.
+    /// Returns the last slot in `next..=end` that may be applied in the same batch as `next`.
     #[must_use]
     pub fn together(&self, next: Slot, end: Slot) -> Slot {
         match self.suspects {
@@ -121,61 +122,61 @@ mod tests {
 
     const LAST: Slot = Slot(20);
 
-    /// What a process finds whose predecessor applied nothing. Everything up to slot 3 is durable.
-    fn found(boot: &str, last: Slot) -> Found {
-        Found { mark: None, answered: Slot::ZERO, boot: Some(boot.to_owned()), durable: Slot(3), last }
+    /// Startup evidence after a process that applied nothing. Slots up to 3 are durable.
+    fn found(boot: &str, last: Slot) -> CrashEvidence {
+        CrashEvidence { mark: None, acknowledged: Slot::ZERO, boot: Some(boot.to_owned()), durable: Slot(3), last }
     }
 
-    /// A process died at these entries; everything up to slot 3 was durable by then.
-    fn died(deaths: Deaths, mark: (u64, u64)) -> Deaths {
-        let mark = Some(Slot(mark.0)..=Slot(mark.1));
-        deaths.after(Found { mark, ..found("first", LAST) })
+    /// Records a crash while applying the given range. Slots up to 3 are durable.
+    fn crashed(history: CrashHistory, first: u64, last: u64) -> CrashHistory {
+        let mark = Some(Slot(first)..=Slot(last));
+        history.after(CrashEvidence { mark, ..found("first", LAST) })
     }
 
-    fn fresh() -> Deaths {
-        Deaths::default().after(found("first", Slot(3)))
+    fn fresh() -> CrashHistory {
+        CrashHistory::default().after(found("first", Slot(3)))
     }
 
     #[test]
-    fn an_entry_that_was_alone_in_two_deaths_is_not_applied_again() {
-        let once = died(fresh(), (5, 5));
+    fn stalls_after_two_crashes_on_same_entry() {
+        let once = crashed(fresh(), 5, 5);
         assert_eq!(once.stall(), None);
-        assert_eq!(died(once.clone(), (6, 6)).stall(), None, "another entry");
-        assert_eq!(died(once, (5, 5)).stall(), Some(Stall { slot: Slot(5), certain: true }));
+        assert_eq!(crashed(once.clone(), 6, 6).stall(), None, "a different entry");
+        assert_eq!(crashed(once, 5, 5).stall(), Some(Stall { slot: Slot(5), certain: true }));
     }
 
     #[test]
-    fn entries_that_were_applied_together_are_applied_alone_after_a_death() {
-        let deaths = died(fresh(), (5, 9));
-        let together = |next| deaths.together(Slot(next), LAST).0;
+    fn applies_suspects_individually_after_crash() {
+        let history = crashed(fresh(), 5, 9);
+        let together = |next| history.together(Slot(next), LAST).0;
         assert_eq!([4, 5, 8, 9, 10].map(together), [4, 5, 8, 9, 20]);
-        let deaths = died(died(deaths, (5, 9)), (7, 7));
-        assert_eq!(deaths.stall(), None, "it was alone once");
-        assert_eq!(died(deaths, (7, 7)).stall().map(|stall| stall.slot), Some(Slot(7)));
+        let history = crashed(crashed(history, 5, 9), 7, 7);
+        assert_eq!(history.stall(), None, "it was the sole suspect only once");
+        assert_eq!(crashed(history, 7, 7).stall().map(|stall| stall.slot), Some(Slot(7)));
     }
 
     #[test]
-    fn deaths_at_durably_applied_entries_are_forgotten() {
-        let stalled = died(died(fresh(), (5, 5)), (5, 5));
-        let found = Found { mark: Some(Slot(5)..=Slot(5)), durable: Slot(5), ..found("first", LAST) };
+    fn discards_crashes_at_durably_applied_entries() {
+        let stalled = crashed(crashed(fresh(), 5, 5), 5, 5);
+        let found = CrashEvidence { mark: Some(Slot(5)..=Slot(5)), durable: Slot(5), ..found("first", LAST) };
         let after = stalled.after(found);
         assert_eq!((after.stall(), after.together(Slot(6), LAST)), (None, LAST));
     }
 
     #[test]
-    fn after_a_power_cut_it_is_uncertain_what_was_applied() {
-        let second = |deaths: Deaths, mark: Option<RangeInclusive<Slot>>| {
-            deaths.after(Found { mark, ..found("second", Slot(7)) })
+    fn stall_is_uncertain_after_power_failure() {
+        let second = |history: CrashHistory, mark: Option<RangeInclusive<Slot>>| {
+            history.after(CrashEvidence { mark, ..found("second", Slot(7)) })
         };
-        let died_again = |slot: u64| {
+        let crashed_again = |slot: u64| {
             let mark = Some(Slot(slot)..=Slot(slot));
-            let deaths = second(second(second(fresh(), None), mark.clone()), mark);
-            deaths.stall().map(|stall| stall.certain)
+            let history = second(second(second(fresh(), None), mark.clone()), mark);
+            history.stall().map(|stall| stall.certain)
         };
-        assert_eq!(died_again(7), Some(false), "the log held it before the power cut");
-        assert_eq!(died_again(8), Some(true), "the log did not hold it then");
-        // A stall that was certain stays so: the replica has applied nothing from there on.
-        let stalled = second(died(died(fresh(), (5, 5)), (5, 5)), None);
+        assert_eq!(crashed_again(7), Some(false), "the entry was in the log before the power failure");
+        assert_eq!(crashed_again(8), Some(true), "the entry arrived after the power failure");
+        // A certain stall stays certain, because the replica has applied nothing since.
+        let stalled = second(crashed(crashed(fresh(), 5, 5), 5, 5), None);
         assert_eq!(stalled.stall(), Some(Stall { slot: Slot(5), certain: true }));
     }
 }

@@ -1,11 +1,12 @@
-//! Room on the disks: a write fits before it begins.
+//! Disk space admission control: a write is checked against free space before it starts.
 //!
-//! 1. Each member tells the others how much room its disk has, in [`PeerMessage::About`].
-//! 2. The leader writes into each entry how much its operation may write ([`budget`]). So a write for which one disk has no
-//!    room is refused by every replica.
-//! 3. A member whose disk is full all the same, because another program has taken the room, counts like one that is down: the
-//!    others go on without it if they are a majority. It votes, applies nothing, and goes on when there is room.
-//! 4. The disk of a reader limits only the writes of its own clients.
+//! 1. Each member reports its free space to the others in [`PeerMessage::About`].
+//! 2. The leader stamps each entry with a write [`budget`]. A write that does not fit on one member's disk is therefore
+//!    rejected by every replica.
+//! 3. A member whose disk fills up anyway, for example because of another program, is treated as down: the others
+//!    continue without it if they form a majority. It keeps voting but stops applying entries, and resumes once space
+//!    is freed.
+//! 4. A read replica's disk limits only writes from its own clients.
 //!
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
@@ -16,72 +17,77 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DurabilityProof, Local};
 
-/// A command is written to the log twice: to its write-ahead log, and then to its database.
+/// The log writes each command twice: to its WAL, and then to its database file.
 const COPIES: u64 = 2;
-/// Writes under way share the room: one gets a smaller part if others are before it, but never less than this part.
+/// In-flight writes share the free space. Each gets a smaller share the more writes are ahead of it, but at least
+/// 1/`SHARES_MAX`.
 const SHARES_MAX: u64 = 16;
-/// An operation reaches its usual limits first if the room is this, in bytes, and twice the size of the largest database.
-const AMPLE: u64 = 4 << 30;
+/// No budget is needed above this many free bytes plus twice the largest database, because an operation reaches its
+/// default limits first.
+const AMPLE_SPACE: u64 = 4 << 30;
 
-/// The disk of a replica, by its own word. In bytes.
+/// A replica's self-reported disk space. All sizes are in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskRoom {
-    /// What writes may still take. The log keeps some room for itself.
+pub struct DiskReport {
+    /// The space available to writes. It excludes the space reserved for the log.
     pub writes: u64,
-    /// What deletions may still take: as much as writes, or more.
+    /// The space available to deletions. At least as large as `writes`.
     pub deletions: u64,
-    /// The size of the largest database, or more. It says how many pages an operation can change.
+    /// An upper bound on the size of the largest database, which bounds the number of pages that an operation can
+    /// modify.
     pub database: u64,
-    /// What waits for room there.
-    pub waits: Waits,
+    /// The work that is blocked by a lack of space.
+    pub waits: Blocked,
 }
 
-/// What waits for room on a disk.
+/// The work that is blocked by a lack of disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Waits {
+pub enum Blocked {
     #[default]
     Nothing,
-    /// The entries of some databases. The others are applied.
+    /// Entries for some databases are blocked. Other entries are applied.
     Databases,
-    /// The replica applies nothing.
+    /// No entries are applied.
     Everything,
 }
 
-/// A disk that was full counts as full until writes may take this much, in bytes.
-const ROOM_AGAIN: u64 = 1 << 20;
+/// A full disk is reported as full until this many bytes are available to writes.
+const RESUME_THRESHOLD: u64 = 1 << 20;
 
-impl DiskRoom {
-    /// Whether writes are refused there, or wait.
+impl DiskReport {
+    /// Returns whether writes are being rejected or blocked on this disk.
     pub(crate) fn is_full(&self) -> bool {
-        self.writes == 0 || self.waits != Waits::Nothing
+        self.writes == 0 || self.waits != Blocked::Nothing
     }
 
-    /// What an operation may take beside its command, whose length is `command` bytes. `None` if it needs hardly any room.
+    /// Returns the space left for an operation after logging its command of `command` bytes, or `None` if the operation
+    /// needs almost no space.
     #[must_use]
     pub fn left_for(&self, need: Need, command: usize) -> Option<u64> {
-        let room = match need {
+        let free = match need {
             Need::Little => return None,
             Need::Removal => self.deletions,
             Need::Write | Need::Blob { .. } => self.writes,
         };
-        Some(room.saturating_sub(COPIES * command as u64))
+        Some(free.saturating_sub(COPIES * command as u64))
     }
 }
 
-/// How much room an operation needs.
+/// The disk space requirement of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// Hardly any: it deletes a file or a database, or changes rights.
+    /// Negligible: the operation deletes a file or database, or changes permissions.
     Little,
-    /// Some, for the pages from which it removes rows or tables.
+    /// Enough for the pages from which the operation removes rows or tables.
     Removal,
-    /// In proportion to what it writes.
+    /// Proportional to the data written.
     Write,
-    /// The same, and for a file: `here` bytes on the replica that has received it, and `elsewhere` bytes on each other one.
+    /// As for `Write`, plus space for a file: `here` bytes on the replica that received it, and `elsewhere` bytes on
+    /// each other replica.
     Blob { here: u64, elsewhere: u64 },
 }
 
-/// How much room an operation needs.
+/// The disk space requirement of an operation.
 #[must_use]
 pub fn need(operation: &Operation) -> Need {
     let removes = |sql: &str| d3b::sql::removes(sql);
@@ -96,7 +102,7 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| removes(&it.sql)) => Need::Removal,
         Operation::KeepChanges { keep: false, .. } => Need::Removal,
         Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { keep: true, .. } => Need::Write,
-        // Its rows are written to the write-ahead log, and then to the database.
+        // A script's rows are written to the WAL, and then to the database file.
         Operation::Script { .. } => {
             operation.blob().map_or(Need::Write, |blob| Need::Blob { here: blob.size, elsewhere: 2 * blob.size })
         }
@@ -108,96 +114,101 @@ pub fn need(operation: &Operation) -> Need {
             CatalogueChange::Upload { blob: Some(blob), .. }
             | CatalogueChange::RawUpload { blob, .. }
             | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
-            // The restore has already checked that there is room for all of its files.
+            // A restore has already checked that all of its files fit.
             CatalogueChange::Upload { blob: None, .. } | CatalogueChange::Restore { .. } => Need::Write,
         },
     }
 }
 
-/// The disk with the least room among those that count, and its replica.
+/// Returns the member with the least free space, and its disk. Full disks are ignored if a majority of voters has
+/// space.
 pub(crate) fn least(
-    members: impl Iterator<Item = (ReplicaId, bool, DiskRoom)>,
+    members: impl Iterator<Item = (ReplicaId, bool, DiskReport)>,
     majority: usize,
-) -> Option<(ReplicaId, DiskRoom)> {
+) -> Option<(ReplicaId, DiskReport)> {
     let members: Vec<_> = members.collect();
-    let has_room = |disk: &DiskRoom| disk.writes > 0 && disk.waits != Waits::Everything;
-    let suffices = members.iter().filter(|(_, votes, disk)| *votes && has_room(disk)).count() >= majority;
-    let counted = members.iter().filter(|(_, _, disk)| !suffices || has_room(disk));
+    let has_space = |disk: &DiskReport| disk.writes > 0 && disk.waits != Blocked::Everything;
+    let suffices = members.iter().filter(|(_, votes, disk)| *votes && has_space(disk)).count() >= majority;
+    let counted = members.iter().filter(|(_, _, disk)| !suffices || has_space(disk));
     let database = counted.clone().map(|(_, _, disk)| disk.database).max()?;
     let (id, _, disk) = counted.min_by_key(|(id, _, disk)| (disk.writes, disk.deletions, *id))?;
-    Some((*id, DiskRoom { database, ..*disk }))
+    Some((*id, DiskReport { database, ..*disk }))
 }
 
-/// What an operation may take if the disks have so much room. `None` if its usual limits are lower.
-fn budget(room: u64, database: u64, under_way: u64) -> Option<WriteBudget> {
-    let bytes = room / (1 + under_way.min(SHARES_MAX - 1));
-    (bytes < AMPLE.saturating_add(database.saturating_mul(2))).then_some(WriteBudget { bytes, database })
+/// Returns one operation's share of the free space, or `None` if its default limits are lower.
+fn budget(free: u64, database: u64, in_flight: u64) -> Option<WriteBudget> {
+    let bytes = free / (1 + in_flight.min(SHARES_MAX - 1));
+    (bytes < AMPLE_SPACE.saturating_add(database.saturating_mul(2))).then_some(WriteBudget { bytes, database })
 }
 
-/// What this replica knows of its disk and of those of the others.
+/// The disk state of this replica, and the cluster-wide limit on writes.
 #[derive(Debug, Default)]
 pub(crate) struct Disks {
-    /// How many files this replica has yet to fetch; `None` while it does not know.
+    /// The number of files that this replica still has to fetch, or `None` if unknown.
     pub(crate) missing_files: Option<u64>,
-    /// The room on this replica's disk; `None` until the replica has looked.
-    pub(crate) disk: Option<DiskRoom>,
-    /// Whether writes are refused or wait because of it.
+    /// Local disk space, or `None` before the first measurement.
+    pub(crate) disk: Option<DiskReport>,
+    /// Whether the local disk is full, causing writes to be rejected or blocked.
     pub(crate) is_disk_full: bool,
-    /// What the other members were last told of it.
-    pub(crate) disk_told: Option<DiskRoom>,
-    /// The disk that limits writes, and its replica.
-    pub(crate) least_room: Option<(ReplicaId, DiskRoom)>,
+    /// The local disk space last reported to the other members.
+    pub(crate) disk_reported: Option<DiskReport>,
+    /// The member whose disk limits writes.
+    pub(crate) limiting_disk: Option<(ReplicaId, DiskReport)>,
 }
 
 impl Disks {
-    /// How much room the operation of a command may take, with `under_way` entries ahead of it.
-    pub(crate) fn budget_of(&self, command: &[u8], under_way: u64) -> Option<WriteBudget> {
-        let (_, disk) = self.least_room?;
-        // Most commands need not be decoded.
+    /// Returns the write budget for a command that has `in_flight` entries ahead of it.
+    pub(crate) fn budget_of(&self, command: &[u8], in_flight: u64) -> Option<WriteBudget> {
+        let (_, disk) = self.limiting_disk?;
+        // Most commands do not have to be decoded.
         let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !d3b::sql::removes(sql));
-        // The usual limits of a long script grow with its length, so no room is ample for it.
+        // A script's default limits grow with its length, so it always needs a budget.
         if !is_usual
             && d3b::command::is_script(command)
             && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
         {
             return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
         }
-        budget(disk.writes, disk.database, under_way)?;
+        budget(disk.writes, disk.database, in_flight)?;
         let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
         let operation = decoded.map(|command| command.keyed.operation);
         let need = operation.as_ref().map_or(Need::Write, need);
         if let Some(Operation::Catalogue(_)) = operation {
             // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
-            let room = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
-            return budget(room, disk.database, 0);
+            let free = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
+            return budget(free, disk.database, 0);
         }
-        budget(disk.left_for(need, command.len())?, disk.database, under_way)
+        budget(disk.left_for(need, command.len())?, disk.database, in_flight)
     }
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
-    /// This replica has looked at its disk. The others are told at once if that may matter to them soon.
-    pub(crate) fn handle_disk(&mut self, disk: DiskRoom) {
-        debug_assert!(disk.writes <= disk.deletions, "deletions go on when writes are refused");
+    /// Handles a new local disk measurement, and reports it immediately if it may soon affect other members.
+    pub(crate) fn handle_disk(&mut self, disk: DiskReport) {
+        debug_assert!(disk.writes <= disk.deletions, "deletions must have at least as much space as writes");
         let was_full = self.disks.is_disk_full;
-        self.disks.is_disk_full = disk.is_full() || was_full && disk.writes < ROOM_AGAIN;
+        self.disks.is_disk_full = disk.is_full() || was_full && disk.writes < RESUME_THRESHOLD;
         match (was_full, self.disks.is_disk_full) {
             (false, true) => tracing::error!(
-                "the disk is full: this replica votes, and refuses writes until there is room (see d3b-recovery(7))"
+                "the disk is full: this replica keeps voting, but rejects writes until space is freed (see \
+                 d3b-recovery(7))"
             ),
-            (true, false) => tracing::info!("the disk has room again"),
+            (true, false) => tracing::info!("disk space is available again"),
             _ => {}
         }
         self.disks.disk = Some(disk);
-        self.find_least_room();
-        let told = self.disks.disk_told;
-        let has_shrunk = told.is_some_and(|told| disk.writes < told.writes / 8 * 7 || disk.waits != told.waits);
-        if has_shrunk && told.is_some_and(|told| budget(told.writes.min(disk.writes), disk.database, 0).is_some()) {
-            self.tell_about();
+        self.update_limiting_disk();
+        let reported = self.disks.disk_reported;
+        let has_shrunk =
+            reported.is_some_and(|reported| disk.writes < reported.writes / 8 * 7 || disk.waits != reported.waits);
+        if has_shrunk
+            && reported.is_some_and(|reported| budget(reported.writes.min(disk.writes), disk.database, 0).is_some())
+        {
+            self.broadcast_about();
         }
     }
 
-    /// Whether writes are refused at a member or wait, because its disk is full.
+    /// Returns whether a member's disk is full, causing writes to be rejected or blocked.
     pub(crate) fn is_disk_full(&self, id: ReplicaId) -> bool {
         if id == self.me() {
             return self.disks.is_disk_full;
@@ -205,8 +216,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.peers.about(id).and_then(|about| about.disk).is_some_and(|disk| disk.is_full())
     }
 
-    /// Finds the disk that limits writes. To be called when a member has told of its disk, or may have gone.
-    pub(crate) fn find_least_room(&mut self) {
+    /// Recomputes which disk limits writes. Call this when a member reports its disk space or may have become
+    /// unreachable.
+    pub(crate) fn update_limiting_disk(&mut self) {
         let Some(core) = self.core() else { return };
         let configuration = core.configuration();
         let members = configuration.without_readers().filter_map(|id| {
@@ -217,13 +229,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             };
             Some((id, configuration.votes(id), disk?))
         });
-        self.disks.least_room = least(members, configuration.majority());
+        self.disks.limiting_disk = least(members, configuration.majority());
     }
 
-    /// The disk that limits the writes of this replica's clients, and its replica: the one with the least room, or its own.
-    pub(crate) fn room_for_clients(&self) -> Option<(ReplicaId, DiskRoom)> {
+    /// Returns the member whose disk limits writes from local clients: the cluster-wide limit or the local disk,
+    /// whichever is lower.
+    pub(crate) fn client_limiting_disk(&self) -> Option<(ReplicaId, DiskReport)> {
         let own = self.disks.disk.map(|disk| (self.me(), disk));
-        self.disks.least_room.into_iter().chain(own).min_by_key(|(_, disk)| disk.writes)
+        self.disks.limiting_disk.into_iter().chain(own).min_by_key(|(_, disk)| disk.writes)
     }
 }
 
@@ -233,28 +246,28 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn disk(writes: u64) -> DiskRoom {
-        DiskRoom { writes: writes * MIB, deletions: writes * MIB + MIB, database: 100 * MIB, waits: Waits::Nothing }
+    fn disk(writes: u64) -> DiskReport {
+        DiskReport { writes: writes * MIB, deletions: writes * MIB + MIB, database: 100 * MIB, waits: Blocked::Nothing }
     }
 
     #[track_caller]
-    fn check_least(rooms: &[u64], expected: (u32, u64)) {
-        let members = rooms.iter().zip(1..).map(|(room, id)| (ReplicaId(id), true, disk(*room)));
-        let (id, found) = least(members, rooms.len() / 2 + 1).unwrap();
-        assert_eq!((id.0, found.writes / MIB), expected, "{rooms:?}");
+    fn check_least(free_mib: &[u64], expected: (u32, u64)) {
+        let members = free_mib.iter().zip(1..).map(|(free, id)| (ReplicaId(id), true, disk(*free)));
+        let (id, found) = least(members, free_mib.len() / 2 + 1).unwrap();
+        assert_eq!((id.0, found.writes / MIB), expected, "{free_mib:?}");
     }
 
     #[test]
-    fn a_write_must_fit_on_every_disk_that_is_not_full() {
+    fn limit_is_smallest_disk_that_is_not_full() {
         check_least(&[9, 5, 7], (2, 5));
         check_least(&[9, 0, 7], (3, 7));
         check_least(&[9, 0, 0], (2, 0));
         check_least(&[0], (1, 0));
-        assert_eq!(least(std::iter::empty(), 1), None, "no member has told yet");
+        assert_eq!(least(std::iter::empty(), 1), None, "no member has reported yet");
     }
 
     #[test]
-    fn writes_under_way_leave_room_for_others() {
+    fn in_flight_writes_share_free_space() {
         assert_eq!(budget(1 << 40, 1 << 38, 0), None);
         assert_eq!(budget(80 * MIB, 10 * MIB, 0), Some(WriteBudget { bytes: 80 * MIB, database: 10 * MIB }));
         assert_eq!(budget(80 * MIB, 0, 9).unwrap().bytes, 8 * MIB);

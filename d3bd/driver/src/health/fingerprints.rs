@@ -1,100 +1,100 @@
-//! Compares the fingerprints of this replica's databases with those that its peers send. A fingerprint (here: sum) is
-//! either a chain, which covers what every entry did to a database, or a digest of what the database holds.
+//! Detects divergence by comparing local database fingerprints with those that peers gossip. A fingerprint is either a
+//! hash chain over the effects of every entry, or a digest of the database's contents.
 //!
-//! Two sums can be compared only if they are of the same slot. Under load, three replicas hardly ever send sums of the
-//! same newest slot. So each replica also keeps and sends marks: the sums at the first slot that concerns the database
-//! in each block of 16, 64, 256 slots and so on. All replicas have the same marks, and at any load one of the block
-//! sizes takes a few seconds.
+//! Fingerprints are comparable only at the same slot, and under load three replicas rarely report the same latest slot.
+//! Each replica therefore also keeps and gossips *samples*: the fingerprint at the first slot that affects the database
+//! in each block of 16, 64, 256, ... slots. All replicas pick the same samples, and at any write rate one of the block
+//! sizes spans a few seconds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 
-/// How many of the newest sums of a database are kept.
+/// The number of recent fingerprints kept per database.
 const NEWEST_MAX: usize = 64;
-/// Block sizes whose marks are kept, as powers of two: a block of 4 has 16 slots.
+/// The sampled block sizes, as powers of two: 4 means blocks of 16 slots.
 const BLOCKS: [u32; 10] = [4, 6, 8, 10, 12, 14, 16, 18, 20, 22];
-/// How many marks are kept for each size of blocks.
-const MARKS_MAX: usize = 4;
-/// How many of the latest changed databases one message covers. It covers as many others in turn, so that every
-/// database is sent now and then.
-const TURN_MAX: usize = 128;
-/// How many sums one message holds at most.
-const TOLD_MAX: usize = 512;
+/// The number of samples kept per block size.
+const SAMPLES_MAX: usize = 4;
+/// The number of recently modified databases in each message. The same number of others is included round-robin, so
+/// that every database is eventually sent.
+const GOSSIP_DATABASES_MAX: usize = 128;
+/// The maximum number of fingerprints per message.
+const GOSSIP_FINGERPRINTS_MAX: usize = 512;
 
-/// A database and a slot after which its sum was taken.
-pub(crate) type Place = (DatabaseId, Slot);
-/// The sum of a database after a slot.
-pub(crate) type Told = (DatabaseId, Slot, [u8; 16]);
+/// A database as of a slot.
+pub(crate) type DatabaseSlot = (DatabaseId, Slot);
+/// A database's fingerprint as of a slot.
+pub(crate) type Fingerprint = (DatabaseId, Slot, [u8; 16]);
 
-/// A database that differs between this replica and a peer.
+/// A database that has diverged between this replica and a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Divergence {
     pub database: DatabaseId,
-    /// The slot after which the fingerprints differ.
+    /// The slot at which the fingerprints differ.
     pub slot: Slot,
-    /// The fingerprint of this replica's database.
+    /// The local fingerprint.
     pub here: [u8; 16],
     /// The peer whose fingerprint differs.
     pub replica: ReplicaId,
-    /// The fingerprint of the peer's database.
+    /// The peer's fingerprint.
     pub there: [u8; 16],
 }
 
-/// The result of comparing the sums that the voters have for one database at one slot.
+/// The result of comparing the voters' fingerprints for one database at one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ComparisonVerdict {
-    /// A majority agrees on something else than this replica holds.
+    /// A majority agrees on a fingerprint that differs from the local one.
     Minority {
         /// The voters that agree.
         majority: Vec<ReplicaId>,
-        /// The sum that they have.
+        /// The majority's fingerprint.
         there: [u8; 16],
-        /// The sum that this replica has.
+        /// The local fingerprint.
         here: [u8; 16],
     },
-    /// No majority agrees, and none will when the missing voters have spoken: it cannot be known which data is right.
+    /// No majority agrees, or can agree once the remaining voters report. The correct data cannot be determined.
     Split,
 }
 
-/// The sums of one database of this replica.
+/// The fingerprint history of one local database.
 #[derive(Debug)]
 struct History {
     newest: VecDeque<(Slot, [u8; 16])>,
-    marks: [VecDeque<(Slot, [u8; 16])>; BLOCKS.len()],
+    samples: [VecDeque<(Slot, [u8; 16])>; BLOCKS.len()],
 }
 
 impl History {
     fn new() -> History {
-        History { newest: VecDeque::new(), marks: [const { VecDeque::new() }; BLOCKS.len()] }
+        History { newest: VecDeque::new(), samples: [const { VecDeque::new() }; BLOCKS.len()] }
     }
 
     fn last(&self) -> Option<Slot> {
         self.newest.back().map(|(slot, _)| *slot)
     }
 
-    fn record(&mut self, slot: Slot, sum: [u8; 16]) {
+    fn record(&mut self, slot: Slot, fingerprint: [u8; 16]) {
         let before = self.last().unwrap_or(Slot::ZERO);
-        push(&mut self.newest, (slot, sum), NEWEST_MAX);
-        for (block, marks) in BLOCKS.iter().zip(&mut self.marks) {
+        push(&mut self.newest, (slot, fingerprint), NEWEST_MAX);
+        for (block, samples) in BLOCKS.iter().zip(&mut self.samples) {
             if slot.0 >> block != before.0 >> block {
-                push(marks, (slot, sum), MARKS_MAX);
+                push(samples, (slot, fingerprint), SAMPLES_MAX);
             }
         }
     }
 
     fn find(&self, slot: Slot) -> Option<[u8; 16]> {
-        let lists = std::iter::once(&self.newest).chain(&self.marks);
+        let lists = std::iter::once(&self.newest).chain(&self.samples);
         lists.into_iter().find_map(|list| {
             let index = list.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
             Some(list[index].1)
         })
     }
 
-    /// The last mark of each block size, without duplicates and without the newest sum.
-    fn marks(&self) -> BTreeMap<Slot, [u8; 16]> {
-        let marks = self.marks.iter().filter_map(|marks| marks.back().copied());
-        marks.filter(|(slot, _)| Some(*slot) != self.last()).collect()
+    /// Returns the latest sample for each block size, excluding duplicates and the newest fingerprint.
+    fn samples(&self) -> BTreeMap<Slot, [u8; 16]> {
+        let samples = self.samples.iter().filter_map(|samples| samples.back().copied());
+        samples.filter(|(slot, _)| Some(*slot) != self.last()).collect()
     }
 }
 
@@ -105,63 +105,63 @@ fn push<T>(list: &mut VecDeque<T>, item: T, max: usize) {
     }
 }
 
-/// The last sums that one peer sent. When there are too many, the one that came first is dropped.
+/// The most recent fingerprints received from one peer, evicted in FIFO order.
 #[derive(Debug, Default)]
-struct HeardSums {
-    sums: BTreeMap<Place, [u8; 16]>,
-    order: VecDeque<Place>,
+struct PeerFingerprints {
+    fingerprints_by_slot: BTreeMap<DatabaseSlot, [u8; 16]>,
+    order: VecDeque<DatabaseSlot>,
 }
 
-impl HeardSums {
-    fn hear(&mut self, place: Place, sum: [u8; 16], max: usize) {
-        if self.sums.insert(place, sum).is_none() {
-            self.order.push_back(place);
+impl PeerFingerprints {
+    fn observe(&mut self, key: DatabaseSlot, fingerprint: [u8; 16], max: usize) {
+        if self.fingerprints_by_slot.insert(key, fingerprint).is_none() {
+            self.order.push_back(key);
             if self.order.len() > max
                 && let Some(oldest) = self.order.pop_front()
             {
-                self.sums.remove(&oldest);
+                self.fingerprints_by_slot.remove(&oldest);
             }
         }
     }
 }
 
-/// The fingerprints of this replica's databases, and those that the peers have sent.
+/// Local database fingerprints, and those received from peers.
 #[derive(Debug)]
 pub(crate) struct Fingerprints {
-    /// How many databases' histories are kept. Those that changed longest ago are dropped first.
+    /// The maximum number of database histories. The least recently modified are evicted first.
     databases_max: usize,
-    /// How many sums are kept of each peer.
-    heard_max: usize,
+    /// The maximum number of fingerprints kept per peer.
+    received_max: usize,
     histories: BTreeMap<DatabaseId, History>,
-    /// The databases by their newest slot.
+    /// Databases ordered by their latest slot.
     by_slot: BTreeSet<(Slot, DatabaseId)>,
-    heard: BTreeMap<ReplicaId, HeardSums>,
+    received: BTreeMap<ReplicaId, PeerFingerprints>,
     divergences: BTreeMap<(DatabaseId, ReplicaId), Divergence>,
-    /// By peer, the databases whose last comparable sum was the same as here.
+    /// For each peer, the databases whose last comparable fingerprint matched.
     agreed: BTreeMap<ReplicaId, BTreeSet<DatabaseId>>,
     /// Databases on which no majority agrees. Each is reported once.
     split: BTreeSet<DatabaseId>,
-    /// The last database that [`Fingerprints::tell`] has sent in turn; `None` at the beginning of a round.
-    turn: Option<DatabaseId>,
+    /// The round-robin position of [`Fingerprints::next_gossip`], or `None` at the start of a round.
+    cursor: Option<DatabaseId>,
 }
 
 impl Fingerprints {
-    pub(crate) fn new(databases_max: usize, heard_max: usize) -> Fingerprints {
+    pub(crate) fn new(databases_max: usize, received_max: usize) -> Fingerprints {
         Fingerprints {
             databases_max,
-            heard_max,
+            received_max,
             histories: BTreeMap::new(),
             by_slot: BTreeSet::new(),
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
             divergences: BTreeMap::new(),
             agreed: BTreeMap::new(),
             split: BTreeSet::new(),
-            turn: None,
+            cursor: None,
         }
     }
 
-    /// Notes the sum of this replica's database after a slot.
-    pub(crate) fn record(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
+    /// Records a local database's fingerprint as of `slot`.
+    pub(crate) fn record(&mut self, database: DatabaseId, slot: Slot, fingerprint: [u8; 16]) {
         let history = self.histories.entry(database).or_insert_with(History::new);
         if let Some(last) = history.last() {
             if slot <= last {
@@ -169,7 +169,7 @@ impl Fingerprints {
             }
             self.by_slot.remove(&(last, database));
         }
-        history.record(slot, sum);
+        history.record(slot, fingerprint);
         self.by_slot.insert((slot, database));
         while self.by_slot.len() > self.databases_max {
             if let Some((_, oldest)) = self.by_slot.pop_first() {
@@ -178,17 +178,17 @@ impl Fingerprints {
         }
     }
 
-    /// The same for sums that can change without a new slot: a digest of the content differs if a disk has changed
-    /// something.
-    pub(crate) fn record_again(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
+    /// Like `record`, but replaces an existing fingerprint for the same slot. A content digest can change without a new
+    /// entry if the disk corrupts data.
+    pub(crate) fn record_again(&mut self, database: DatabaseId, slot: Slot, fingerprint: [u8; 16]) {
         if self.histories.get(&database).and_then(History::last) == Some(slot) {
             self.histories.remove(&database);
             self.by_slot.remove(&(slot, database));
         }
-        self.record(database, slot, sum);
+        self.record(database, slot, fingerprint);
     }
 
-    /// Forgets the sums of this replica's database and how they differ, and returns the newest slot.
+    /// Discards a database's local fingerprints and divergences. Returns its latest slot.
     pub(crate) fn forget(&mut self, database: DatabaseId) -> Option<Slot> {
         self.divergences.retain(|(known, _), _| *known != database);
         let last = self.histories.remove(&database)?.last()?;
@@ -196,66 +196,74 @@ impl Fingerprints {
         Some(last)
     }
 
-    /// Forgets what a peer has told of a database.
-    pub(crate) fn unhear(&mut self, peer: ReplicaId, database: DatabaseId) {
-        if let Some(heard) = self.heard.get_mut(&peer) {
-            heard.sums.retain(|(known, _), _| *known != database);
+    /// Discards a peer's fingerprints for a database.
+    pub(crate) fn forget_peer(&mut self, peer: ReplicaId, database: DatabaseId) {
+        if let Some(received) = self.received.get_mut(&peer) {
+            received.fingerprints_by_slot.retain(|(known, _), _| *known != database);
         }
     }
 
-    /// The last slot for which this replica has the sum of a database.
+    /// Returns the latest slot for which a local fingerprint is known.
     pub(crate) fn last(&self, database: DatabaseId) -> Option<Slot> {
         self.histories.get(&database)?.last()
     }
 
-    /// The sum of this replica's database after a slot, if it is kept.
-    pub(crate) fn find(&self, (database, slot): Place) -> Option<[u8; 16]> {
+    /// Returns the local fingerprint as of `slot`, if it is still retained.
+    pub(crate) fn find(&self, database: DatabaseId, slot: Slot) -> Option<[u8; 16]> {
         self.histories.get(&database)?.find(slot)
     }
 
-    pub(crate) fn marks(&self, database: DatabaseId) -> impl Iterator<Item = Told> {
-        self.histories.get(&database).into_iter().flat_map(History::marks).map(move |(slot, sum)| (database, slot, sum))
+    pub(crate) fn samples(&self, database: DatabaseId) -> impl Iterator<Item = Fingerprint> {
+        self.histories
+            .get(&database)
+            .into_iter()
+            .flat_map(History::samples)
+            .map(move |(slot, fingerprint)| (database, slot, fingerprint))
     }
 
-    /// The peers that have told the sum of a database after a slot or a later one.
+    /// Returns the peers that have reported a fingerprint for `database` at or after `since`.
     pub(crate) fn known_by(&self, database: DatabaseId, since: Slot) -> impl Iterator<Item = ReplicaId> {
-        let places = (database, since)..=(database, Slot(u64::MAX));
-        self.heard.iter().filter(move |(_, heard)| heard.sums.range(places.clone()).next().is_some()).map(|(id, _)| *id)
+        let keys = (database, since)..=(database, Slot(u64::MAX));
+        self.received
+            .iter()
+            .filter(move |(_, received)| received.fingerprints_by_slot.range(keys.clone()).next().is_some())
+            .map(|(id, _)| *id)
     }
 
-    /// The sums to send to the peers: the newest of the databases that changed last and of those whose turn it is, and
-    /// the marks of the former.
-    pub(crate) fn tell(&mut self) -> Vec<Told> {
-        let latest: Vec<DatabaseId> = self.by_slot.iter().rev().take(TURN_MAX).map(|(_, database)| *database).collect();
+    /// Returns the fingerprints to gossip: the latest one for the recently modified databases and for the next
+    /// round-robin group, plus samples for the former.
+    pub(crate) fn next_gossip(&mut self) -> Vec<Fingerprint> {
+        let latest: Vec<DatabaseId> =
+            self.by_slot.iter().rev().take(GOSSIP_DATABASES_MAX).map(|(_, database)| *database).collect();
         let known: BTreeSet<DatabaseId> = latest.iter().copied().collect();
-        let after = self.turn.take();
+        let after = self.cursor.take();
         let later = self.histories.keys().filter(|database| after.is_none_or(|after| **database > after));
-        let due: Vec<DatabaseId> = later.take(TURN_MAX).copied().collect();
-        // At the end of the round the next one begins.
-        self.turn = if due.len() < TURN_MAX { None } else { due.last().copied() };
+        let due: Vec<DatabaseId> = later.take(GOSSIP_DATABASES_MAX).copied().collect();
+        // Start over at the end of a round.
+        self.cursor = if due.len() < GOSSIP_DATABASES_MAX { None } else { due.last().copied() };
         let newest = latest.iter().chain(due.iter().filter(|database| !known.contains(database)));
         let newest = newest.filter_map(|database| {
-            let (slot, sum) = self.histories.get(database)?.newest.back()?;
-            Some((*database, *slot, *sum))
+            let (slot, fingerprint) = self.histories.get(database)?.newest.back()?;
+            Some((*database, *slot, *fingerprint))
         });
-        let marks = latest.iter().flat_map(|database| self.marks(*database));
-        newest.chain(marks).take(TOLD_MAX).collect()
+        let samples = latest.iter().flat_map(|database| self.samples(*database));
+        newest.chain(samples).take(GOSSIP_FINGERPRINTS_MAX).collect()
     }
 
-    /// Keeps the sums that a member sent and compares them with those here. Returns the new differences.
-    pub(crate) fn hear(&mut self, replica: ReplicaId, told: &[Told]) -> Vec<Divergence> {
+    /// Stores a member's fingerprints and compares them with the local ones. Returns any new divergences.
+    pub(crate) fn observe(&mut self, replica: ReplicaId, reported: &[Fingerprint]) -> Vec<Divergence> {
         let mut found = Vec::new();
-        let heard = self.heard.entry(replica).or_default();
+        let received = self.received.entry(replica).or_default();
         let agreed = self.agreed.entry(replica).or_default();
-        for &(database, slot, there) in told.iter().take(TOLD_MAX) {
-            heard.hear((database, slot), there, self.heard_max);
+        for &(database, slot, there) in reported.iter().take(GOSSIP_FINGERPRINTS_MAX) {
+            received.observe((database, slot), there, self.received_max);
             let Some(here) = self.histories.get(&database).and_then(|history| history.find(slot)) else { continue };
             let known = self.divergences.get(&(database, replica)).map(|divergence| divergence.slot);
             if here == there {
                 if known.is_some_and(|known| known > slot) {
                     continue;
                 }
-                // The set may hold databases that were dropped since, so it needs a bound of its own.
+                // The set may contain dropped databases, so it needs its own bound.
                 if agreed.len() < self.databases_max {
                     agreed.insert(database);
                 }
@@ -276,47 +284,61 @@ impl Fingerprints {
         found
     }
 
-    /// Compares the sums of the voters, as far as they are known, for one database at one slot. Returns `None` if there
-    /// is nothing to decide, or not yet. [`ComparisonVerdict::Split`] is returned once for each database.
-    pub(crate) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<ComparisonVerdict> {
-        let here = self.find(place)?;
+    /// Compares the voters' known fingerprints for one database at one slot. Returns `None` if there is nothing to
+    /// decide yet. [`ComparisonVerdict::Split`] is returned only once per database.
+    pub(crate) fn evaluate(
+        &mut self,
+        key: DatabaseSlot,
+        me: ReplicaId,
+        voters: &[ReplicaId],
+    ) -> Option<ComparisonVerdict> {
+        let here = self.find(key.0, key.1)?;
         let mut groups: BTreeMap<[u8; 16], Vec<ReplicaId>> = BTreeMap::new();
         for voter in voters {
-            let sum =
-                if *voter == me { Some(here) } else { self.heard.get(voter).and_then(|h| h.sums.get(&place)).copied() };
-            if let Some(sum) = sum {
-                groups.entry(sum).or_default().push(*voter);
+            let fingerprint = if *voter == me {
+                Some(here)
+            } else {
+                self.received.get(voter).and_then(|h| h.fingerprints_by_slot.get(&key)).copied()
+            };
+            if let Some(fingerprint) = fingerprint {
+                groups.entry(fingerprint).or_default().push(*voter);
             }
         }
         let majority = voters.len() / 2 + 1;
-        let silent = voters.len() - groups.values().map(Vec::len).sum::<usize>();
+        let unreported = voters.len() - groups.values().map(Vec::len).sum::<usize>();
         let largest = groups.values().map(Vec::len).max().unwrap_or(0);
-        if let Some((there, group)) = groups.iter().find(|(sum, group)| **sum != here && group.len() >= majority) {
+        if let Some((there, group)) =
+            groups.iter().find(|(fingerprint, group)| **fingerprint != here && group.len() >= majority)
+        {
             return Some(ComparisonVerdict::Minority { majority: group.clone(), there: *there, here });
         }
-        (groups.len() > 1 && largest + silent < majority && self.split.insert(place.0))
+        (groups.len() > 1 && largest + unreported < majority && self.split.insert(key.0))
             .then_some(ComparisonVerdict::Split)
     }
 
-    /// How many of `others` have told another sum of a database than `replica`, at the last slot of which both have told one.
+    /// Returns how many of `others` disagree with `replica` about a database, at the latest slot that both have
+    /// reported.
     pub(crate) fn opponents(&self, database: DatabaseId, replica: ReplicaId, others: &[ReplicaId]) -> usize {
-        let Some(heard) = self.heard.get(&replica) else { return 0 };
-        let places = (database, Slot::ZERO)..=(database, Slot(u64::MAX));
+        let Some(received) = self.received.get(&replica) else { return 0 };
+        let keys = (database, Slot::ZERO)..=(database, Slot(u64::MAX));
         let differs = |other: &&ReplicaId| {
-            let Some(other) = self.heard.get(other) else { return false };
-            let last =
-                heard.sums.range(places.clone()).rev().find_map(|(place, sum)| Some(sum == other.sums.get(place)?));
+            let Some(other) = self.received.get(other) else { return false };
+            let last = received
+                .fingerprints_by_slot
+                .range(keys.clone())
+                .rev()
+                .find_map(|(key, fingerprint)| Some(fingerprint == other.fingerprints_by_slot.get(key)?));
             last == Some(false)
         };
         others.iter().filter(differs).count()
     }
 
-    /// The number of databases whose last comparable sum of a peer was the same as here.
+    /// Returns the number of databases whose last comparable fingerprint matched the peer's.
     pub(crate) fn agreed(&self, replica: ReplicaId) -> usize {
         self.agreed.get(&replica).map_or(0, BTreeSet::len)
     }
 
-    /// The databases that differ from a voter's, unless a majority of the voters is known to agree with this replica.
+    /// Returns the databases that differ from some voter's copy and are not confirmed by a majority of voters.
     pub(crate) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> impl Iterator<Item = DatabaseId> {
         let is_confirmed = move |database: &DatabaseId| {
             let agrees = |id: &&ReplicaId| **id == me || self.agreed.get(id).is_some_and(|all| all.contains(database));
@@ -347,48 +369,52 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_reported_once() {
+    fn reports_divergence_once() {
         let shop = database("shop");
         let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
         fingerprints.record(shop, Slot(3), [3; 16]);
         fingerprints.record(shop, Slot(5), [5; 16]);
-        assert!(fingerprints.hear(ReplicaId(2), &[(shop, Slot(3), [3; 16])]).is_empty());
-        assert!(fingerprints.hear(ReplicaId(2), &[(shop, Slot(4), [9; 16])]).is_empty(), "unknown here");
+        assert!(fingerprints.observe(ReplicaId(2), &[(shop, Slot(3), [3; 16])]).is_empty());
+        assert!(
+            fingerprints.observe(ReplicaId(2), &[(shop, Slot(4), [9; 16])]).is_empty(),
+            "no local fingerprint for this slot"
+        );
         assert_eq!((fingerprints.agreed(ReplicaId(2)), fingerprints.agreed(ReplicaId(3))), (1, 0));
-        assert_eq!(fingerprints.hear(ReplicaId(2), &[(shop, Slot(5), [9; 16])]).len(), 1);
-        assert!(fingerprints.hear(ReplicaId(2), &[(shop, Slot(5), [9; 16])]).is_empty());
+        assert_eq!(fingerprints.observe(ReplicaId(2), &[(shop, Slot(5), [9; 16])]).len(), 1);
+        assert!(fingerprints.observe(ReplicaId(2), &[(shop, Slot(5), [9; 16])]).is_empty());
         assert_eq!(fingerprints.divergences().count(), 1);
-        fingerprints.hear(ReplicaId(2), &[(shop, Slot(3), [3; 16])]);
-        assert_eq!(fingerprints.agreed(ReplicaId(2)), 0, "an older agreement does not outweigh a newer difference");
+        fingerprints.observe(ReplicaId(2), &[(shop, Slot(3), [3; 16])]);
+        assert_eq!(fingerprints.agreed(ReplicaId(2)), 0, "an older match must not override a newer mismatch");
         fingerprints.record(shop, Slot(7), [7; 16]);
-        fingerprints.hear(ReplicaId(2), &[(shop, Slot(7), [7; 16])]);
+        fingerprints.observe(ReplicaId(2), &[(shop, Slot(7), [7; 16])]);
         assert_eq!(fingerprints.agreed(ReplicaId(2)), 1);
         assert_eq!(fingerprints.divergences().count(), 0, "the peer was rebuilt");
     }
 
     #[test]
-    fn a_database_is_disputed_until_a_majority_confirms_it() {
+    fn database_is_disputed_until_majority_confirms() {
         let shop = database("shop");
         let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
         fingerprints.record(shop, Slot(5), [1; 16]);
         assert_eq!(fingerprints.disputed(ME, &voters(3)).count(), 0);
-        fingerprints.hear(ReplicaId(2), &[(shop, Slot(5), [2; 16])]);
+        fingerprints.observe(ReplicaId(2), &[(shop, Slot(5), [2; 16])]);
         assert_eq!(fingerprints.disputed(ME, &voters(3)).collect::<Vec<_>>(), [shop]);
-        fingerprints.hear(ReplicaId(3), &[(shop, Slot(5), [1; 16])]);
+        fingerprints.observe(ReplicaId(3), &[(shop, Slot(5), [1; 16])]);
         assert_eq!(fingerprints.disputed(ME, &voters(3)).count(), 0);
     }
 
-    /// Replica 1 has the sum `[1; 16]`. `others` are the sums of the other voters, with `0` for a voter that is silent.
+    /// Replica 1 has the fingerprint `[1; 16]`. `others` holds the other voters' fingerprints, with `0` for a voter
+    /// that has not reported.
     #[track_caller]
     fn check(others: &[u8], expected: Option<&str>) {
         let shop = database("shop");
         let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
         fingerprints.record(shop, Slot(5), [1; 16]);
-        for (id, sum) in (2..).map(ReplicaId).zip(others).filter(|(_, sum)| **sum != 0) {
-            fingerprints.hear(id, &[(shop, Slot(5), [*sum; 16])]);
+        for (id, fingerprint) in (2..).map(ReplicaId).zip(others).filter(|(_, fingerprint)| **fingerprint != 0) {
+            fingerprints.observe(id, &[(shop, Slot(5), [*fingerprint; 16])]);
         }
         let count = u32::try_from(others.len() + 1).unwrap();
-        let verdict = fingerprints.judge((shop, Slot(5)), ME, &voters(count));
+        let verdict = fingerprints.evaluate((shop, Slot(5)), ME, &voters(count));
         let word = verdict.map(|verdict| match verdict {
             ComparisonVerdict::Minority { .. } => "minority",
             ComparisonVerdict::Split => "split",
@@ -397,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_voters_that_agrees_decides() {
+    fn verdict_requires_agreeing_majority() {
         check(&[2, 2], Some("minority"));
         check(&[1, 2], None);
         check(&[2, 0], None);
@@ -411,20 +437,23 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_does_not_vote_is_judged_by_those_that_do() {
+    fn non_voter_is_compared_with_voters() {
         let shop = database("shop");
         let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
         fingerprints.record(shop, Slot(5), [1; 16]);
         for id in [2, 3] {
-            fingerprints.hear(ReplicaId(id), &[(shop, Slot(5), [2; 16])]);
+            fingerprints.observe(ReplicaId(id), &[(shop, Slot(5), [2; 16])]);
         }
         let others = [ReplicaId(2), ReplicaId(3), ReplicaId(4)];
-        assert!(matches!(fingerprints.judge((shop, Slot(5)), ME, &others), Some(ComparisonVerdict::Minority { .. })));
+        assert!(matches!(
+            fingerprints.evaluate((shop, Slot(5)), ME, &others),
+            Some(ComparisonVerdict::Minority { .. })
+        ));
     }
 
-    /// Replicas find a slot that all have sent within a few seconds, at any load and however far apart they speak.
+    /// Replicas find a common slot within a few seconds, regardless of the write rate and of gossip timing.
     #[test]
-    fn under_any_load_replicas_find_a_common_slot() {
+    fn finds_common_slot_at_any_write_rate() {
         for rate in [1, 40, 700, 9_000, 60_000] {
             let shop = database("shop");
             let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
@@ -432,40 +461,41 @@ mod tests {
                 [Fingerprints::new(DATABASES_MAX, DATABASES_MAX), Fingerprints::new(DATABASES_MAX, DATABASES_MAX)];
             let mut found = None;
             for slot in 1..=rate * 8 {
-                let sum = if slot > rate * 2 { [2; 16] } else { [1; 16] };
+                let fingerprint = if slot > rate * 2 { [2; 16] } else { [1; 16] };
                 fingerprints.record(shop, Slot(slot), [1; 16]);
                 for (index, other) in others.iter_mut().enumerate() {
-                    other.record(shop, Slot(slot), sum);
-                    // Each peer sends its sums once a second, at another moment than the others.
+                    other.record(shop, Slot(slot), fingerprint);
+                    // Each peer gossips once per second, at a different offset.
                     if slot % rate == rate * index as u64 / 2 {
-                        let told = other.tell();
-                        fingerprints.hear(ReplicaId(2 + u32::try_from(index).unwrap()), &told);
-                        let verdicts =
-                            told.iter().find_map(|told| fingerprints.judge((told.0, told.1), ME, &voters(3)));
+                        let reported = other.next_gossip();
+                        fingerprints.observe(ReplicaId(2 + u32::try_from(index).unwrap()), &reported);
+                        let verdicts = reported
+                            .iter()
+                            .find_map(|reported| fingerprints.evaluate((reported.0, reported.1), ME, &voters(3)));
                         found = found.or(verdicts.map(|_| slot));
                     }
                 }
             }
-            let found = found.unwrap_or_else(|| panic!("at {rate} a second it is found"));
-            assert!(found <= rate * 8 && found > rate * 2, "{found} at {rate}");
+            let found = found.unwrap_or_else(|| panic!("no divergence detected at {rate} writes per second"));
+            assert!(found <= rate * 8 && found > rate * 2, "detected at slot {found} at {rate} writes per second");
         }
     }
 
     #[test]
-    fn memory_is_bounded_and_every_database_is_sent_in_turn() {
+    fn bounds_memory_and_gossips_every_database() {
         let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
         for n in 0..DATABASES_MAX as u64 + 10 {
             fingerprints.record(database(&format!("db{n}")), Slot(n + 1), [0; 16]);
         }
         assert_eq!(fingerprints.histories.len(), DATABASES_MAX);
-        let told: BTreeSet<DatabaseId> =
-            (0..10).flat_map(|_| fingerprints.tell()).map(|(database, ..)| database).collect();
-        assert_eq!(told.len(), DATABASES_MAX);
-        assert!(fingerprints.tell().len() <= TOLD_MAX);
+        let reported: BTreeSet<DatabaseId> =
+            (0..10).flat_map(|_| fingerprints.next_gossip()).map(|(database, ..)| database).collect();
+        assert_eq!(reported.len(), DATABASES_MAX);
+        assert!(fingerprints.next_gossip().len() <= GOSSIP_FINGERPRINTS_MAX);
         for n in 0..DATABASES_MAX as u64 + 10 {
-            fingerprints.hear(ReplicaId(2), &[(database("any"), Slot(n), [0; 16])]);
+            fingerprints.observe(ReplicaId(2), &[(database("any"), Slot(n), [0; 16])]);
         }
-        let heard = &fingerprints.heard[&ReplicaId(2)];
-        assert_eq!((heard.sums.len(), heard.order.len()), (DATABASES_MAX, DATABASES_MAX));
+        let received = &fingerprints.received[&ReplicaId(2)];
+        assert_eq!((received.fingerprints_by_slot.len(), received.order.len()), (DATABASES_MAX, DATABASES_MAX));
     }
 }

@@ -1,12 +1,13 @@
-//! Repair of single databases. A database that is damaged here, or that holds other data than on a majority of the voters,
-//! leaves service on this replica, and the copy of another voter takes its place. The rest of the replica votes and answers.
+//! Single-database repair. A database that is locally corrupt, or has diverged from a majority of voters, is taken out
+//! of service and replaced with another voter's copy. The replica keeps voting and serving its other databases.
 //!
-//! 1. The engine says which databases it does not serve: it has met damage itself, or the driver has said
-//!    [`Effect::StopServing`].
-//! 2. The driver chooses one of them and a giver: [`Effect::RepairDatabase`].
-//! 3. [`Event::DatabaseRepaired`] tells the result. After a failure the next voter is asked, at longer and longer intervals.
+//! 1. The engine reports which databases are out of service, either because it detected corruption or because the
+//!    driver emitted [`Effect::StopServing`].
+//! 2. The driver picks one of them and a source replica, and emits [`Effect::RepairDatabase`].
+//! 3. [`Event::DatabaseRepaired`](crate::Event::DatabaseRepaired) reports the result. After a failure, the driver tries
+//!    the next voter, with exponential backoff.
 //!
-//! If no voter has the database whole, clients can still read what is left of it.
+//! If no voter has an intact copy, clients can still read whatever remains of the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,31 +17,31 @@ use d3b_paxos::types::Ticks;
 
 use crate::{DurabilityProof, Effect, Health, RepairFailure, Stage};
 
-/// The first and the longest pause after a failed attempt.
-const PAUSE: (Ticks, Ticks) = (Ticks(1_000), Ticks(300_000));
-/// The first pause during an update of SQLite: several replicas ask the same giver, and clients may wait for them.
-const PAUSE_IN_UPDATE: Ticks = Ticks(50);
+/// The initial and maximum backoff after a failed attempt.
+const BACKOFF: (Ticks, Ticks) = (Ticks(1_000), Ticks(300_000));
+/// The initial backoff during a SQLite upgrade, when several replicas use the same source and clients may be waiting.
+const UPGRADE_BACKOFF: Ticks = Ticks(50);
 
-/// When a repair has been due for so long, the log says why it does not begin.
-const STUCK: Ticks = Ticks(10_000);
+/// An error is logged if a repair cannot start for this long.
+const STUCK_TIMEOUT: Ticks = Ticks(10_000);
 
-/// What this replica does to be able to serve all databases.
+/// Pending and running database repairs.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
-    /// The databases that are not served here.
+    /// The databases that are out of service on this replica.
     corrupt: BTreeMap<DatabaseId, Attempts>,
-    /// The database that is being repaired, and the giver.
-    under_way: Option<(DatabaseId, ReplicaId)>,
+    /// The database being repaired, and the source replica.
+    in_progress: Option<(DatabaseId, ReplicaId)>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Attempts {
     failed: u32,
-    /// Whether the log says that no voter can give a copy now.
+    /// Whether the lack of a usable source has been logged.
     is_stuck: bool,
-    /// The voters on which the database is damaged, too.
+    /// The voters whose copy is also corrupt.
     corrupt_on: BTreeSet<ReplicaId>,
-    /// When the next one may begin; `None` until the engine has stopped serving the database.
+    /// When the next attempt may start, or `None` until the engine has stopped serving the database.
     next_at: Option<Ticks>,
 }
 
@@ -49,14 +50,14 @@ impl Repairs {
         self.corrupt.contains_key(&database)
     }
 
-    /// The databases that are not served here.
+    /// The databases that are out of service on this replica.
     pub(crate) fn corrupt(&self) -> impl Iterator<Item = DatabaseId> {
         self.corrupt.keys().copied()
     }
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
-    /// The engine does not serve these databases, and no others.
+    /// Handles the engine's complete list of out-of-service databases.
     pub(crate) fn handle_corrupt(&mut self, databases: &BTreeSet<DatabaseId>) {
         let corrupt = &mut self.repairs.corrupt;
         let before = corrupt.len();
@@ -69,69 +70,76 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         self.repair_next();
     }
 
-    /// Stops serving a database of this replica, whose repair begins when the engine confirms that.
-    pub(crate) fn stop_serving(&mut self, database: DatabaseId, problem: String) {
+    /// Takes a database out of service. The repair starts once the engine confirms this.
+    pub(crate) fn stop_serving(&mut self, database: DatabaseId, reason: String) {
         self.fingerprints.forget(database);
         if !self.repairs.has(database) {
             self.repairs.corrupt.insert(database, Attempts::default());
-            self.local.effects.push(Effect::StopServing { database, problem });
+            self.local.effects.push(Effect::StopServing { database, reason });
         }
     }
 
-    /// Begins to repair the next database, unless one is being repaired.
+    /// Starts the next repair, unless one is already running.
     pub(crate) fn repair_next(&mut self) {
-        if self.repairs.under_way.is_some() || !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed()
+        if self.repairs.in_progress.is_some()
+            || !matches!(self.local.stage, Stage::Active(_))
+            || self.local.is_removed()
         {
             return;
         }
         let due = |(database, Attempts { failed, next_at, .. }): (&DatabaseId, &Attempts)| {
             let next_at = next_at.filter(|at| *at <= self.local.now.ticks)?;
-            Some((next_at, *database, self.giver(*database, *failed)?))
+            Some((next_at, *database, self.source(*database, *failed)?))
         };
         if let Some((_, database, from)) = self.repairs.corrupt.iter().filter_map(due).min() {
-            tracing::info!(%database, peer = %from, "a damaged database is repaired with the copy of a peer");
-            self.repairs.under_way = Some((database, from));
+            tracing::info!(%database, peer = %from, "repairing a corrupt database from a peer's copy");
+            self.repairs.in_progress = Some((database, from));
             self.local.effects.push(Effect::RepairDatabase { database, from });
             return;
         }
         for (database, attempts) in self.repairs.corrupt.iter_mut().filter(|(_, attempts)| !attempts.is_stuck) {
-            if attempts.next_at.is_some_and(|at| at.0 + STUCK.0 <= self.local.now.ticks.0) {
+            if attempts.next_at.is_some_and(|at| at.0 + STUCK_TIMEOUT.0 <= self.local.now.ticks.0) {
                 attempts.is_stuck = true;
                 tracing::error!(
                     %database,
-                    "a damaged database is not repaired: no replica that has it can be reached, or no majority agrees about it (see \
-                     d3b-recovery(7))"
+                    "cannot repair a corrupt database: no replica with a copy is reachable, or no majority \
+                     agrees on its contents (see d3b-recovery(7))"
                 );
             }
         }
     }
 
-    /// The voter that is to give a copy: another one after each failure. A voter whose data differs from that of others gives
-    /// none, unless a majority agrees with it.
-    fn giver(&self, database: DatabaseId, failed: u32) -> Option<ReplicaId> {
+    /// Picks the replica to copy from, rotating after each failure. A voter that disagrees with others is eligible only
+    /// if a majority agrees with it.
+    fn source(&self, database: DatabaseId, failed: u32) -> Option<ReplicaId> {
         let voters: Vec<ReplicaId> = self.local.core()?.configuration().voters().collect();
         let others: Vec<ReplicaId> = voters.iter().copied().filter(|id| *id != self.local.me()).collect();
-        let is_right = |id: &&ReplicaId| {
+        let is_trusted = |id: &&ReplicaId| {
             let against = self.fingerprints.opponents(database, **id, &others);
             against == 0 || against < (voters.len() - 1) / 2
         };
-        let takes_part = |id: &&ReplicaId| self.local.peers.takes_part(**id, self.local.now.ticks);
-        // If this replica is the only witness, nothing better is left than what another release of SQLite has computed.
-        let is_last = self.local.releases.is_witness() && others.iter().all(|id| self.local.releases.is_doubted(*id));
-        let counts = |id: &&ReplicaId| is_last || !self.local.releases.is_doubted(**id);
-        let givers: Vec<ReplicaId> =
-            others.iter().filter(takes_part).filter(counts).filter(is_right).copied().collect();
-        // After all voters were updated at once, a reader may be the only witness.
+        let is_active = |id: &&ReplicaId| self.local.peers.is_active(**id, self.local.now.ticks);
+        // If this is the only authoritative replica, a copy from a different SQLite version is the best available.
+        let is_last =
+            self.local.upgrade.is_authoritative() && others.iter().all(|id| self.local.upgrade.is_unverified(*id));
+        let is_verified = |id: &&ReplicaId| is_last || !self.local.upgrade.is_unverified(**id);
+        let sources: Vec<ReplicaId> =
+            others.iter().filter(is_active).filter(is_verified).filter(is_trusted).copied().collect();
+        // If all voters were upgraded at once, a read replica may be the only authoritative one.
         let is_needed = |id: &&ReplicaId| {
-            !self.local.releases.is_witness() && self.local.is_reader(**id) && !self.local.releases.is_doubted(**id)
+            !self.local.upgrade.is_authoritative()
+                && self.local.is_reader(**id)
+                && !self.local.upgrade.is_unverified(**id)
         };
-        let readers = self.local.core()?.configuration().members.keys().filter(is_needed).filter(takes_part);
-        let givers = if givers.is_empty() { readers.copied().collect() } else { givers };
-        givers.get(failed as usize % givers.len().max(1)).copied()
+        let readers = self.local.core()?.configuration().members.keys().filter(is_needed).filter(is_active);
+        let sources = if sources.is_empty() { readers.copied().collect() } else { sources };
+        sources.get(failed as usize % sources.len().max(1)).copied()
     }
 
     pub(crate) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {
-        let Some((_, from)) = self.repairs.under_way.take_if(|(under_way, _)| *under_way == database) else { return };
+        let Some((_, from)) = self.repairs.in_progress.take_if(|(in_progress, _)| *in_progress == database) else {
+            return;
+        };
         let now = self.local.now.ticks;
         let me = self.local.me();
         let voters: Vec<ReplicaId> =
@@ -140,16 +148,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             (Ok((slot, chain)), _) => {
                 self.repairs.corrupt.remove(&database);
                 self.fingerprints.incidents += 1;
-                self.local.releases.note_copy(database, slot);
-                // The peers learn that it does not differ any more.
+                self.local.upgrade.record_copy(database, slot);
+                // Lets the peers see that the divergence is resolved.
                 self.fingerprints.record_chain(database, slot, chain);
             }
             (Err(failure), Some(attempts)) => {
-                tracing::warn!(%database, peer = %from, %failure, "a damaged database is not repaired yet");
-                let first = if self.local.releases.is_witness() { PAUSE.0 } else { PAUSE_IN_UPDATE };
-                let pause = (first.0 << attempts.failed.min(16)).min(PAUSE.1.0);
-                attempts.next_at = Some(Ticks(now.0 + pause));
-                attempts.failed = attempts.failed + 1;
+                tracing::warn!(%database, peer = %from, %failure, "database repair failed; will retry");
+                let first = if self.local.upgrade.is_authoritative() { BACKOFF.0 } else { UPGRADE_BACKOFF };
+                let backoff = (first.0 << attempts.failed.min(16)).min(BACKOFF.1.0);
+                attempts.next_at = Some(Ticks(now.0 + backoff));
+                attempts.failed += 1;
                 attempts.is_stuck = false;
                 if matches!(failure, RepairFailure::Corrupt(_)) {
                     attempts.corrupt_on.insert(from);
@@ -158,7 +166,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                     }
                 }
             }
-            // It was dropped meanwhile.
+            // The database was dropped during the repair.
             (Err(_), None) => {}
         }
         self.repair_next();
@@ -176,19 +184,20 @@ mod tests {
         DatabaseId::derive(&d3b::DatabaseName::new("shop").unwrap(), "")
     }
 
-    /// Replica 1 of a cluster in which the others have told these sums of a database, all after the same slot.
-    fn driver(voters: u32, told: &[u8]) -> Driver<Empty, Written> {
+    /// Returns replica 1 of a cluster whose other members have gossiped these fingerprints for the same database and
+    /// slot.
+    fn driver(voters: u32, reported: &[u8]) -> Driver<Empty, Written> {
         let mut driver = Driver::new(start(voters, Repair::default()), Empty, now(0)).unwrap();
-        for (from, sum) in (2..).map(ReplicaId).zip(told) {
-            let fingerprints = vec![(shop(), Slot(5), [*sum; 16])];
+        for (from, fingerprint) in (2..).map(ReplicaId).zip(reported) {
+            let fingerprints = vec![(shop(), Slot(5), [*fingerprint; 16])];
             let message = PeerMessage::Gossip { applied: Slot(5), fingerprints };
             driver.handle(now(1), Event::Peer { from, message }).unwrap();
         }
         driver
     }
 
-    /// The replica that is asked for a copy.
-    fn asked(driver: &mut Driver<Empty, Written>) -> Option<u32> {
+    /// Returns the replica from which a copy was requested.
+    fn requested_source(driver: &mut Driver<Empty, Written>) -> Option<u32> {
         std::mem::take(&mut driver.local.effects).into_iter().find_map(|effect| match effect {
             Effect::RepairDatabase { from, .. } => Some(from.0),
             _ => None,
@@ -200,31 +209,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_served_when_no_voter_has_the_database_whole() {
+    fn serves_remains_if_no_voter_has_intact_copy() {
         let mut driver = driver(3, &[1, 1]);
         driver.handle(now(2), Event::Corrupt([shop()].into())).unwrap();
         for (ticks, expected) in [(10, false), (2_000, true)] {
             driver.local.now = now(ticks);
             driver.health().repair_next();
-            fail(&mut driver, ticks, RepairFailure::Corrupt("a page is torn".to_owned()));
+            fail(&mut driver, ticks, RepairFailure::Corrupt("torn page".to_owned()));
             let serves = |effect: &Effect<Written>| matches!(effect, Effect::ServeRemains { .. });
             assert_eq!(std::mem::take(&mut driver.local.effects).iter().any(serves), expected);
         }
     }
 
     #[test]
-    fn a_copy_comes_from_a_voter_that_no_majority_contradicts() {
-        let check = |voters: u32, told: &[u8], expected: &[u32]| {
-            let mut driver = driver(voters, told);
+    fn source_must_agree_with_majority() {
+        let check = |voters: u32, reported: &[u8], expected: &[u32]| {
+            let mut driver = driver(voters, reported);
             driver.handle(now(2), Event::Corrupt([shop()].into())).unwrap();
             let mut found = BTreeSet::new();
             for attempt in 0_u64..8 {
-                found.extend(asked(&mut driver));
-                fail(&mut driver, 2 + attempt, RepairFailure::Other("it hangs".to_owned()));
+                found.extend(requested_source(&mut driver));
+                fail(&mut driver, 2 + attempt, RepairFailure::Other("timed out".to_owned()));
                 driver.repairs.corrupt.get_mut(&shop()).unwrap().next_at = Some(Ticks(0));
                 driver.health().repair_next();
             }
-            assert_eq!(found.into_iter().collect::<Vec<_>>(), expected, "{told:?}");
+            assert_eq!(found.into_iter().collect::<Vec<_>>(), expected, "{reported:?}");
         };
         check(3, &[1, 1], &[2, 3]);
         check(3, &[1, 2], &[]);
@@ -236,16 +245,16 @@ mod tests {
     }
 
     #[test]
-    fn databases_are_repaired_one_after_another() {
+    fn repairs_databases_sequentially() {
         let mut driver = driver(3, &[1, 1]);
         let other = DatabaseId::derive(&d3b::DatabaseName::new("other").unwrap(), "");
         driver.handle(now(2), Event::Corrupt([shop(), other].into())).unwrap();
-        assert!(asked(&mut driver).is_some());
-        let (first, _) = driver.repairs.under_way.unwrap();
+        assert!(requested_source(&mut driver).is_some());
+        let (first, _) = driver.repairs.in_progress.unwrap();
         driver.handle(now(3), Event::Corrupt([shop(), other].into())).unwrap();
-        assert_eq!(asked(&mut driver), None);
+        assert_eq!(requested_source(&mut driver), None);
         driver.handle(now(4), Event::DatabaseRepaired { database: first, result: Ok((Slot(5), [1; 16])) }).unwrap();
-        assert!(asked(&mut driver).is_some());
-        assert_ne!(driver.repairs.under_way.map(|(database, _)| database), Some(first));
+        assert!(requested_source(&mut driver).is_some());
+        assert_ne!(driver.repairs.in_progress.map(|(database, _)| database), Some(first));
     }
 }

@@ -11,18 +11,18 @@ use std::collections::BTreeMap;
 
 use d3b::{DatabaseId, Slot};
 
-/// What the scrubber does when its round reaches a database.
+/// What the scrubber should do with a database in the current round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScrubAction {
     /// Scrub the current state.
     Scrub,
     /// Propose a comparison, which scrubs the database on every replica.
     Propose,
-    /// Nothing: a recent comparison has scrubbed it.
+    /// Do nothing, because a recent comparison already scrubbed it.
     Skip,
 }
 
-/// The state behind [`ScrubAction`]. It only has entries for databases that were compared in the last two rounds.
+/// Chooses a [`ScrubAction`] for each database. It tracks only databases that were compared in the last two rounds.
 #[derive(Debug, Default)]
 pub struct ComparisonPlanner {
     current: Option<Round>,
@@ -49,7 +49,7 @@ impl ComparisonPlanner {
         }
     }
 
-    /// `may_propose` is true on the leader of a cluster that has other members.
+    /// Chooses the action for a database. `may_propose` is true on the leader of a cluster that has other members.
     #[must_use]
     pub fn plan(&self, database: DatabaseId, last_write: Slot, may_propose: bool) -> ScrubAction {
         let compared = self.current.iter().chain(&self.previous).find_map(|round| round.compared.get(&database));
@@ -59,7 +59,7 @@ impl ComparisonPlanner {
         } else if may_propose {
             ScrubAction::Propose
         } else if compared.is_some() {
-            // A digest at a slot of this replica's own would displace the comparable one.
+            // A digest at a locally chosen slot would displace the comparable one.
             ScrubAction::Skip
         } else {
             ScrubAction::Scrub
@@ -71,7 +71,8 @@ impl ComparisonPlanner {
 mod tests {
     use super::*;
 
-    /// Runs one round for each slot, which is that of the database's last write by then. Proposals take effect at once.
+    /// Runs one round per element, which is the slot of the database's last write at that point. Proposals take effect
+    /// immediately.
     fn leader_actions(last_writes: &[u64]) -> Vec<ScrubAction> {
         let database = DatabaseId::catalogue();
         let mut planner = ComparisonPlanner::default();
@@ -87,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_are_proposed_only_after_writes() {
+    fn proposes_comparison_only_after_write() {
         use ScrubAction::{Propose, Scrub};
         assert_eq!(leader_actions(&[5, 5, 9, 20, 20, 20, 20]), [Scrub, Scrub, Propose, Propose, Scrub, Scrub, Scrub]);
     }
 
     #[test]
-    fn a_follower_scrubs_a_busy_database_itself_if_comparisons_stop() {
+    fn follower_scrubs_busy_database_if_comparisons_stop() {
         let database = DatabaseId::catalogue();
         let mut planner = ComparisonPlanner::default();
         planner.begin_round(Slot(1));

@@ -1,16 +1,14 @@
-//! Decides which part of its log, and which files, a replica keeps for the other members although it does not need them
-//! itself.
+//! Retention policy for log records and files that other members may still need.
 //!
-//! 1. The log keeps every record that is not durable in all databases here, and the record at the slot of each
-//!    published snapshot: a replica that installs the snapshot begins its log with that record.
-//! 2. A file that no row names is kept while an entry names it that is not durably applied here.
-//! 3. A file without which an entry cannot be applied, such as an uploaded database, is kept until every member has
-//!    applied that entry. It may be dropped earlier if the log begins after the entry, because members that lack the
-//!    entry then take a snapshot. No other replica may have the file.
-//!    A reader is not waited for: it takes a snapshot if the file is gone.
-//!    A backup needs all files of the entries that it has yet to copy.
-//! 4. Only a replica that is [settled](DriverStatus::settled_at) drops files. On any other, the entry that names a file
-//!    may still be on its way.
+//! 1. The log keeps every record that is not yet durable in all local databases. It also keeps the record at each
+//!    published snapshot's slot, because a replica that installs the snapshot starts its log with that record.
+//! 2. A file that no row references is kept while any entry that references it is not yet durably applied locally.
+//! 3. A file that is required to apply an entry, such as an uploaded database, is kept until every member has applied
+//!    that entry, since no other replica may have it. It may be deleted earlier if the entry has been compacted,
+//!    because lagging members then install a snapshot. Read replicas are not waited for: they install a snapshot if the
+//!    file is gone. A backup needs all files for the entries that it has yet to copy.
+//! 4. Only a [settled](DriverStatus::settled_at) replica deletes files. On any other replica, an entry that references
+//!    a file may still be in flight.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -21,25 +19,25 @@ use d3b_paxos::{Storage, StorageError};
 use crate::DriverStatus;
 use crate::entries::Needed;
 
-/// How many bytes of the log are read at once.
+/// The size of each log read, in bytes.
 const CHUNK_BYTES: usize = 4 << 20;
-/// How many bytes of the log one call of [`Retention::files`] looks through for the third rule.
+/// The maximum number of log bytes that one call to [`Retention::files`] scans for rule 3.
 const SCAN_BYTES: usize = 32 << 20;
 
-/// Returns the files that a record names.
+/// Returns the files that a record references.
 pub type FilesOf<'a> = &'a dyn Fn(&Record) -> Vec<(Needed, BlobReference)>;
 
-/// The rules, and what the last calls have found in the log.
+/// The retention policy, with cached log scan results.
 #[derive(Debug)]
 pub struct Retention {
     me: ReplicaId,
-    /// Every entry up to this slot is durable in every database of this replica.
+    /// Every entry up to this slot is durable in every local database.
     durable: Slot,
-    /// The first slot of the log, now or after the cut that is under way.
+    /// The first slot in the log, after any compaction in progress.
     base: Slot,
-    /// By slot, the files without which an entry cannot be applied. Covers the entries above `after` and up to `upto`.
+    /// The files required to apply each entry. Covers slots above `after`, up to and including `upto`.
     needed_to_apply: BTreeMap<Slot, Vec<Digest>>,
-    /// The same for media files.
+    /// The media files referenced by each entry in the same range.
     media: BTreeMap<Slot, Vec<Digest>>,
     after: Slot,
     upto: Slot,
@@ -58,25 +56,25 @@ impl Retention {
         }
     }
 
-    /// Every entry up to this slot is durable in every database of this replica.
+    /// Every entry up to this slot is durable in every local database.
     #[must_use]
     pub fn durable(&self) -> Slot {
         self.durable
     }
 
-    /// The first slot of the log, now or after the cut that is under way.
+    /// The first slot in the log, after any compaction in progress.
     #[must_use]
     pub fn base(&self) -> Slot {
         self.base
     }
 
-    /// Notes that the databases were synced.
+    /// Records that the databases were synced up to `durable`.
     pub fn synced(&mut self, durable: Slot) {
         self.durable = durable;
     }
 
-    /// Returns where the log may begin if it is to begin at `wanted`, or `None` if it cannot be cut. `published` is the
-    /// lowest slot of a snapshot that is being taken or is published.
+    /// Advances the log base as close to `wanted` as is safe. Returns the new base, or `None` if the log cannot be
+    /// compacted. `published` is the lowest slot of any snapshot that is published or in progress.
     pub fn cut(&mut self, wanted: Slot, published: Option<Slot>) -> Option<Slot> {
         let durable = if mutant!(TruncateAboveDurable) { Slot(self.durable.0 + 10) } else { self.durable };
         let base = wanted.min(durable).min(published.unwrap_or(durable));
@@ -87,17 +85,19 @@ impl Retention {
         Some(base)
     }
 
-    /// Returns the files that must be kept although no row names them. Returns `None` if no file may be dropped now, or
-    /// if the search of the log is not finished; then the next call goes on with it. `copied` is the first slot that is
-    /// needed by a copy of the log which is being made.
+    /// Returns the files that must be kept even though no row references them. Returns `None` if no file may be deleted
+    /// now, or if the log scan is incomplete, in which case the next call resumes it. `copied` is the first slot needed
+    /// by a log copy in progress.
     ///
     /// # Errors
-    /// The log cannot be read.
+    ///
+    /// Fails if the log cannot be read.
     pub fn files(
         &mut self,
         log: &impl Storage,
         files_of: FilesOf<'_>,
-        (status, now): (&DriverStatus, Ticks),
+        status: &DriverStatus,
+        now: Ticks,
         copied: Option<Slot>,
     ) -> Result<Option<HashSet<Digest>>, StorageError> {
         if !status.is_settled(now) {
@@ -105,12 +105,12 @@ impl Retention {
         }
         let others = status.members.iter().filter(|member| member.id != self.me && !member.is_reader);
         let applied = others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX));
-        // During an update of SQLite, the driver may cut less than this has asked for.
-        let base = if status.sqlite.is_witness { self.base } else { status.base };
+        // During a SQLite upgrade, the driver may compact less than was requested.
+        let base = if status.sqlite.is_authoritative { self.base } else { status.base };
         let after = applied.max(base.previous());
         let after = copied.map_or(after, |slot| after.min(slot.max(base).previous()));
         let after = if mutant!(UploadDeletedEarly) { self.durable } else { after };
-        if !self.look_through(log, files_of, after)? {
+        if !self.scan(log, files_of, after)? {
             return Ok(None);
         }
         let mut kept: HashSet<Digest> = self.needed_to_apply.values().flatten().copied().collect();
@@ -124,9 +124,9 @@ impl Retention {
         }
     }
 
-    /// Finds the files of the third rule in entries above `after`. Entries that an earlier call has searched are not
-    /// read again. Returns false if more is left to search than one call may.
-    fn look_through(&mut self, log: &impl Storage, files_of: FilesOf<'_>, after: Slot) -> Result<bool, StorageError> {
+    /// Collects the files for rule 3 from entries above `after`, skipping entries that an earlier call has scanned.
+    /// Returns false if the scan limit was reached.
+    fn scan(&mut self, log: &impl Storage, files_of: FilesOf<'_>, after: Slot) -> Result<bool, StorageError> {
         self.media.retain(|slot, _| *slot > after);
         if after >= self.durable {
             self.needed_to_apply.clear();
@@ -135,22 +135,21 @@ impl Retention {
             return Ok(true);
         }
         if after < self.after || after > self.upto {
-            // The known files are of another part of the log. For example, a member was heard from that is further
-            // behind.
+            // The cache covers a different range, for example because a member that is further behind has reported in.
             self.needed_to_apply.clear();
             self.upto = after;
         }
         self.after = after;
         self.needed_to_apply = self.needed_to_apply.split_off(&after.next());
-        let mut left = SCAN_BYTES;
+        let mut remaining = SCAN_BYTES;
         while self.upto < self.durable {
-            if left == 0 {
+            if remaining == 0 {
                 return Ok(false);
             }
             let records = log.read(self.upto.next(), self.durable, CHUNK_BYTES)?;
             let Some(last) = records.last().map(|record| record.slot) else { break };
             for record in &records {
-                left = left.saturating_sub(record.entry.size());
+                remaining = remaining.saturating_sub(record.entry.size());
                 let files = files_of(record);
                 for (kind, found) in [(Needed::ToApply, &mut self.needed_to_apply), (Needed::Later, &mut self.media)] {
                     let digests: Vec<Digest> = files.iter().filter(|it| it.0 == kind).map(|it| it.1.digest).collect();
@@ -191,13 +190,13 @@ mod tests {
     #[track_caller]
     fn check(retention: &mut Retention, after: u64, durable: u64, expected: &[u64]) {
         retention.synced(Slot(durable));
-        assert!(retention.look_through(&Uploads, &files_of, Slot(after)).unwrap());
+        assert!(retention.scan(&Uploads, &files_of, Slot(after)).unwrap());
         assert_eq!(retention.needed_to_apply.keys().map(|slot| slot.0).collect::<Vec<_>>(), expected);
         assert!(retention.needed_to_apply.iter().all(|(slot, found)| *found == [file(*slot).digest]));
     }
 
     #[test]
-    fn files_of_entries_that_a_member_has_yet_to_apply_are_found() {
+    fn finds_files_for_entries_not_applied_everywhere() {
         let mut retention = Retention::new(ReplicaId(1), Slot(1), Slot::ZERO);
         check(&mut retention, 0, 10, &[3, 6, 9]);
         check(&mut retention, 0, 12, &[3, 6, 9, 12]);
@@ -209,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_begins_no_later_than_databases_and_snapshots_need() {
+    fn compaction_respects_durable_slot_and_snapshots() {
         let mut retention = Retention::new(ReplicaId(1), Slot(1), Slot(10));
         assert_eq!(retention.cut(Slot(20), Some(Slot(7))), Some(Slot(7)));
         assert_eq!(retention.cut(Slot(6), None), None);

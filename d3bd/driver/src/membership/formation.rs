@@ -1,4 +1,4 @@
-//! Forming the cluster, or joining it, with a fresh disk.
+//! Forms or joins a cluster, starting from an empty disk.
 
 use d3b::{ReplicaId, mutant};
 use d3b_paxos::Storage;
@@ -22,8 +22,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.follow_formation();
             }
             Stage::Active(_) => match hello.formed {
-                None => self.local.tell_configuration(from),
-                Some(configuration) => self.membership().hear_configuration(from, hello.disk, &configuration),
+                None => self.local.send_configuration(from),
+                Some(configuration) => self.membership().handle_peer_configuration(from, hello.disk, &configuration),
             },
             Stage::Adopting | Stage::Evicted(_) | Stage::Quarantined(_) => {}
         }
@@ -41,11 +41,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    pub(crate) fn say_hello(&mut self) {
+    pub(crate) fn send_hellos(&mut self) {
         let Stage::Forming(formation) = &self.local.stage else { return };
         for to in self.local.start.replicas.keys().filter(|id| **id != self.local.start.settings.id) {
-            // The order matters: a replica that has every hello forms the cluster at once, with the execution version
-            // that all replicas have told by then.
+            // The order matters: a replica forms the cluster as soon as it has every hello, using the execution
+            // versions reported by then.
             for message in [self.local.about(), PeerMessage::Formation(formation.hello())] {
                 self.local.effects.push(Effect::Send { to: *to, message });
             }
@@ -53,7 +53,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 }
 
-/// The founding members that this replica has not met yet.
+/// Returns the initial members that this replica has not heard from.
 pub(crate) fn missing(formation: &Formation) -> Vec<ReplicaId> {
     match formation.state() {
         FormationState::Waiting { missing } => missing.into_iter().collect(),

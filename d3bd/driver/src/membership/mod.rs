@@ -1,6 +1,6 @@
-//! Changes of the members: those that operators request, and those that the leader makes by itself. The leader promotes
-//! a learner that has caught up, removes the member that a new voter replaces, voids an entry at which every member is
-//! stalled, raises the execution version when every voter and learner has it, and makes another release of SQLite count.
+//! Membership changes, both operator-requested and automatic. The leader automatically promotes a learner that has
+//! caught up, removes the member that a new voter replaces, voids an entry at which every member is stalled, raises the
+//! execution version once all voters and learners support it, and activates a new SQLite version.
 
 pub(crate) mod formation;
 pub(crate) mod sqlite_upgrade;
@@ -13,63 +13,63 @@ use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
-use crate::{DurabilityProof, Effect, Local, Stage, StartBook};
+use crate::{DurabilityProof, Effect, Local, Stage, StartState};
 
-/// How many requests may wait for an answer from the leader.
-const ASKED_MAX: usize = 64;
-/// How many slots a learner may lag when it is promoted. It catches up with those within a round trip or two.
-const CLOSE: u64 = 256;
-/// How often the leader looks for a change to make.
+/// The maximum number of pending membership requests.
+const PENDING_MAX: usize = 64;
+/// The maximum lag, in slots, at which a learner is promoted. It can close this gap in one or two round trips.
+const PROMOTION_LAG_MAX: u64 = 256;
+/// How often the leader checks for automatic changes.
 pub(crate) const MEMBERS_INTERVAL: Ticks = Ticks(200);
 
-/// Where a request came from, and where its answer goes.
+/// The origin of a request, which receives the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestOrigin {
     Client(Ticket),
     Peer(ReplicaId, Ticket),
-    /// The leader makes the change by itself.
+    /// An automatic change by the leader.
     Leader,
 }
 
-/// Requests that are under way, and what the leader needs for its own changes.
+/// Pending membership requests, and the leader's state for automatic changes.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
-    /// On the leader: changes that the core has not answered yet.
+    /// Leader only: changes awaiting a reply from the core.
     proposed: BTreeMap<ProposalId, RequestOrigin>,
-    /// Requests that were sent to the leader, and when each times out.
-    asked: BTreeMap<Ticket, Ticks>,
-    /// When the leader next looks for a change to make.
-    pub(crate) look_at: Ticks,
+    /// Requests forwarded to the leader, with their deadlines.
+    forwarded: BTreeMap<Ticket, Ticks>,
+    /// When the leader next checks for automatic changes.
+    pub(crate) next_check_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
     last_connected: Option<Configuration>,
 }
 
 impl Members {
-    /// Whether a proposal is a change of the configuration, and not a write.
-    pub(crate) fn is_ours(&self, id: ProposalId) -> bool {
+    /// Returns whether a proposal is a configuration change rather than a write.
+    pub(crate) fn owns_proposal(&self, id: ProposalId) -> bool {
         self.proposed.contains_key(&id)
     }
 
-    /// How many requests are under way.
+    /// Returns the number of pending requests.
     pub(crate) fn len(&self) -> usize {
-        self.proposed.len() + self.asked.len()
+        self.proposed.len() + self.forwarded.len()
     }
 
-    /// When the next request times out.
+    /// Returns the earliest request deadline.
     pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        self.asked.values().min().copied()
+        self.forwarded.values().min().copied()
     }
 }
 
-/// Changes the configuration, and follows its changes.
+/// Proposes configuration changes and reacts to new configurations.
 pub(crate) struct Membership<'a, S, D> {
     pub(crate) local: &'a mut Local<S, D>,
     pub(crate) members: &'a mut Members,
-    pub(crate) starts: &'a mut StartBook,
+    pub(crate) starts: &'a mut StartState,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
-    /// Takes a request from an operator. If another replica leads, it is sent there.
+    /// Handles an operator request, forwarding it to the leader if necessary.
     pub(crate) fn begin_member_request(
         &mut self,
         ticket: Ticket,
@@ -79,12 +79,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let leader = self.local.leader().filter(|_| self.local.unavailable().is_none());
         match leader {
             None => self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::NoLeader)),
-            Some(leader) if leader == self.local.me() => self.ask_core(RequestOrigin::Client(ticket), request)?,
-            Some(_) if self.members.asked.len() >= ASKED_MAX => {
+            Some(leader) if leader == self.local.me() => self.submit(RequestOrigin::Client(ticket), request)?,
+            Some(_) if self.members.forwarded.len() >= PENDING_MAX => {
                 self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::Overloaded));
             }
             Some(leader) => {
-                self.members.asked.insert(ticket, deadline);
+                self.members.forwarded.insert(ticket, deadline);
                 let message = PeerMessage::MemberRequest { ticket, request };
                 self.local.effects.push(Effect::Send { to: leader, message });
             }
@@ -92,39 +92,39 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         Ok(())
     }
 
-    /// Takes a request that a peer has forwarded to this leader.
+    /// Handles a request forwarded by a peer.
     pub(crate) fn handle_member_request(
         &mut self,
         from: ReplicaId,
         ticket: Ticket,
         request: MemberRequest,
     ) -> Result<(), StorageError> {
-        let asker = RequestOrigin::Peer(from, ticket);
+        let origin = RequestOrigin::Peer(from, ticket);
         if self.local.leader() != Some(self.local.me()) {
-            self.end_member_request(asker, Err(MemberFailure::NoLeader));
+            self.end_member_request(origin, Err(MemberFailure::NoLeader));
             return Ok(());
         }
-        if self.members.proposed.len() >= ASKED_MAX {
-            self.end_member_request(asker, Err(MemberFailure::Overloaded));
+        if self.members.proposed.len() >= PENDING_MAX {
+            self.end_member_request(origin, Err(MemberFailure::Overloaded));
             return Ok(());
         }
-        self.ask_core(asker, request)
+        self.submit(origin, request)
     }
 
-    /// The leader has answered a request that this replica forwarded.
+    /// Handles the leader's response to a forwarded request.
     pub(crate) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
-        if self.members.asked.remove(&ticket).is_some() {
+        if self.members.forwarded.remove(&ticket).is_some() {
             self.local.effects.push(Effect::MemberRequestDone { ticket, result });
         }
     }
 
-    /// Checks a request and passes it to the core.
-    fn ask_core(&mut self, asker: RequestOrigin, request: MemberRequest) -> Result<(), StorageError> {
+    /// Validates a request and submits it to the core.
+    fn submit(&mut self, origin: RequestOrigin, request: MemberRequest) -> Result<(), StorageError> {
         let change = match request {
             MemberRequest::Transfer(to) => {
                 self.local.step(Input::Transfer(to))?;
                 let commit = self.local.core().map_or(Slot::ZERO, |replica| replica.status().commit);
-                self.end_member_request(asker, Ok(commit));
+                self.end_member_request(origin, Ok(commit));
                 return Ok(());
             }
             MemberRequest::Change(change) => change,
@@ -133,29 +133,29 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             && self.local.core().is_some_and(|it| it.configuration().voters().count() > 1)
         {
             self.local.step(Input::Transfer(None))?;
-            self.end_member_request(asker, Err(MemberFailure::HandingOver));
+            self.end_member_request(origin, Err(MemberFailure::TransferringLeadership));
             return Ok(());
         }
         if let Err(failure) = self.check_change(&change) {
-            self.end_member_request(asker, Err(failure));
+            self.end_member_request(origin, Err(failure));
             return Ok(());
         }
         self.local.try_with_active(|active, ctx| {
             let id = active.next_proposal();
-            self.members.proposed.insert(id, asker);
+            self.members.proposed.insert(id, origin);
             active.core.step(ctx.now, Input::Reconfigure { id, change })
         })
     }
 
-    /// The core has answered a change.
+    /// Completes a change with the core's reply.
     pub(crate) fn end_change(&mut self, id: ProposalId, result: Result<Slot, MemberFailure>) {
-        if let Some(asker) = self.members.proposed.remove(&id) {
-            self.end_member_request(asker, result);
+        if let Some(origin) = self.members.proposed.remove(&id) {
+            self.end_member_request(origin, result);
         }
     }
 
-    fn end_member_request(&mut self, asker: RequestOrigin, result: Result<Slot, MemberFailure>) {
-        match asker {
+    fn end_member_request(&mut self, origin: RequestOrigin, result: Result<Slot, MemberFailure>) {
+        match origin {
             RequestOrigin::Client(ticket) => self.local.effects.push(Effect::MemberRequestDone { ticket, result }),
             RequestOrigin::Peer(to, ticket) => {
                 let message = PeerMessage::MemberReply { ticket, result };
@@ -163,36 +163,36 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             }
             RequestOrigin::Leader => {
                 if let Err(failure) = result {
-                    tracing::debug!(%failure, "a change of the configuration must wait");
+                    tracing::debug!(%failure, "automatic configuration change deferred");
                 }
             }
         }
     }
 
-    /// Checks what the core cannot know: which members are reachable, and which files they have.
+    /// Checks the preconditions that the core cannot: member reachability and file availability.
     fn check_change(&self, change: &Change) -> Result<(), MemberFailure> {
         let Some(replica) = self.local.core() else { return Err(MemberFailure::NoLeader) };
         let configuration = replica.configuration();
-        let next = configuration.changed(change, Slot::ZERO).map_err(MemberFailure::Refused)?;
+        let next = configuration.changed(change, Slot::ZERO).map_err(MemberFailure::Rejected)?;
         if let Change::Void { slot } = change {
             return self.local.check_void(configuration, *slot);
         }
         let reachable = next.voters().filter(|id| *id == self.local.me() || self.local.is_reachable(*id)).count();
         let voters = next.voters().count();
         let needed = next.majority();
-        // Adding a learner does not change who votes.
+        // Adding a learner does not change the set of voters.
         let votes_change = !matches!(change, Change::Add { .. } | Change::Execution { .. });
         if votes_change && reachable < needed {
             return Err(MemberFailure::Quorum { reachable, voters, needed });
         }
-        // If all remaining voters are stalled, the leaving member may be the only one that has applied the entry. The
-        // others need its snapshot.
+        // If all remaining voters are stalled, the departing member may be the only one that has applied the entry, and
+        // they need its snapshot.
         if let Change::Remove { id } = change
             && self.local.is_reachable(*id)
             && self.local.stall_of(*id).is_none()
             && next.voters().all(|voter| self.local.stall_of(voter).is_some())
         {
-            return Err(MemberFailure::UnderWay);
+            return Err(MemberFailure::InProgress);
         }
         if let Change::Remove { id } = change
             && (*id == self.local.me() || self.local.is_reachable(*id))
@@ -204,24 +204,24 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         Ok(())
     }
 
-    /// On the leader: makes the next change that follows from the configuration, if any.
-    pub(crate) fn look_after_members(&mut self) -> Result<(), StorageError> {
+    /// Leader only: proposes the next automatic change, if any.
+    pub(crate) fn propose_automatic_change(&mut self) -> Result<(), StorageError> {
         let Some(replica) = self.local.stage.core() else { return Ok(()) };
         let status = replica.status();
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
-        if self.local.releases.strands_best(status.base) {
+        if self.local.upgrade.strands_best(status.base) {
             return self.local.step(Input::Transfer(None));
         }
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
         match self
             .next_change(replica)
-            .or_else(|| self.local.releases.next_change(replica.configuration(), last, self.local.now.ticks))
+            .or_else(|| self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks))
         {
             Some(change) => {
-                tracing::info!(?change, "changes the configuration");
-                self.ask_core(RequestOrigin::Leader, MemberRequest::Change(change))
+                tracing::info!(?change, "proposing a configuration change");
+                self.submit(RequestOrigin::Leader, MemberRequest::Change(change))
             }
             None => Ok(()),
         }
@@ -242,17 +242,21 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 continue;
             }
             let peer = status.peers.get(id)?;
-            let close = |slot: Slot| slot.0 + CLOSE >= status.commit.0;
+            let is_caught_up = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
             let applied = peer.applied.max(self.local.peers.applied(*id).unwrap_or(Slot::ZERO));
             if member.is_reader() {
-                let has_caught_up = peer.reachable && close(applied) && applied >= configuration.slot;
+                let has_caught_up = peer.reachable && is_caught_up(applied) && applied >= configuration.slot;
                 match member.replaces.filter(|_| has_caught_up) {
                     Some(replaced) => return Some(Change::Remove { id: replaced }),
                     None => continue,
                 }
             }
-            // In a cluster with few entries, a member that has applied nothing is close as well.
-            if peer.reachable && close(peer.upto) && close(applied) && self.has_all_files(*id, configuration.slot) {
+            // With a short log, even a member that has applied nothing is within the lag limit.
+            if peer.reachable
+                && is_caught_up(peer.upto)
+                && is_caught_up(applied)
+                && self.has_all_files(*id, configuration.slot)
+            {
                 return Some(Change::Promote { id: *id });
             }
         }
@@ -261,21 +265,22 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         {
             return None;
         }
-        // A reader without the new version stops at the first entry that needs it, until it is updated.
+        // Read replicas are not waited for. One that lacks the new version stops at the first entry that needs it,
+        // until it is upgraded.
         let others = configuration.without_readers().filter(|id| *id != self.local.me());
         let mut executions = others.map(|id| self.local.peers.about(id).map(|about| about.execution));
         if mutant!(ExecutionUpgradeByMajority) {
             let newer = executions.clone().flatten().filter(|version| *version > configuration.execution).count();
-            let risen =
+            let is_raised =
                 self.local.start.execution > configuration.execution && 2 * (newer + 1) > configuration.members.len();
-            return risen.then_some(Change::Execution { version: self.local.start.execution });
+            return is_raised.then_some(Change::Execution { version: self.local.start.execution });
         }
         let lowest = executions.try_fold(self.local.start.execution, |lowest, one| Some(lowest.min(one?)))?;
         (lowest > configuration.execution).then_some(Change::Execution { version: lowest })
     }
 
-    /// Whether a member has applied the log up to a slot and lacks no file. Files of the last entries before it became
-    /// a voter may exist only on the member that it replaces.
+    /// Returns whether a member has applied the log up to `upto` and has no missing files. Files for the last entries
+    /// before its promotion may exist only on the member that it replaces.
     fn has_all_files(&self, id: ReplicaId, upto: Slot) -> bool {
         let (missing_files, applied) = if id == self.local.me() {
             (self.local.disks.missing_files, self.local.applied)
@@ -286,8 +291,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         missing_files == Some(0) && applied >= upto
     }
 
-    /// Reports a newly adopted configuration: logs it, and has the replica connect with its members.
-    pub(crate) fn notice_configuration(&mut self) {
+    /// If a new configuration was adopted, logs it and connects to its members.
+    pub(crate) fn handle_new_configuration(&mut self) {
         let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if self.members.last_connected.as_ref() == Some(configuration) {
@@ -301,63 +306,62 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             };
             let voters = join(&configuration);
             let before = join(&before);
-            tracing::info!(epoch = configuration.epoch.0, voters, before, "the configuration has changed");
+            tracing::info!(epoch = configuration.epoch.0, voters, before, "configuration changed");
         }
         self.local.peers.retain_members(&configuration);
         self.local.links.retain_members(&configuration);
         if !configuration.members.contains_key(&me) {
-            // This replica may be the only one that knows the new configuration: its core keeps running, to tell the
+            // This replica may be the only one that has the new configuration, so its core keeps running to inform the
             // others.
             let reason = format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0);
-            tracing::error!(reason, "this replica takes no part any more");
+            tracing::error!(reason, "this replica has been evicted");
             self.local.with_active(|active, _| active.removed = Some(reason));
         }
         self.local.effects.push(Effect::Connect(configuration));
     }
 
-    /// A member knows a newer configuration. This replica adopts it when the log brings it. If the configuration does
-    /// not name this replica, no leader will send it the log any more, so it leaves.
+    /// Handles a newer configuration reported by another member. Normally this replica adopts it from the log. If the
+    /// configuration excludes this replica, no leader will send it the log, so it evicts itself.
     pub(crate) fn handle_superseded(&mut self, configuration: &Configuration) {
         let me = self.local.me();
         let named = configuration.members.get(&me).map(|member| member.disk);
         if named == Some(self.local.start.settings.disk) {
             self.starts.learn(configuration);
             self.local.effects.push(Effect::Connect(configuration.clone()));
-            // If there is a leader, the log brings the configuration. If there is none, the others may need this
-            // replica's vote in that configuration to elect one: it takes the configuration over as a joining replica
-            // does.
+            // A leader would replicate the configuration through the log. Without one, the others may need this
+            // replica's vote in the new configuration to elect a leader, so it adopts the configuration directly, like
+            // a joining replica.
             let newer = self.local.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
             if newer && self.local.leader().is_none() {
-                self.local.effects.push(Effect::StartOver(configuration.clone()));
+                self.local.effects.push(Effect::RestartWith(configuration.clone()));
             }
         } else {
             self.local.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
         }
     }
 
-    /// A replica tells what its build can do. A replica that was removed may not know that, because no member sends it
-    /// anything, and a learner asks for no votes. So it is told the configuration.
+    /// Handles a replica's capability report, and sends the configuration to a removed replica. It might otherwise
+    /// never learn of its removal: no member contacts it, and a learner never requests votes.
     pub(crate) fn handle_about(&mut self, from: ReplicaId, about: About) {
-        self.local.releases.hear(from, about.sqlite, self.local.now.ticks);
+        self.local.upgrade.observe(from, about.sqlite, self.local.now.ticks);
         if let Stage::Forming(formation) = &mut self.local.stage {
-            return formation.hear_execution(from, about.execution);
+            return formation.record_execution(from, about.execution);
         }
         let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if configuration.members.contains_key(&from) {
             self.local.peers.entry(from).about = Some(about);
-            self.local.find_least_room();
+            self.local.update_limiting_disk();
         } else if from < configuration.next_id {
-            self.local.tell_configuration(from);
+            self.local.send_configuration(from);
         }
     }
 
-    /// A replica tells the configuration that is in effect there.
-    pub(crate) fn hear_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
+    /// Handles a configuration sent by another replica.
+    pub(crate) fn handle_peer_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
         let Some(replica) = self.local.core() else { return };
         let known = replica.configuration();
-        // All members that this replica knows may have been replaced, so a member of the new configuration counts as
-        // well.
+        // All previously known members may have been replaced, so members of the new configuration are trusted too.
         let is_member = |of: &Configuration| of.members.get(&from).is_some_and(|member| member.disk == disk);
         let is_peer = is_member(known) || is_member(configuration);
         if is_peer && configuration.cluster == known.cluster && configuration.epoch > known.epoch {
@@ -365,25 +369,30 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
     }
 
-    /// On the leader: tells the configuration to the members that are silent. They may know an earlier one, and so no
-    /// address of a current member to which they could speak.
-    pub(crate) fn tell_silent_members(&mut self) {
+    /// Leader only: sends the configuration to unresponsive members. They may have an old one that lists no current
+    /// member's address.
+    pub(crate) fn notify_unresponsive_members(&mut self) {
         let Some(replica) = self.local.core().filter(|replica| replica.leader() == Some(self.local.me())) else {
             return;
         };
         let others = replica.configuration().members.keys().copied().filter(|id| *id != self.local.me());
-        let silent = others.filter(|id| self.local.peers.about(*id).is_none() || !self.local.is_reachable(*id));
-        for id in silent.collect::<Vec<_>>() {
-            self.local.tell_configuration(id);
+        let unresponsive = others.filter(|id| self.local.peers.about(*id).is_none() || !self.local.is_reachable(*id));
+        for id in unresponsive.collect::<Vec<_>>() {
+            self.local.send_configuration(id);
         }
     }
 
     pub(crate) fn expire_member_requests(&mut self) {
         let now = self.local.now.ticks;
-        let expired: Vec<Ticket> =
-            self.members.asked.iter().filter(|(_, deadline)| **deadline <= now).map(|(ticket, _)| *ticket).collect();
+        let expired: Vec<Ticket> = self
+            .members
+            .forwarded
+            .iter()
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(ticket, _)| *ticket)
+            .collect();
         for ticket in expired {
-            self.members.asked.remove(&ticket);
+            self.members.forwarded.remove(&ticket);
             self.local.effects.push(Effect::MemberRequestDone { ticket, result: Err(MemberFailure::NoLeader) });
         }
     }
@@ -395,12 +404,12 @@ mod tests {
 
     use super::*;
     use crate::health::quarantine::tests::{Empty, Written, now, start};
-    use crate::membership::sqlite_upgrade::Releases;
-    use crate::{DiskRoom, Driver, Event, ReleaseMark, Repair, Start};
+    use crate::membership::sqlite_upgrade::SqliteUpgrade;
+    use crate::{DiskReport, Driver, Event, Repair, Start, UpgradeMarker};
 
     const READER: ReplicaId = ReplicaId(2);
 
-    /// What replica 1 starts with as the only voter, beside a reader.
+    /// Returns the startup state of replica 1 as the only voter, with one read replica.
     fn with_reader() -> Start {
         let mut start = start(1, Repair::default());
         let add = Change::Add { id: READER, disk: DiskId([2; 16]).for_reader(), peer: String::new(), replaces: None };
@@ -409,40 +418,44 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_of_a_reader_limits_no_write() {
+    fn read_replica_disk_does_not_limit_writes() {
         let mut driver: Driver<Empty, Written> = Driver::new(with_reader(), Empty, now(0)).unwrap();
-        let room = |writes| DiskRoom { writes, deletions: writes, ..DiskRoom::default() };
-        driver.handle(now(0), Event::Disk(room(1 << 30))).unwrap();
-        let about = About { execution: 1, missing_files: None, disk: Some(room(9)), sqlite: driver.status().sqlite };
+        let space = |writes| DiskReport { writes, deletions: writes, ..DiskReport::default() };
+        driver.handle(now(0), Event::Disk(space(1 << 30))).unwrap();
+        let about = About { execution: 1, missing_files: None, disk: Some(space(9)), sqlite: driver.status().sqlite };
         driver.handle(now(0), Event::Peer { from: READER, message: PeerMessage::About(about) }).unwrap();
-        assert_eq!(driver.status().least_room, Some((ReplicaId(1), room(1 << 30))));
+        assert_eq!(driver.status().limiting_disk, Some((ReplicaId(1), space(1 << 30))));
     }
 
     #[test]
-    fn an_update_of_all_voters_waits_only_for_a_reader_that_keeps_up() {
+    fn upgrade_waits_only_for_up_to_date_read_replica() {
         let configuration = with_reader().configuration.unwrap();
         let new = SqliteVersion(SqliteVersion::FIRST.0 + 1);
         let switches_at = |reader_has: Option<Slot>| {
-            let mut releases = Releases::new(ReplicaId(1), new, ReleaseMark::FIRST, Slot(7));
-            releases.review::<Written>(&configuration, Some(ReplicaId(1)), Ticks(0), &mut Vec::new());
+            let mut upgrade = SqliteUpgrade::new(ReplicaId(1), new, UpgradeMarker::FIRST, Slot(7));
+            upgrade.review::<Written>(&configuration, Some(ReplicaId(1)), Ticks(0), &mut Vec::new());
             let report = crate::ApplyReport::new(
                 crate::Process { replica: ReplicaId(1), incarnation: 0 },
                 Slot(9),
                 Vec::new(),
                 true,
             );
-            releases.note_applied(&report);
+            upgrade.record_applied(&report);
             if let Some(applied) = reader_has {
-                releases.hear(
+                upgrade.observe(
                     READER,
-                    Releases::new(READER, SqliteVersion::FIRST, ReleaseMark::FIRST, applied).standing(),
+                    SqliteUpgrade::new(READER, SqliteVersion::FIRST, UpgradeMarker::FIRST, applied).standing(),
                     Ticks(0),
                 );
             }
-            (0..30).find(|second| releases.next_change(&configuration, Slot(9), Ticks(second * 1_000)).is_some())
+            (0..30).find(|second| upgrade.next_change(&configuration, Slot(9), Ticks(second * 1_000)).is_some())
         };
         assert_eq!(switches_at(None), Some(10));
         assert_eq!(switches_at(Some(Slot(3))), Some(10));
-        assert_eq!(switches_at(Some(Slot(9))), None, "the voter must first compare its databases with this witness");
+        assert_eq!(
+            switches_at(Some(Slot(9))),
+            None,
+            "the voter must first verify its databases against the read replica"
+        );
     }
 }

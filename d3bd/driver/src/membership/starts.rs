@@ -1,102 +1,102 @@
-//! Tells the start of this process to the other members, and notes theirs. A replica votes only when enough members
-//! have written its start down. They tell it if its disk is an old copy ([`d3b_paxos::starts`] says why that matters).
+//! Exchanges start IDs with the other members to detect disk rollback. A replica votes only after enough members have
+//! persisted its start ID. See [`d3b_paxos::starts`] for the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{DiskId, ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
-use d3b_paxos::starts::{Heard, OwnStarts, StartId, StartMessage, Starts, is_known};
+use d3b_paxos::starts::{OwnStarts, StartCheck, StartId, StartMessage, Starts, is_known};
 use d3b_paxos::types::{Configuration, Epoch, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Storage, StorageError};
 
 use crate::message::PeerMessage;
 use crate::{DurabilityProof, Effect, Local, Stage};
 
-/// The start of this process, and the members that know of it.
+/// This process's start ID, and the members that have recorded it.
 #[derive(Debug)]
 struct CurrentStart {
-    /// The newest start of this process.
+    /// The latest start ID of this process.
     id: StartId,
-    /// When the process took it.
+    /// When that ID was generated.
     began: Ticks,
-    /// The members that have any start of this process on disk.
-    noted_by: BTreeSet<ReplicaId>,
-    /// The members that have the newest start on disk, and whose connection has not broken since. The others are told
-    /// again.
-    newest_noted_by: BTreeSet<ReplicaId>,
-    /// Members that cannot be reached.
-    gone: BTreeSet<ReplicaId>,
+    /// The members that have persisted any start ID from this process.
+    recorded_by: BTreeSet<ReplicaId>,
+    /// The members that have persisted the latest start ID and have stayed connected since. The announcement is resent
+    /// to all others.
+    latest_recorded_by: BTreeSet<ReplicaId>,
+    /// Unreachable members.
+    unreachable: BTreeSet<ReplicaId>,
     /// Whether this replica may vote.
     votes: bool,
-    /// Whether this replica could ever vote since the process began.
+    /// Whether voting has been enabled at any time since the process started.
     has_voted: bool,
 }
 
-/// The starts of this replica and of others, and the state of telling them.
+/// The start IDs of this replica and its peers, and the state of the exchange.
 #[derive(Debug, Default)]
-pub(crate) struct StartBook {
-    /// The known starts, including those that are still being written to disk.
+pub(crate) struct StartState {
+    /// All known start IDs, including those still being persisted.
     known: Starts,
-    /// The starts that are on disk.
+    /// The start IDs that are durable.
     durable: Starts,
-    /// The start of this process; `None` until the consensus core runs.
+    /// `None` until the consensus core is running.
     current: Option<CurrentStart>,
-    /// A configuration that is newer than the one of the log. Its members must know of the start.
+    /// A configuration newer than the adopted one. Its members must record the start ID.
     newer: Option<Configuration>,
-    /// Members to answer once these starts of theirs are on this disk.
-    asked: BTreeMap<ReplicaId, StartId>,
-    /// The starts of old copies of disks that were reported to the operator.
+    /// Members to acknowledge once their start IDs are durable.
+    pending_acks: BTreeMap<ReplicaId, StartId>,
+    /// The start IDs of rolled-back disks that have already been logged.
     reported: BTreeMap<ReplicaId, StartId>,
 }
 
-impl StartBook {
-    pub(crate) fn new(starts: Starts) -> StartBook {
-        StartBook { durable: starts.clone(), known: starts, ..StartBook::default() }
+impl StartState {
+    pub(crate) fn new(starts: Starts) -> StartState {
+        StartState { durable: starts.clone(), known: starts, ..StartState::default() }
     }
 
-    /// Why this disk never votes again, if another member has recognised it as an old copy.
+    /// Returns the reason that this replica may never vote again, if another member has detected a disk rollback.
     pub(crate) fn outdated(&self) -> Option<&String> {
         self.known.outdated.as_ref()
     }
 
-    /// Whether this replica still waits until enough members know of its start.
+    /// Returns whether this replica is still waiting for enough members to record its start ID.
     pub(crate) fn is_waiting(&self) -> bool {
         self.current.as_ref().is_some_and(|current| !current.votes)
     }
 
-    /// Notes a configuration that is newer than the one of the log.
+    /// Records a configuration that is newer than the adopted one.
     pub(crate) fn learn(&mut self, configuration: &Configuration) {
         if self.newer.as_ref().is_none_or(|known| known.epoch < configuration.epoch) {
             self.newer = Some(configuration.clone());
         }
     }
 
-    /// The configuration whose members must know of the start. `own` is the one of the log.
-    fn asked_of<'a>(&'a self, own: &'a Configuration) -> &'a Configuration {
+    /// Returns the configuration whose members must record the start ID. `own` is the adopted configuration.
+    fn target_configuration<'a>(&'a self, own: &'a Configuration) -> &'a Configuration {
         self.newer.as_ref().filter(|newer| newer.epoch > own.epoch).unwrap_or(own)
     }
 
-    /// Notes that a connection broke or was refused. The peer is told of the start again later: this whole machine may
-    /// have been set back to an earlier state meanwhile, and the process would not notice.
+    /// Handles a lost or refused connection. The start ID is announced to the peer again later, because this whole
+    /// machine may have been restored to an earlier state without the process noticing.
     pub(crate) fn lose(&mut self, peer: ReplicaId) {
         if let Some(current) = &mut self.current {
-            current.newest_noted_by.remove(&peer);
-            current.gone.insert(peer);
+            current.latest_recorded_by.remove(&peer);
+            current.unreachable.insert(peer);
         }
     }
 
-    /// Notes that a message of a peer has come.
+    /// Records that a peer is reachable again.
     pub(crate) fn meet(&mut self, peer: ReplicaId) {
         if let Some(current) = &mut self.current {
-            current.gone.remove(&peer);
+            current.unreachable.remove(&peer);
         }
     }
 }
 
-/// Exchanges starts with the other members.
+/// Exchanges start IDs with the other members.
 pub(crate) struct StartExchange<'a, S, D> {
     pub(crate) local: &'a mut Local<S, D>,
-    pub(crate) starts: &'a mut StartBook,
+    pub(crate) starts: &'a mut StartState,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
@@ -111,36 +111,35 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         }
         match message {
             StartMessage::Started { disk, starts, epoch } => {
-                self.tell_newer(from, epoch);
-                self.ask_for_newer(from, epoch);
+                self.send_newer_configuration(from, epoch);
+                self.request_newer_configuration(from, epoch);
                 self.handle_started(from, disk, &starts);
             }
-            StartMessage::Noted { disk, start, held } => self.handle_start_noted(from, disk, start, held)?,
-            StartMessage::Forgotten { start } => self.handle_start_forgotten(from, start)?,
+            StartMessage::Recorded { disk, start, held } => self.handle_start_recorded(from, disk, start, held)?,
+            StartMessage::RolledBack { start } => self.handle_rollback_report(from, start)?,
         }
         Ok(())
     }
 
-    // The start of this replica.
+    // The local start ID.
 
-    /// Takes the first start of this process. The core sends nothing that counts as a vote until enough members know of
-    /// it.
+    /// Generates this process's first start ID, and disables voting until enough members have recorded it.
     pub(crate) fn begin_start(&mut self) -> Result<(), StorageError> {
-        let id = self.take_start();
+        let id = self.generate_start_id();
         self.starts.current = Some(CurrentStart {
             id,
             began: self.local.now.ticks,
-            noted_by: BTreeSet::new(),
-            newest_noted_by: BTreeSet::new(),
-            gone: BTreeSet::new(),
+            recorded_by: BTreeSet::new(),
+            latest_recorded_by: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
             votes: false,
             has_voted: false,
         });
         self.local.step(Input::Vote(false))
     }
 
-    /// Takes another start when the last one is old. Members that know an earlier start of this process still count, so
-    /// the replica goes on voting.
+    /// Renews the start ID once it has expired. Members that recorded an earlier ID from this process still count, so
+    /// voting is not interrupted.
     pub(crate) fn renew_start(&mut self) {
         let now = self.local.now.ticks.0;
         let lifetime = self.local.start.start_lifetime.0;
@@ -148,16 +147,16 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         if !self.starts.current.as_ref().is_some_and(is_old) {
             return;
         }
-        let id = self.take_start();
+        let id = self.generate_start_id();
         if let Some(current) = &mut self.starts.current {
             current.id = id;
             current.began = self.local.now.ticks;
-            current.newest_noted_by.clear();
+            current.latest_recorded_by.clear();
         }
     }
 
-    /// Takes a new start and has it written to disk.
-    fn take_start(&mut self) -> StartId {
+    /// Generates a new start ID and persists it.
+    fn generate_start_id(&mut self) -> StartId {
         let mut seed = self.local.start.settings.seed ^ self.local.now.ticks.0;
         let id = StartId(d3b::splitmix64(&mut seed));
         self.starts.known.own.begin(id);
@@ -165,52 +164,55 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         id
     }
 
-    /// The known starts are on disk: answers the members that wait for that, and tells them the own start.
+    /// Handles persisted start IDs: acknowledges the waiting members, and announces the local ID.
     pub(crate) fn handle_starts_persisted(&mut self, starts: Starts) -> Result<(), StorageError> {
         self.starts.durable = starts;
-        for (to, id) in std::mem::take(&mut self.starts.asked) {
-            self.answer_start(to, id);
+        for (to, id) in std::mem::take(&mut self.starts.pending_acks) {
+            self.acknowledge_start(to, id);
         }
-        self.tell_start();
+        self.announce_start();
         self.review_start()
     }
 
-    /// Tells the start to every member that may not know it, once it is on this disk.
-    pub(crate) fn tell_start(&mut self) {
+    /// Announces the start ID, once it is durable, to every member that may not have it.
+    pub(crate) fn announce_start(&mut self) {
         let Some(current) = &self.starts.current else { return };
         let own = &self.starts.durable.own;
         if own.last() != Some(current.id) {
             return;
         }
         let Some(core) = self.local.stage.core() else { return };
-        let configuration = self.starts.asked_of(core.configuration());
+        let configuration = self.starts.target_configuration(core.configuration());
         let disk = self.local.start.settings.disk;
         let epoch = configuration.epoch;
         let message = PeerMessage::start(StartMessage::Started { disk, starts: own.clone(), epoch });
         let me = self.local.start.settings.id;
-        for to in configuration.members.keys().filter(|id| **id != me && !current.newest_noted_by.contains(id)) {
+        for to in configuration.members.keys().filter(|id| **id != me && !current.latest_recorded_by.contains(id)) {
             self.local.effects.push(Effect::Send { to: *to, message: message.clone() });
         }
     }
 
-    /// Lets this replica vote if enough members know of its start, else keeps it from voting. The first time, it waits
-    /// a short while for all members that can be reached: perhaps only one of them knows that this disk is an old copy.
-    /// The only voter waits as well: its disk may be a copy from before the others joined, and then their leader tells
-    /// it of them. A cluster that was founded by this process has no such copies.
+    /// Enables or disables voting, depending on whether a quorum has recorded the start ID.
+    ///
+    /// The first time, this waits briefly for all reachable members, since only one of them may be able to detect a
+    /// rollback. A sole voter also waits: its disk may be a copy from before other members joined, in which case their
+    /// leader will contact it. That cannot happen in a cluster that this process has just formed.
     pub(crate) fn review_start(&mut self) -> Result<(), StorageError> {
         let me = self.local.me();
         let now = self.local.now.ticks;
         let Some(core) = self.local.core() else { return Ok(()) };
-        let configuration = self.starts.asked_of(core.configuration()).clone();
+        let configuration = self.starts.target_configuration(core.configuration()).clone();
         let Some(current) = &mut self.starts.current else { return Ok(()) };
-        let missing = |id: ReplicaId| id != me && !current.noted_by.contains(&id) && !current.gone.contains(&id);
+        let missing =
+            |id: ReplicaId| id != me && !current.recorded_by.contains(&id) && !current.unreachable.contains(&id);
         let is_alone = self.local.start.last > Slot::ZERO && configuration.voters().eq([me]);
         let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.local.start.settings;
-        let patience = if is_alone { election_timeout_max } else { election_timeout_min };
-        let patient = now.0 < current.began.0 + patience.0;
-        let waits = !current.has_voted && patient && (is_alone || configuration.without_readers().any(missing));
+        let timeout = if is_alone { election_timeout_max } else { election_timeout_min };
+        let before_timeout = now.0 < current.began.0 + timeout.0;
+        let must_wait =
+            !current.has_voted && before_timeout && (is_alone || configuration.without_readers().any(missing));
         let is_written = current.has_voted || self.starts.durable.own.last() == Some(current.id);
-        let votes = is_written && is_known(&configuration, me, &current.noted_by) && !waits;
+        let votes = is_written && is_known(&configuration, me, &current.recorded_by) && !must_wait;
         if votes == current.votes {
             return Ok(());
         }
@@ -219,9 +221,9 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         self.local.step(Input::Vote(votes))
     }
 
-    /// A member has written this replica's start to disk. It also tells up to which slot this replica has held the log,
-    /// as far as the member knows.
-    fn handle_start_noted(
+    /// Handles a member's acknowledgement of the start ID. `held` is the last slot that the member knows this replica
+    /// to have stored.
+    fn handle_start_recorded(
         &mut self,
         from: ReplicaId,
         disk: DiskId,
@@ -229,40 +231,42 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         held: Slot,
     ) -> Result<(), StorageError> {
         let Some(core) = self.local.core() else { return Ok(()) };
-        let configuration = self.starts.asked_of(core.configuration());
+        let configuration = self.starts.target_configuration(core.configuration());
         let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
         let last = core.last();
-        let counts =
-            |current: &&mut CurrentStart| is_member && current.id == start && !current.newest_noted_by.contains(&from);
-        let Some(current) = self.starts.current.as_mut().filter(counts) else { return Ok(()) };
+        let is_new_ack = |current: &&mut CurrentStart| {
+            is_member && current.id == start && !current.latest_recorded_by.contains(&from)
+        };
+        let Some(current) = self.starts.current.as_mut().filter(is_new_ack) else { return Ok(()) };
         if held > last {
-            let what = format!("its log ends at slot {last}, and replica {from} knows that it held slot {held}");
-            return self.outdate(&what);
+            let what = format!("its log ends at slot {last}, but replica {from} reports that it once held slot {held}");
+            return self.evict_stale_disk(&what);
         }
-        current.noted_by.insert(from);
-        current.newest_noted_by.insert(from);
+        current.recorded_by.insert(from);
+        current.latest_recorded_by.insert(from);
         self.review_start()
     }
 
-    /// A member remembers a start of this replica that this disk does not remember.
-    fn handle_start_forgotten(&mut self, from: ReplicaId, start: StartId) -> Result<(), StorageError> {
-        let is_member =
-            self.local.core().is_some_and(|it| self.starts.asked_of(it.configuration()).members.contains_key(&from));
+    /// Handles a member's report that the local history lacks a start ID that it has recorded.
+    fn handle_rollback_report(&mut self, from: ReplicaId, start: StartId) -> Result<(), StorageError> {
+        let is_member = self
+            .local
+            .core()
+            .is_some_and(|it| self.starts.target_configuration(it.configuration()).members.contains_key(&from));
         if is_member && self.starts.current.as_ref().is_some_and(|current| current.id == start) {
-            return self.outdate(&format!("replica {from} remembers a later start of this replica"));
+            return self.evict_stale_disk(&format!("replica {from} has recorded a later start of this replica"));
         }
         Ok(())
     }
 
-    /// This disk is an old copy: it has forgotten what the replica has promised and accepted since. The replica leaves
-    /// for good.
-    fn outdate(&mut self, what: &str) -> Result<(), StorageError> {
+    /// Permanently evicts this replica because its disk was rolled back, losing promises and accepted entries.
+    fn evict_stale_disk(&mut self, what: &str) -> Result<(), StorageError> {
         if mutant!(OldDiskVotes) {
             return self.local.step(Input::Vote(true));
         }
         let reason = format!(
-            "the disk of replica {} went back in time: {what}; it has forgotten what it promised since, and never votes \
-             again; put the newer directory back, or replace the replica (see d3b-recovery(7))",
+            "the disk of replica {} was rolled back: {what}; the replica has lost its consensus state and \
+             cannot vote again; restore the newer data directory or replace the replica (see d3b-recovery(7))",
             self.local.me()
         );
         self.starts.known.outdated = Some(reason.clone());
@@ -271,25 +275,26 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         Ok(())
     }
 
-    // The starts of other replicas.
+    // Peer start IDs.
 
-    /// Tells a replica the configuration in effect if it knows an older one only: the members that it asks may be gone.
-    fn tell_newer(&mut self, to: ReplicaId, known: Epoch) {
+    /// Sends the current configuration to a replica that has an older one, since the members that it is contacting may
+    /// be gone.
+    fn send_newer_configuration(&mut self, to: ReplicaId, known: Epoch) {
         if self.local.core().is_some_and(|replica| replica.configuration().epoch > known) {
-            self.local.tell_configuration(to);
+            self.local.send_configuration(to);
         }
     }
 
-    /// Asks a replica that knows a newer configuration for it. Without a leader no log brings it, and the members of the newer
-    /// configuration may wait for this replica to note their starts.
-    fn ask_for_newer(&mut self, from: ReplicaId, known: Epoch) {
+    /// Requests a newer configuration from a replica that has one. Without a leader it cannot arrive through the log,
+    /// and its members may be waiting for this replica to record their start IDs.
+    fn request_newer_configuration(&mut self, from: ReplicaId, known: Epoch) {
         if self.local.core().is_some_and(|core| core.configuration().epoch < known) && self.local.leader().is_none() {
             let hello = Hello { disk: self.local.start.settings.disk, formed: None };
             self.local.effects.push(Effect::Send { to: from, message: PeerMessage::Formation(hello) });
         }
     }
 
-    /// Another replica tells its start: notes it and answers, or tells that the disk is an old copy.
+    /// Handles another replica's start announcement: records and acknowledges it, or reports a disk rollback.
     fn handle_started(&mut self, from: ReplicaId, disk: DiskId, starts: &OwnStarts) {
         let configuration = match &self.local.stage {
             Stage::Active(active) if active.removed.is_none() => Some(active.core.configuration()),
@@ -303,42 +308,42 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         };
         let Some(id) = starts.last().filter(|_| is_member) else { return };
         match self.starts.known.hear(from, disk, starts) {
-            Heard::Known if self.starts.durable.noted(from) == Some(id) => self.answer_start(from, id),
-            Heard::Known => drop(self.starts.asked.insert(from, id)),
-            Heard::New => {
+            StartCheck::Known if self.starts.durable.noted(from) == Some(id) => self.acknowledge_start(from, id),
+            StartCheck::Known => drop(self.starts.pending_acks.insert(from, id)),
+            StartCheck::New => {
                 if let Some(configuration) = configuration {
                     self.starts.known.keep(configuration);
                 }
-                self.starts.asked.insert(from, id);
+                self.starts.pending_acks.insert(from, id);
                 self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
             }
-            Heard::Forgotten => {
+            StartCheck::RolledBack => {
                 if self.starts.reported.insert(from, id) != Some(id) {
-                    tracing::warn!(peer = %from, "a replica does not remember its last start: its disk went back in time");
+                    tracing::warn!(peer = %from, "a peer's disk was rolled back: its last recorded start is missing from its history");
                 }
                 self.local.effects.push(Effect::Send {
                     to: from,
-                    message: PeerMessage::start(StartMessage::Forgotten { start: id }),
+                    message: PeerMessage::start(StartMessage::RolledBack { start: id }),
                 });
             }
-            Heard::Nonsense => {}
+            StartCheck::Invalid => {}
         }
     }
 
-    /// Answers that a start is on this disk, and up to which slot its replica is known to have held the log. If the
-    /// start is not on disk yet, the answer waits.
-    fn answer_start(&mut self, to: ReplicaId, start: StartId) {
+    /// Acknowledges a start ID, along with the last slot that its replica is known to have stored. The acknowledgement
+    /// is deferred until the ID is durable.
+    fn acknowledge_start(&mut self, to: ReplicaId, start: StartId) {
         if self.starts.durable.noted(to) != Some(start) {
-            self.starts.asked.insert(to, start);
+            self.starts.pending_acks.insert(to, start);
             return;
         }
         let acknowledged = self.local.core().and_then(|replica| replica.status().peers.get(&to).map(|peer| peer.upto));
-        // If its disk is an old copy, its last gossip may come from that copy already.
+        // Use the highest slot ever reported, since the latest gossip may already come from a rolled-back disk.
         let applied = self.local.peers.held(to);
         let last = self.local.core().map_or(Slot::ZERO, Replica::last);
-        // Count no slot beyond the end of this log: this replica cannot know whether it holds anything.
+        // Ignore slots beyond the local log, which this replica cannot confirm.
         let held = acknowledged.max(applied).unwrap_or(Slot::ZERO).min(last);
-        let message = StartMessage::Noted { disk: self.local.start.settings.disk, start, held };
+        let message = StartMessage::Recorded { disk: self.local.start.settings.disk, start, held };
         self.local.effects.push(Effect::Send { to, message: PeerMessage::start(message) });
     }
 }
@@ -354,49 +359,49 @@ mod tests {
 
     type Tested = Driver<Empty, Written>;
 
-    /// The driver of replica 1, on a disk that remembers these starts.
+    /// Returns the driver for replica 1 with the given stored start IDs.
     fn driver(voters: u32, starts: Starts) -> Tested {
         Driver::new(Start { starts, ..start(voters, Repair::default()) }, Empty, now(0)).unwrap()
     }
 
-    /// Carries out all writes, until the driver wants nothing more. Returns the messages that it sent meanwhile.
+    /// Completes all writes until the driver is idle. Returns the messages that it sent.
     fn write_starts(driver: &mut Tested, at: u64) -> Vec<(ReplicaId, PeerMessage)> {
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         loop {
             let effects = driver.decide(now(at)).unwrap();
             if effects.is_empty() {
-                return said;
+                return sent;
             }
             for effect in effects {
                 match effect {
                     Effect::PersistStarts(starts) => driver.handle(now(at), Event::StartsPersisted(starts)).unwrap(),
                     Effect::Persist(_) => driver.handle(now(at), Event::Durable(Written)).unwrap(),
-                    Effect::Send { to, message } => said.push((to, message)),
-                    Effect::SendDependent { messages, .. } => said.extend(messages),
+                    Effect::Send { to, message } => sent.push((to, message)),
+                    Effect::SendDependent { messages, .. } => sent.extend(messages),
                     _ => {}
                 }
             }
         }
     }
 
-    fn told(said: &[(ReplicaId, PeerMessage)]) -> StartId {
-        let starts = said.iter().rev().find_map(|(_, message)| match message {
+    fn announced_id(sent: &[(ReplicaId, PeerMessage)]) -> StartId {
+        let starts = sent.iter().rev().find_map(|(_, message)| match message {
             PeerMessage::Start { message: StartMessage::Started { starts, .. }, .. } => starts.last(),
             _ => None,
         });
-        starts.expect("a start that is told")
+        starts.expect("a start ID was announced")
     }
 
-    fn hear(driver: &mut Tested, at: u64, from: u32, message: PeerMessage) -> Vec<(ReplicaId, PeerMessage)> {
+    fn receive(driver: &mut Tested, at: u64, from: u32, message: PeerMessage) -> Vec<(ReplicaId, PeerMessage)> {
         driver.handle(now(at), Event::Peer { from: ReplicaId(from), message }).unwrap();
         write_starts(driver, at)
     }
 
     fn noted(by: u8, start: StartId, held: u64) -> PeerMessage {
-        PeerMessage::start(StartMessage::Noted { disk: DiskId([by; 16]), start, held: Slot(held) })
+        PeerMessage::start(StartMessage::Recorded { disk: DiskId([by; 16]), start, held: Slot(held) })
     }
 
-    /// A heartbeat of replica 2, the leader.
+    /// Returns a heartbeat from the leader, replica 2.
     fn heartbeat(driver: &Tested, round: u64) -> PeerMessage {
         let configuration = driver.local.core().unwrap().configuration();
         let ballot = Ballot { round: 1, replica: ReplicaId(2) };
@@ -413,37 +418,37 @@ mod tests {
         PeerMessage::Paxos(Envelope { cluster, epoch, from: ReplicaId(2), to: ReplicaId(1), message })
     }
 
-    fn acknowledges(said: &[(ReplicaId, PeerMessage)]) -> bool {
+    fn acknowledges(sent: &[(ReplicaId, PeerMessage)]) -> bool {
         let is_vote = |message: &PeerMessage| match message {
             PeerMessage::Paxos(envelope) => matches!(envelope.message, Message::Accepted { .. }),
             _ => false,
         };
-        said.iter().any(|(_, message)| is_vote(message))
+        sent.iter().any(|(_, message)| is_vote(message))
     }
 
     #[test]
-    fn a_replica_does_not_vote_before_a_majority_knows_of_its_start() {
+    fn does_not_vote_until_start_is_recorded() {
         let mut driver = driver(3, Starts::default());
-        let start = told(&write_starts(&mut driver, 0));
+        let start = announced_id(&write_starts(&mut driver, 0));
         let beat = heartbeat(&driver, 1);
-        assert!(!acknowledges(&hear(&mut driver, 1, 2, beat)));
-        // Replica 3 seems to be there, so the driver waits for it.
-        assert!(!acknowledges(&hear(&mut driver, 2, 2, noted(2, start, 0))));
-        assert!(!acknowledges(&hear(&mut driver, 3, 3, noted(9, start, 0))), "on another disk than the member's");
-        assert!(acknowledges(&hear(&mut driver, 4, 3, noted(3, start, 0))), "the vote that was held back is sent");
+        assert!(!acknowledges(&receive(&mut driver, 1, 2, beat)));
+        // Replica 3 appears to be reachable, so the driver waits for it.
+        assert!(!acknowledges(&receive(&mut driver, 2, 2, noted(2, start, 0))));
+        assert!(!acknowledges(&receive(&mut driver, 3, 3, noted(9, start, 0))), "the disk ID does not match");
+        assert!(acknowledges(&receive(&mut driver, 4, 3, noted(3, start, 0))), "the deferred acknowledgement is sent");
     }
 
     #[test]
-    fn a_member_that_cannot_be_reached_is_not_waited_for() {
+    fn does_not_wait_for_unreachable_member() {
         let check = |is_refused: bool, at: u64| {
             let mut driver = driver(3, Starts::default());
-            let start = told(&write_starts(&mut driver, 0));
+            let start = announced_id(&write_starts(&mut driver, 0));
             let beat = heartbeat(&driver, 1);
-            hear(&mut driver, 1, 2, beat);
+            receive(&mut driver, 1, 2, beat);
             if is_refused {
                 driver.handle(now(1), Event::ConnectionReset(ReplicaId(3))).unwrap();
             }
-            let mut votes = acknowledges(&hear(&mut driver, 2, 2, noted(2, start, 0)));
+            let mut votes = acknowledges(&receive(&mut driver, 2, 2, noted(2, start, 0)));
             votes |= acknowledges(&write_starts(&mut driver, at));
             votes
         };
@@ -453,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_voter_waits_for_others_that_it_may_have_forgotten() {
+    fn sole_voter_waits_for_unknown_members() {
         let votes = |last: u64, at: u64| {
             let mut driver = driver(1, Starts::default());
             driver.local.start.last = Slot(last);
@@ -468,49 +473,50 @@ mod tests {
     }
 
     #[test]
-    fn an_old_disk_never_votes_not_even_after_a_restart() {
-        let check = |answer: fn(StartId) -> PeerMessage| {
+    fn rolled_back_disk_stays_evicted_after_restart() {
+        let check = |response: fn(StartId) -> PeerMessage| {
             let mut tested = driver(3, Starts::default());
-            let start = told(&write_starts(&mut tested, 0));
-            tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: answer(start) }).unwrap();
+            let start = announced_id(&write_starts(&mut tested, 0));
+            tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: response(start) }).unwrap();
             assert!(matches!(tested.status().phase, Phase::Evicted { .. }));
             let written = std::mem::take(&mut tested.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::PersistStarts(starts) => Some(*starts),
                 _ => None,
             });
-            let mut again = driver(3, written.expect("it is written down"));
+            let mut again = driver(3, written.expect("the eviction is persisted"));
             assert!(matches!(again.status().phase, Phase::Evicted { .. }));
             assert!(write_starts(&mut again, 0).is_empty());
         };
-        check(|start| PeerMessage::start(StartMessage::Forgotten { start }));
+        check(|start| PeerMessage::start(StartMessage::RolledBack { start }));
         check(|start| noted(3, start, 1));
     }
 
     #[test]
-    fn another_replica_hears_that_its_disk_is_old() {
+    fn reports_rollback_to_peer() {
         let mut driver = driver(3, Starts::default());
-        let tell = |driver: &mut Tested, ids: &[u64]| {
+        let announce = |driver: &mut Tested, ids: &[u64]| {
             let mut starts = OwnStarts::default();
             ids.iter().for_each(|id| starts.begin(StartId(*id)));
-            let said = hear(
+            let sent = receive(
                 driver,
                 1,
                 2,
                 PeerMessage::start(StartMessage::Started { disk: DiskId([2; 16]), starts, epoch: Epoch(0) }),
             );
-            said.into_iter().map(|(_, message)| message).collect::<Vec<_>>()
+            sent.into_iter().map(|(_, message)| message).collect::<Vec<_>>()
         };
         let noted =
-            |start| PeerMessage::start(StartMessage::Noted { disk: DISK, start: StartId(start), held: Slot(0) });
-        assert!(tell(&mut driver, &[5, 6]).contains(&noted(6)));
-        assert!(tell(&mut driver, &[5, 6]).contains(&noted(6)), "the first answer may be lost");
+            |start| PeerMessage::start(StartMessage::Recorded { disk: DISK, start: StartId(start), held: Slot(0) });
+        assert!(announce(&mut driver, &[5, 6]).contains(&noted(6)));
+        assert!(announce(&mut driver, &[5, 6]).contains(&noted(6)), "the first response may be lost");
         assert!(
-            tell(&mut driver, &[5, 7]).contains(&PeerMessage::start(StartMessage::Forgotten { start: StartId(7) }))
+            announce(&mut driver, &[5, 7])
+                .contains(&PeerMessage::start(StartMessage::RolledBack { start: StartId(7) }))
         );
     }
 
     #[test]
-    fn a_process_that_runs_for_long_takes_another_start_and_goes_on_to_vote() {
+    fn keeps_voting_while_renewing_start_id() {
         let mut driver = driver(1, Starts::default());
         write_starts(&mut driver, 0);
         assert_eq!(driver.status().phase, Phase::Leader);

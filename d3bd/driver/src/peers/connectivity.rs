@@ -1,7 +1,7 @@
-//! Finds what is wrong with the connections between this replica and the others, and says what helps.
+//! Diagnoses connectivity problems between this replica and its peers, and suggests fixes.
 //!
-//! Each replica sends on a connection that it has opened itself. So one direction can work while the other does not, as
-//! after a move to an address that the others do not know.
+//! Each replica sends only on connections that it opened itself. One direction can therefore fail while the other
+//! works, for example after a replica moves to an address that its peers do not know.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +11,27 @@ use d3b_paxos::types::{Configuration, Ticks};
 
 use crate::peers::is_recent;
 
-/// The links to all replicas to which this one has tried to connect.
+/// The links to every peer that this replica has tried to connect to.
 #[derive(Debug)]
 pub(crate) struct PeerLinks {
     me: ReplicaId,
     links: BTreeMap<ReplicaId, PeerLink>,
 }
 
-/// Both directions between this replica and one peer.
+/// The state of both directions between this replica and one peer.
 #[derive(Debug)]
 struct PeerLink {
-    /// The address of the last attempt to connect.
+    /// The address used in the last connection attempt.
     address: String,
-    /// Why that attempt failed; `None` if it succeeded.
+    /// The error from that attempt, or `None` if it succeeded.
     failure: Option<String>,
-    /// Whether messages of the peer were coming at the time of that attempt.
-    was_heard: bool,
-    /// Since when attempts have failed without a break, or succeeded.
+    /// Whether messages were arriving from the peer at the time of that attempt.
+    was_receiving: bool,
+    /// The start of the current streak of failed or successful attempts.
     since: Ticks,
-    /// When the last message of the peer came, on any connection.
+    /// When the last message from the peer arrived, on any connection.
     message_at: Option<Ticks>,
-    /// The fault that the log has reported last.
+    /// The most recently logged fault.
     reported: Option<LinkFault>,
 }
 
@@ -39,10 +39,10 @@ struct PeerLink {
 enum LinkFault {
     /// Neither direction works.
     Down,
-    /// Messages of the peer come, but this replica cannot connect to it.
-    CannotAnswer,
-    /// This replica is connected to the peer, but no message of the peer comes.
-    GetsNoAnswer,
+    /// Messages arrive from the peer, but this replica cannot connect to it.
+    OutboundDown,
+    /// This replica can connect to the peer, but receives no messages from it.
+    InboundDown,
 }
 
 impl PeerLinks {
@@ -50,15 +50,15 @@ impl PeerLinks {
         PeerLinks { me, links: BTreeMap::new() }
     }
 
-    pub(crate) fn note_dial(&mut self, peer: ReplicaId, address: String, failure: Option<String>, now: Ticks) {
+    pub(crate) fn record_dial(&mut self, peer: ReplicaId, address: String, failure: Option<String>, now: Ticks) {
         let last = self.links.get(&peer);
         let (message_at, reported) = last.map_or((None, None), |last| (last.message_at, last.reported));
         let since = last.filter(|last| last.failure.is_some() == failure.is_some()).map_or(now, |last| last.since);
-        let was_heard = is_recent(message_at, now);
-        self.links.insert(peer, PeerLink { address, failure, was_heard, since, message_at, reported });
+        let was_receiving = is_recent(message_at, now);
+        self.links.insert(peer, PeerLink { address, failure, was_receiving, since, message_at, reported });
     }
 
-    pub(crate) fn note_message(&mut self, from: ReplicaId, now: Ticks) {
+    pub(crate) fn record_message(&mut self, from: ReplicaId, now: Ticks) {
         if let Some(link) = self.links.get_mut(&from) {
             link.message_at = Some(now);
         }
@@ -68,44 +68,52 @@ impl PeerLinks {
         self.links.retain(|id, _| configuration.members.contains_key(id));
     }
 
-    /// Whether messages to a peer are known to get lost.
+    /// Returns whether the last connection attempt to a peer failed.
     pub(crate) fn is_broken(&self, peer: ReplicaId) -> bool {
         self.links.get(&peer).is_some_and(|link| link.failure.is_some())
     }
 
-    /// What is wrong between this replica and a peer. Members owe messages only to a replica that `takes_part`.
-    pub(crate) fn problem(&self, peer: ReplicaId, takes_part: bool, now: Ticks) -> Option<LinkProblem> {
+    /// Describes the connectivity problem with a peer, if any. Messages from members are expected only if this replica
+    /// `is_active`.
+    pub(crate) fn problem(&self, peer: ReplicaId, is_active: bool, now: Ticks) -> Option<LinkProblem> {
         let me = self.me;
         let link = self.links.get(&peer)?;
         let address = &link.address;
         let cause = link.failure.as_deref().unwrap_or_default();
-        let tell = |moved: ReplicaId, other: ReplicaId| {
+        let moved_hint = |moved: ReplicaId, other: ReplicaId| {
             format!(
-                "if replica {moved} has moved, put its address into peer.replicas on replica {other} and restart that"
+                "if replica {moved} has moved, update its address in peer.replicas on replica {other} and \
+                 restart that replica"
             )
         };
-        let (problem, hint) = match link.fault(takes_part, now)? {
+        let (problem, hint) = match link.fault(is_active, now)? {
             LinkFault::Down => (
                 format!("replica {me} cannot connect to replica {peer} at {address}: {cause}"),
-                format!("start replica {peer} if it is down; {}", tell(peer, me)),
+                format!("start replica {peer} if it is down; {}", moved_hint(peer, me)),
             ),
-            LinkFault::CannotAnswer => (
-                format!("replica {me} hears replica {peer}, but cannot connect to it at {address}: {cause}"),
-                format!("{}; else check peer.listen, certificate and firewall of replica {peer}", tell(peer, me)),
+            LinkFault::OutboundDown => (
+                format!(
+                    "replica {me} receives messages from replica {peer}, but cannot connect to it at {address}: \
+                     {cause}"
+                ),
+                format!(
+                    "{}; otherwise check the peer.listen setting, certificate and firewall on replica {peer}",
+                    moved_hint(peer, me)
+                ),
             ),
-            LinkFault::GetsNoAnswer => (
-                format!("replica {me} connects to replica {peer}, but gets no message from it"),
-                format!("{}; else read the log of replica {peer}", tell(me, peer)),
+            LinkFault::InboundDown => (
+                format!("replica {me} can connect to replica {peer}, but receives no messages from it"),
+                format!("{}; otherwise check the log on replica {peer}", moved_hint(me, peer)),
             ),
         };
         Some(LinkProblem { problem, hint })
     }
 
-    /// Logs each fault when it begins, and when both directions work again.
-    pub(crate) fn report(&mut self, takes_part: bool, now: Ticks) {
+    /// Logs each fault once when it starts, and again when both directions have recovered.
+    pub(crate) fn report(&mut self, is_active: bool, now: Ticks) {
         let mut changed = Vec::new();
         for (peer, link) in &mut self.links {
-            let fault = link.fault(takes_part, now);
+            let fault = link.fault(is_active, now);
             let works = link.failure.is_none() && is_recent(link.message_at, now);
             if fault != link.reported && (fault.is_some() || works) {
                 link.reported = fault;
@@ -113,22 +121,22 @@ impl PeerLinks {
             }
         }
         for peer in changed {
-            match self.problem(peer, takes_part, now) {
+            match self.problem(peer, is_active, now) {
                 Some(LinkProblem { problem, hint }) => tracing::warn!(hint, "{problem}"),
-                None => tracing::info!("replica {} and replica {peer} reach each other", self.me),
+                None => tracing::info!("connectivity between replica {} and replica {peer} is restored", self.me),
             }
         }
     }
 }
 
 impl PeerLink {
-    /// A fault counts when it has lasted for longer than a restart takes.
-    fn fault(&self, takes_part: bool, now: Ticks) -> Option<LinkFault> {
+    /// Returns the current fault, ignoring any that is shorter than a restart.
+    fn fault(&self, is_active: bool, now: Ticks) -> Option<LinkFault> {
         match self.failure {
             _ if is_recent(Some(self.since), now) => None,
-            Some(_) if self.was_heard => Some(LinkFault::CannotAnswer),
+            Some(_) if self.was_receiving => Some(LinkFault::OutboundDown),
             Some(_) => Some(LinkFault::Down),
-            None => (takes_part && !is_recent(self.message_at, now)).then_some(LinkFault::GetsNoAnswer),
+            None => (is_active && !is_recent(self.message_at, now)).then_some(LinkFault::InboundDown),
         }
     }
 }
@@ -140,7 +148,7 @@ mod tests {
     const PEER: ReplicaId = ReplicaId(3);
 
     fn dial(links: &mut PeerLinks, failure: Option<&str>, at: u64) {
-        links.note_dial(PEER, "db3:8124".to_owned(), failure.map(str::to_owned), Ticks(at));
+        links.record_dial(PEER, "db3:8124".to_owned(), failure.map(str::to_owned), Ticks(at));
     }
 
     fn fault(links: &PeerLinks, at: u64) -> Option<LinkFault> {
@@ -148,29 +156,29 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_no_fault_and_a_return_is_not_taken_for_a_move() {
+    fn restart_is_not_reported_as_fault_or_move() {
         let mut links = PeerLinks::new(ReplicaId(1));
         dial(&mut links, None, 0);
-        links.note_message(PEER, Ticks(10_000));
+        links.record_message(PEER, Ticks(10_000));
         dial(&mut links, Some("refused"), 10_001);
         assert_eq!((links.is_broken(PEER), fault(&links, 12_000)), (true, None));
         dial(&mut links, Some("refused"), 14_000);
-        // The first message of the new process comes before this replica has connected to it.
-        links.note_message(PEER, Ticks(14_100));
+        // The restarted peer's first message arrives before this replica has reconnected to it.
+        links.record_message(PEER, Ticks(14_100));
         assert_eq!(fault(&links, 14_100), Some(LinkFault::Down));
         dial(&mut links, None, 14_101);
         assert_eq!((links.is_broken(PEER), fault(&links, 14_101)), (false, None));
     }
 
     #[test]
-    fn each_direction_can_fail_alone() {
+    fn detects_one_way_failures() {
         let mut links = PeerLinks::new(ReplicaId(1));
         dial(&mut links, Some("refused"), 10_000);
-        links.note_message(PEER, Ticks(13_500));
+        links.record_message(PEER, Ticks(13_500));
         dial(&mut links, Some("no route"), 14_000);
-        assert_eq!(fault(&links, 14_000), Some(LinkFault::CannotAnswer));
+        assert_eq!(fault(&links, 14_000), Some(LinkFault::OutboundDown));
         dial(&mut links, None, 15_000);
-        assert_eq!(fault(&links, 19_000), Some(LinkFault::GetsNoAnswer));
+        assert_eq!(fault(&links, 19_000), Some(LinkFault::InboundDown));
         assert_eq!(links.problem(PEER, false, Ticks(19_000)), None);
     }
 }

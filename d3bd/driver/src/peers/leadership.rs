@@ -1,4 +1,4 @@
-//! Tracks the leader, and whether this replica is in touch with it.
+//! Tracks the current leader, and whether this replica is in contact with it.
 
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::{Ballot, Ticks};
@@ -6,19 +6,19 @@ use d3b_paxos::{Replica, Storage};
 
 use crate::SETTLED_MAX;
 
-/// The leader as this replica knows it.
+/// The local view of the leader.
 #[derive(Debug)]
 pub(crate) struct Leadership {
     pub(crate) leader: Option<ReplicaId>,
     ballot: Ballot,
-    /// The last known leader and its ballot. Pending writes were handed to it.
-    handed_to: Option<(ReplicaId, Ballot)>,
-    /// When the leader was last heard from, or had a majority if it is this replica.
+    /// The last known leader and its ballot. Pending writes were forwarded to it.
+    forwarded_to: Option<(ReplicaId, Ballot)>,
+    /// When the leader was last heard from. On the leader itself, when it last had a quorum.
     pub(crate) heard_at: Option<Ticks>,
-    /// When this replica first knew of this leader with this ballot.
+    /// When this leader and ballot were first observed.
     since: Option<Ticks>,
-    /// While this replica catches up: when it last noted the leader's commit, and that slot. It has caught up when its
-    /// log holds everything up to there.
+    /// While catching up: a sample of the leader's commit index, and when it was taken. The replica has caught up once
+    /// its log reaches that slot.
     catching_up: Option<(Ticks, Slot)>,
     /// See [`DriverStatus::settled_at`](crate::DriverStatus::settled_at).
     pub(crate) settled_at: Option<Ticks>,
@@ -29,7 +29,7 @@ impl Leadership {
         Leadership {
             leader: None,
             ballot: Ballot::ZERO,
-            handed_to: None,
+            forwarded_to: None,
             heard_at: None,
             since: None,
             catching_up: None,
@@ -37,8 +37,8 @@ impl Leadership {
         }
     }
 
-    /// Takes the leader and the ballot from the core. Returns true if either is new: then writes that the old leader
-    /// was given may be lost.
+    /// Reads the leader and ballot from the core. Returns true if either has changed, in which case writes forwarded to
+    /// the old leader may be lost.
     pub(crate) fn update<S: Storage>(&mut self, core: &Replica<S>, me: ReplicaId, now: Ticks) -> bool {
         let leader = core.leader();
         let ballot = core.promised();
@@ -48,15 +48,15 @@ impl Leadership {
         if (leader, ballot) == (self.leader, self.ballot) {
             return false;
         }
-        // A leader that comes back with the same ballot has lost nothing.
-        let handed_to = leader.map(|leader| (leader, ballot));
-        let changed = handed_to.is_some() && handed_to != self.handed_to;
+        // A leader that reappears with the same ballot has not lost any writes.
+        let forwarded_to = leader.map(|leader| (leader, ballot));
+        let changed = forwarded_to.is_some() && forwarded_to != self.forwarded_to;
         if changed {
-            self.handed_to = handed_to;
+            self.forwarded_to = forwarded_to;
         }
         match leader {
-            Some(id) if leader != self.leader => tracing::info!(leader = %id, %ballot, "has a leader"),
-            None if self.leader.is_some() => tracing::info!(%ballot, "has no leader"),
+            Some(id) if leader != self.leader => tracing::info!(leader = %id, %ballot, "leader elected"),
+            None if self.leader.is_some() => tracing::info!(%ballot, "leader lost"),
             Some(_) | None => {}
         }
         self.leader = leader;
@@ -66,16 +66,16 @@ impl Leadership {
         changed
     }
 
-    /// Notes when this replica is settled. `writing_since` is when the log began the write that is under way.
+    /// Updates `settled_at`. `writing_since` is the start time of the current log write, if any.
     pub(crate) fn settle<S: Storage>(&mut self, core: &Replica<S>, writing_since: Option<Ticks>, now: Ticks) {
         let recent = |moment: Ticks| now.0 <= moment.0 + SETTLED_MAX.0;
-        // A new leader may not know yet how much is chosen.
-        let in_touch = self.heard_at.is_some_and(recent) && self.since.is_some_and(|since| !recent(since));
-        let Some(commit) = core.expected_upto().filter(|_| in_touch && writing_since.is_none_or(recent)) else {
+        // A new leader may not know the true commit index yet.
+        let in_contact = self.heard_at.is_some_and(recent) && self.since.is_some_and(|since| !recent(since));
+        let Some(commit) = core.expected_upto().filter(|_| in_contact && writing_since.is_none_or(recent)) else {
             self.catching_up = None;
             return;
         };
-        // Compare with a commit from a moment ago: the disk is always a little behind the newest one.
+        // Compare against a slightly older commit index, because the disk always lags behind the latest one.
         let (since, end) = *self.catching_up.get_or_insert((now, commit));
         if core.upto_durable() >= end {
             self.settled_at = self.settled_at.max(Some(since));

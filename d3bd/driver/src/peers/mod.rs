@@ -1,4 +1,4 @@
-//! What this replica knows of each other replica.
+//! Liveness and last reported state of the other replicas.
 
 pub(crate) mod connectivity;
 pub(crate) mod leadership;
@@ -12,32 +12,32 @@ use d3b_paxos::types::{Configuration, Ticks};
 use crate::message::About;
 use crate::{GOSSIP_INTERVAL, Stall};
 
-/// How often the log reports invalid messages of one peer.
-const COMPLAINT_INTERVAL: Ticks = Ticks(10_000);
+/// The minimum interval between warnings about invalid messages from one peer.
+const WARNING_INTERVAL: Ticks = Ticks(10_000);
 
-/// What is known of one other replica.
+/// The last known state of a peer.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
-    /// When its last message came; `None` after its connection ended.
+    /// When its last message arrived, or `None` if the connection has closed since.
     heard_at: Option<Ticks>,
-    /// The last slot that it has applied or deferred, by its last gossip.
+    /// The last slot that it has applied or deferred, according to its latest gossip.
     pub(crate) applied: Option<Slot>,
-    /// The highest slot that it has ever said to have applied. Its disk had the log up to there.
+    /// The highest applied slot that it has ever reported. Its log once reached this slot.
     held: Option<Slot>,
-    /// When its last gossip came.
+    /// When its last gossip arrived.
     gossiped_at: Option<Ticks>,
     pub(crate) about: Option<About>,
-    /// Where it is stalled, by its own word. That stays true as long as its process lives.
+    /// Its reported stall, which stays valid for the lifetime of its process.
     pub(crate) stall: Option<Stall>,
     /// The entries that it last reported as failed, and when.
     pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
-    /// The last change of accounts or tokens that it has reported as applied.
+    /// The last account or token change that it has reported as applied.
     pub(crate) accounts_changed: Slot,
-    /// When the log last reported its invalid messages.
-    complained_at: Option<Ticks>,
+    /// When a warning about its invalid messages was last logged.
+    warned_at: Option<Ticks>,
 }
 
-/// All other replicas of which a message has come.
+/// All replicas that have sent a message to this one.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     peers: BTreeMap<ReplicaId, Peer>,
@@ -52,13 +52,12 @@ impl Peers {
         self.peers.entry(id).or_default()
     }
 
-    /// Notes that a message has come. Returns true if it is the first one on a new connection.
-    pub(crate) fn hear(&mut self, from: ReplicaId, now: Ticks) -> bool {
+    /// Records a received message. Returns true if it is the first on a new connection.
+    pub(crate) fn observe(&mut self, from: ReplicaId, now: Ticks) -> bool {
         self.entry(from).heard_at.replace(now).is_none()
     }
 
-    /// Notes that a connection has ended. The peer may restart, and then try once more to apply the entry at which it
-    /// was stalled.
+    /// Handles a closed connection. Clears the peer's stall, because it may restart and retry the entry.
     pub(crate) fn lose(&mut self, id: ReplicaId) {
         let peer = self.entry(id);
         peer.heard_at = None;
@@ -70,32 +69,32 @@ impl Peers {
         self.peers.retain(|id, _| configuration.members.contains_key(id));
     }
 
-    /// Whether a message of the replica has come lately.
+    /// Returns whether a message from the replica arrived recently.
     pub(crate) fn is_reachable(&self, id: ReplicaId, now: Ticks) -> bool {
         is_recent(self.get(id).and_then(|peer| peer.heard_at), now)
     }
 
-    /// Notes the last slot that a replica has applied.
+    /// Records a replica's gossiped applied slot.
     pub(crate) fn gossip(&mut self, from: ReplicaId, applied: Slot, now: Ticks) {
         let peer = self.entry(from);
         peer.applied = Some(applied);
         peer.gossiped_at = Some(now);
-        self.note_held(from, applied);
+        self.record_held(from, applied);
     }
 
-    /// Notes that the disk of a replica has held the log up to a slot.
-    pub(crate) fn note_held(&mut self, id: ReplicaId, upto: Slot) {
+    /// Records that a replica's log has reached `upto`.
+    pub(crate) fn record_held(&mut self, id: ReplicaId, upto: Slot) {
         let peer = self.entry(id);
         peer.held = peer.held.max(Some(upto));
     }
 
-    /// The last slot up to which the disk of a replica is known to have held the log.
+    /// Returns the highest slot that a replica's log is known to have reached.
     pub(crate) fn held(&self, id: ReplicaId) -> Option<Slot> {
         self.get(id)?.held
     }
 
-    /// Whether the replica took part lately. Only replicas that take part send gossip.
-    pub(crate) fn takes_part(&self, id: ReplicaId, now: Ticks) -> bool {
+    /// Returns whether the replica gossiped recently, which only active members do.
+    pub(crate) fn is_active(&self, id: ReplicaId, now: Ticks) -> bool {
         is_recent(self.get(id).and_then(|peer| peer.gossiped_at), now)
     }
 
@@ -115,23 +114,23 @@ impl Peers {
         self.get(id)?.about
     }
 
-    /// The replicas that have sent gossip, which only replicas do that take part.
+    /// Returns the replicas that have gossiped, which only active members do.
     pub(crate) fn gossiping(&self) -> impl Iterator<Item = ReplicaId> {
         self.peers.iter().filter(|(_, peer)| peer.applied.is_some()).map(|(id, _)| *id)
     }
 
-    /// Whether the log is to report an invalid message of a peer now. The interval keeps one peer from filling the log.
-    pub(crate) fn may_complain(&mut self, of: ReplicaId, now: Ticks) -> bool {
+    /// Returns whether to log an invalid message from a peer. Rate-limited so that one peer cannot flood the log.
+    pub(crate) fn should_warn(&mut self, of: ReplicaId, now: Ticks) -> bool {
         let peer = self.entry(of);
-        let due = peer.complained_at.is_none_or(|at| now.0 >= at.0 + COMPLAINT_INTERVAL.0);
+        let due = peer.warned_at.is_none_or(|at| now.0 >= at.0 + WARNING_INTERVAL.0);
         if due {
-            peer.complained_at = Some(now);
+            peer.warned_at = Some(now);
         }
         due
     }
 }
 
-/// Whether a message came lately. Followers send each other little but gossip, so this allows for three rounds of it.
+/// Returns whether `at` is within the last three gossip rounds. Followers exchange little else.
 pub(crate) fn is_recent(at: Option<Ticks>, now: Ticks) -> bool {
     at.is_some_and(|at| at.0 >= now.0.saturating_sub(3 * GOSSIP_INTERVAL.0))
 }
@@ -141,17 +140,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_about_one_peer_are_rare_and_hide_no_other_peer() {
+    fn rate_limits_warnings_per_peer() {
         let mut peers = Peers::default();
-        assert!(peers.may_complain(ReplicaId(2), Ticks(5)));
-        assert!(!peers.may_complain(ReplicaId(2), Ticks(10_004)));
-        assert!(peers.may_complain(ReplicaId(3), Ticks(10_004)));
-        assert!(peers.may_complain(ReplicaId(2), Ticks(10_005)));
+        assert!(peers.should_warn(ReplicaId(2), Ticks(5)));
+        assert!(!peers.should_warn(ReplicaId(2), Ticks(10_004)));
+        assert!(peers.should_warn(ReplicaId(3), Ticks(10_004)));
+        assert!(peers.should_warn(ReplicaId(2), Ticks(10_005)));
     }
 
-    /// A replica on an old copy of its disk says less than before. What it held is known all the same.
+    /// A replica on a rolled-back disk reports a lower slot than before, but its high-water mark is retained.
     #[test]
-    fn what_a_disk_held_is_not_forgotten() {
+    fn retains_highest_reported_slot() {
         let mut peers = Peers::default();
         [3, 9, 4].into_iter().for_each(|slot| peers.gossip(ReplicaId(2), Slot(slot), Ticks(1)));
         assert_eq!((peers.applied(ReplicaId(2)), peers.held(ReplicaId(2))), (Some(Slot(4)), Some(Slot(9))));

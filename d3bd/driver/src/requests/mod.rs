@@ -1,4 +1,4 @@
-//! Takes clients' requests from their arrival to their answer: writes, the files that they name, and reads.
+//! The lifecycle of client requests: writes and their blobs, write locks, and reads.
 
 pub(crate) mod offers;
 pub(crate) mod reads;
@@ -16,14 +16,15 @@ use crate::message::{ForwardResult, PeerMessage, Turn};
 use crate::requests::writes::Source;
 use crate::{DurabilityProof, Effect, Local, ReadRequest, Stage, TurnRequest, Unavailable, WriteFailure, WriteRequest};
 
-/// How many proposals may wait for a slot before peers' commands are refused.
+/// The number of pending proposals at which forwarded commands are rejected.
 const FORWARDED_MAX: usize = 65_536;
 
 // Requests can arrive in any stage, and are rejected unless the replica is active.
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn begin_write(&mut self, request: WriteRequest) {
         let ticket = request.ticket;
-        let unavailable = self.unanswering().or((!self.releases.is_witness()).then_some(Unavailable::Release));
+        let unavailable =
+            self.serving_blocker().or((!self.upgrade.is_authoritative()).then_some(Unavailable::SqliteUpgrade));
         let added = match (self.active(), unavailable) {
             (Some((active, mut ctx)), None) => active.add_write(&mut ctx, request),
             (_, reason) => Err(reason.unwrap_or(Unavailable::NoQuorum).into()),
@@ -38,7 +39,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             self.effects.push(Effect::ReadDone { ticket: request.ticket, result: Ok(self.applied) });
             return;
         }
-        let rejection = match (self.unanswering(), &mut self.stage) {
+        let rejection = match (self.serving_blocker(), &mut self.stage) {
             (None, Stage::Active(active)) => (!active.reads.add(request)).then_some(Unavailable::Overloaded),
             (reason, _) => reason,
         };
@@ -69,11 +70,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     /// Tells a peer whether the blob that it offered is now stored locally.
-    pub(crate) fn answer_offer(&mut self, from: ReplicaId, reference: BlobReference, result: Result<(), String>) {
+    pub(crate) fn reply_to_offer(&mut self, from: ReplicaId, reference: BlobReference, result: Result<(), String>) {
         let digest = reference.digest;
         let message = match result {
             Ok(()) => PeerMessage::BlobHeld { digest },
-            Err(reason) => PeerMessage::BlobRefused { digest, reason },
+            Err(reason) => PeerMessage::BlobFetchFailed { digest, reason },
         };
         self.effects.push(Effect::Send { to: from, message });
     }
@@ -86,12 +87,12 @@ impl<S: Storage> Active<S> {
             || self.turn_requests.next_deadline().is_some()
             || self.leadership.leader == Some(ctx.me())
         {
-            self.gathering.hurry(ctx.now.ticks);
+            self.batching.suspend(ctx.now.ticks);
         }
         self.route_writes(ctx)?;
         self.route_turns(ctx);
         self.run_turns(ctx)?;
-        self.ask_reads(ctx)
+        self.request_read_index(ctx)
     }
 
     // Writes.
@@ -105,7 +106,7 @@ impl<S: Storage> Active<S> {
         Ok(())
     }
 
-    /// Gives the waiting writes to the leader, if there is one.
+    /// Sends queued writes to the leader, if there is one.
     fn route_writes<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
         let Some(leader) = self.leadership.leader.filter(|_| self.writes.has_routable()) else { return Ok(()) };
         let routable = self.writes.take_routable(leader, ctx.now.ticks);
@@ -122,16 +123,16 @@ impl<S: Storage> Active<S> {
         Ok(())
     }
 
-    /// Sends writes and offers again that were refused, or not answered in time.
+    /// Resends writes and blob offers that were rejected or have timed out.
     pub(crate) fn retry_writes<D>(&mut self, ctx: &mut Context<'_, D>) {
-        self.writes.retry_refused();
+        self.writes.retry_rejected();
         self.writes.retry_unacknowledged(ctx.now.ticks);
         for reference in self.offers.due(ctx.me(), ctx.now.ticks, |reference| self.writes.wants_blob(reference)) {
             self.send_offer(ctx, reference);
         }
     }
 
-    /// Proposes a command, or holds it back while a transaction has the turn in its database.
+    /// Proposes a command, or defers it while a transaction holds its database's write lock.
     fn propose<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, command: Bytes) -> Result<(), StorageError> {
         match self.turns.admit(source, command) {
             Some((source, command)) => self.propose_now(ctx, source, command),
@@ -140,7 +141,7 @@ impl<S: Storage> Active<S> {
     }
 
     fn propose_now<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, command: Bytes) -> Result<(), StorageError> {
-        let budget = ctx.disks.budget_of(&command, self.core.last().0.saturating_sub(self.taken.0));
+        let budget = ctx.disks.budget_of(&command, self.core.last().0.saturating_sub(self.consumed.0));
         let earliest_ms = d3b::command::earliest_ms(&command);
         let id = self.next_proposal();
         self.proposals.insert(id, source);
@@ -166,7 +167,7 @@ impl<S: Storage> Active<S> {
         Ok(())
     }
 
-    /// The core has answered whether it proposed a write.
+    /// Routes the core's reply to a proposal back to the write's origin.
     pub(crate) fn end_proposal<D>(&mut self, ctx: &mut Context<'_, D>, id: ProposalId, result: ForwardResult) {
         match self.proposals.remove(&id) {
             Some(Source::Client(ticket)) => self.handle_forward_reply(ctx, ctx.me(), ticket, result),
@@ -175,7 +176,7 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// A replica, perhaps this one, has answered whether it proposed a write.
+    /// Handles the reply to a forwarded write. `by` may be this replica.
     pub(crate) fn handle_forward_reply<D>(
         &mut self,
         ctx: &mut Context<'_, D>,
@@ -194,9 +195,9 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    // Turns of transactions, see [`crate::requests::turns`].
+    // Write locks. See the `turns` module.
 
-    /// Gives the waiting requests for turns to the leader, if there is one.
+    /// Sends queued lock requests to the leader, if there is one.
     fn route_turns<D>(&mut self, ctx: &mut Context<'_, D>) {
         let now = ctx.now.ticks;
         let Some(leader) = self.leadership.leader.filter(|_| self.turn_requests.has_unsent()) else { return };
@@ -209,7 +210,7 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// The leader queues a transaction. Another replica ignores it: the sender will ask the next leader.
+    /// Queues a lock request on the leader. Other replicas ignore it, and the sender retries with the next leader.
     pub(crate) fn queue_turn<D>(
         &mut self,
         ctx: &mut Context<'_, D>,
@@ -220,11 +221,11 @@ impl<S: Storage> Active<S> {
     ) {
         let until = Ticks(ctx.now.ticks.0.saturating_add(timeout_ms));
         if self.leadership.leader == Some(ctx.me()) && !self.turns.ask((from, ticket), turn, until) {
-            self.answer_turn(ctx, from, ticket, None);
+            self.reply_to_turn(ctx, from, ticket, None);
         }
     }
 
-    /// Ends the turns whose time is over, proposes the writes that waited for them, and gives the next turns.
+    /// Releases expired locks, proposes the writes that were waiting for them, and grants the next locks.
     fn run_turns<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
         let now = ctx.now.ticks;
         if self.turns.is_empty() {
@@ -240,12 +241,12 @@ impl<S: Storage> Active<S> {
         }
         let slot = self.core.last();
         for (to, ticket) in self.turns.grant(now) {
-            self.answer_turn(ctx, to, ticket, Some(slot));
+            self.reply_to_turn(ctx, to, ticket, Some(slot));
         }
         Ok(())
     }
 
-    fn answer_turn<D>(&mut self, ctx: &mut Context<'_, D>, to: ReplicaId, ticket: Ticket, slot: Option<Slot>) {
+    fn reply_to_turn<D>(&mut self, ctx: &mut Context<'_, D>, to: ReplicaId, ticket: Ticket, slot: Option<Slot>) {
         if to == ctx.me() {
             self.handle_turn_reply(ctx, ticket, slot);
         } else {
@@ -259,7 +260,7 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// A transaction of this replica does not need its turn any more. The leader must know that.
+    /// Releases or cancels a local transaction's lock, and notifies the leader.
     pub(crate) fn end_turn<D>(&mut self, ctx: &mut Context<'_, D>, turn: Turn, committed: bool) {
         if let Some(ticket) = self.turn_requests.forget(&turn.key) {
             ctx.effects.push(Effect::TurnDone { ticket, result: None });
@@ -271,7 +272,7 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// A connection to a peer has ended. Requests that it carried may be lost.
+    /// Handles a closed peer connection, which may have lost lock requests.
     pub(crate) fn lose_turns(&mut self, peer: ReplicaId) {
         self.turns.lose(peer);
         if self.leadership.leader == Some(peer) {
@@ -279,9 +280,9 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    // Files of writes: a majority holds them before the write is proposed.
+    // Blobs. A majority must store a blob before its write is proposed.
 
-    /// Offers a file to the other members, unless it is offered already.
+    /// Offers a blob to the other members, unless it is already on offer.
     fn offer<D>(&mut self, ctx: &mut Context<'_, D>, reference: BlobReference) {
         let is_new = self.offers.begin(reference, ctx.me(), ctx.now.ticks);
         let held = self.offers.enough(&reference.digest, self.core.configuration());
@@ -294,21 +295,22 @@ impl<S: Storage> Active<S> {
     }
 
     fn send_offer<D>(&mut self, ctx: &mut Context<'_, D>, reference: BlobReference) {
-        // Readers do not count, and would take bandwidth from those that do. They fetch the file when its entry comes.
+        // Read replicas do not count toward the majority, and would compete for bandwidth. They fetch the blob when its
+        // entry arrives.
         let message = PeerMessage::BlobOffer { digest: reference.digest, size: reference.size };
         for to in self.core.configuration().without_readers().filter(|id| *id != ctx.start.settings.id) {
             ctx.send(to, message.clone());
         }
     }
 
-    /// A member holds a file that this replica offers.
+    /// Handles a member's confirmation that it has stored an offered blob.
     pub(crate) fn handle_blob_held<D>(&mut self, ctx: &mut Context<'_, D>, from: ReplicaId, digest: &Digest) {
         if let Some(reference) = self.offers.held_by(digest, from, self.core.configuration()) {
             self.blob_held_by_majority(ctx, &reference);
         }
     }
 
-    /// The writes that waited for the file go on. A write without a command only waited for the file, and is done.
+    /// Unblocks the writes that were waiting for a blob. Writes without a command are now complete.
     fn blob_held_by_majority<D>(&mut self, ctx: &mut Context<'_, D>, held: &BlobReference) {
         for ticket in self.writes.blob_held_by_majority(held, ctx.now.ticks) {
             let result = Ok((ctx.applied, Ok(OperationResult::Results(Vec::new()))));
@@ -318,20 +320,20 @@ impl<S: Storage> Active<S> {
 
     // Reads.
 
-    /// Asks the core for one read index for all reads that have arrived.
-    fn ask_reads<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
+    /// Requests a single read index for all queued reads.
+    fn request_read_index<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
         if self.leadership.leader.is_none() {
             return Ok(());
         }
-        match self.reads.ask() {
+        match self.reads.next_request() {
             Some(id) => self.core.step(ctx.now, Input::Read(id)),
             None => Ok(()),
         }
     }
 
-    // Time-outs.
+    // Timeouts.
 
-    /// Answers the requests that have timed out.
+    /// Fails the requests that have timed out.
     pub(crate) fn expire_requests<D>(&mut self, ctx: &mut Context<'_, D>) {
         for (ticket, failure) in self.writes.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });

@@ -1,31 +1,31 @@
-//! Blobs that this replica offers to its peers. A majority must hold a blob before the write that names it is proposed.
+//! Blob replication. A majority must store a blob before the write that references it is proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{BlobReference, Digest, ReplicaId};
 use d3b_paxos::types::{Configuration, Ticks};
 
-/// How long an offer may stay unanswered before it is repeated. Each repetition asks all members again, because a member
-/// keeps a blob that no entry names only for a grace period, and another one may take longer than that to fetch it.
+/// The interval at which an incomplete offer is repeated. Every member must confirm again each time, because a member
+/// keeps an unreferenced blob only for a grace period, and another may take longer than that to fetch it.
 const OFFER_INTERVAL: Ticks = Ticks(1_000);
 
-/// A blob that this replica holds and has offered to its peers.
+/// A local blob that is on offer to the peers.
 #[derive(Debug)]
 struct Offer {
     reference: BlobReference,
-    /// This replica, and those that have said since the last repetition that they hold the blob.
+    /// This replica, plus the peers that have confirmed the blob since the offer was last repeated.
     holders: BTreeSet<ReplicaId>,
     offered_at: Ticks,
 }
 
-/// The blobs that this replica offers. An offer ends with the last write that waits for it.
+/// The blobs on offer. An offer is withdrawn when no write is waiting for it.
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     offers: BTreeMap<Digest, Offer>,
 }
 
 impl Offers {
-    /// Begins to offer a blob. Returns false if it is being offered already.
+    /// Starts offering a blob. Returns false if it is already on offer.
     pub(crate) fn begin(&mut self, reference: BlobReference, me: ReplicaId, now: Ticks) -> bool {
         if self.offers.contains_key(&reference.digest) {
             return false;
@@ -35,8 +35,8 @@ impl Offers {
         true
     }
 
-    /// Notes that a replica holds the blob. If a majority of the voters holds it now, ends the offer and returns the
-    /// blob.
+    /// Records that a replica has stored the blob. If a majority of voters now has it, completes the offer and returns
+    /// the blob.
     pub(crate) fn held_by(
         &mut self,
         digest: &Digest,
@@ -48,8 +48,8 @@ impl Offers {
         self.enough(digest, configuration)
     }
 
-    /// Ends the offer and returns the blob if a majority of the voters holds it. Learners do not count: a blob that
-    /// only a minority of the voters holds is lost if that minority is.
+    /// Completes the offer and returns the blob if a majority of voters has stored it. Learners do not count: a blob on
+    /// only a minority of voters is lost if that minority fails.
     pub(crate) fn enough(&mut self, digest: &Digest, configuration: &Configuration) -> Option<BlobReference> {
         let holders = &self.offers.get(digest)?.holders;
         if configuration.voters().filter(|id| holders.contains(id)).count() < configuration.majority() {
@@ -62,7 +62,7 @@ impl Offers {
         self.offers.len()
     }
 
-    /// The offers to repeat. Drops the offers that no write waits for.
+    /// Returns the offers to repeat, and drops those that no write is waiting for.
     pub(crate) fn due(
         &mut self,
         me: ReplicaId,
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_does_not_count() {
+    fn ignores_learners() {
         let add =
             Change::Add { id: ReplicaId(4), disk: DiskId([4; 16]), peer: String::new(), replaces: Some(ReplicaId(3)) };
         let configuration = voters(3).changed(&add, Slot(9)).unwrap();
@@ -107,19 +107,19 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_ends_when_a_majority_holds_the_blob() {
+    fn completes_when_majority_stores_blob() {
         let reference = BlobReference { digest: Digest::of(b"cat"), size: 3 };
         let mut offers = Offers::default();
         assert!(offers.begin(reference, ReplicaId(1), Ticks(0)));
         assert!(!offers.begin(reference, ReplicaId(1), Ticks(0)));
         assert_eq!(offers.enough(&reference.digest, &voters(3)), None);
-        assert_eq!(offers.held_by(&reference.digest, ReplicaId(1), &voters(3)), None, "the same holder counts once");
+        assert_eq!(offers.held_by(&reference.digest, ReplicaId(1), &voters(3)), None, "a holder is counted only once");
         assert_eq!(offers.held_by(&reference.digest, ReplicaId(3), &voters(3)), Some(reference));
         assert_eq!(offers.held_by(&reference.digest, ReplicaId(2), &voters(3)), None);
     }
 
     #[test]
-    fn offers_are_repeated_until_no_write_waits_for_them() {
+    fn repeats_offer_while_write_is_waiting() {
         let reference = BlobReference { digest: Digest::of(b"cat"), size: 3 };
         let mut offers = Offers::default();
         offers.begin(reference, ReplicaId(1), Ticks(0));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_held_the_blob_at_an_earlier_offer_counts_only_if_it_says_so_again() {
+    fn repeated_offer_requires_new_confirmation() {
         let reference = BlobReference { digest: Digest::of(b"cat"), size: 3 };
         let mut offers = Offers::default();
         offers.begin(reference, ReplicaId(1), Ticks(0));

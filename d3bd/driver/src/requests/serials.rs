@@ -1,23 +1,23 @@
-//! Numbers the writes to which their clients gave no idempotency key.
+//! Assigns serial numbers to writes that have no client-supplied idempotency key.
 //!
-//! A replica may send a write to the cluster several times. The databases recognize a repetition by the [`Serial`] of the
-//! write. So that they can forget numbers, each write also says which is the oldest that may still be sent again.
+//! A replica may submit a write more than once, and the engine detects duplicates by their [`Serial`]. Each write also
+//! carries the oldest serial that may still be resent, so that older ones can be discarded.
 
 use std::collections::{BTreeSet, HashMap};
 
 use d3b::{Serial, Ticket};
 
-/// The numbers of one process.
+/// Allocates serial numbers for one process.
 #[derive(Debug, Default)]
 pub struct SerialCounter {
     last: u64,
-    /// The numbers of writes that have not ended.
+    /// The serials of writes that are still in flight.
     open: BTreeSet<u64>,
     by_ticket: HashMap<Ticket, u64>,
 }
 
 impl SerialCounter {
-    /// Numbers a write. It must not be sent any more after [`SerialCounter::end`].
+    /// Assigns a serial to a write. The write must not be resent after [`SerialCounter::end`].
     pub fn begin(&mut self, ticket: Ticket) -> Serial {
         self.last += 1;
         self.open.insert(self.last);
@@ -25,7 +25,8 @@ impl SerialCounter {
         Serial { number: self.last, oldest: self.open.first().copied().unwrap_or(self.last) }
     }
 
-    /// Notes that a write has ended: the driver has answered it, or never got it. Does nothing if it has no number.
+    /// Releases a write's serial once the driver has completed the write, or if it never received it. Does nothing if
+    /// the write has no serial.
     pub fn end(&mut self, ticket: Ticket) {
         if let Some(number) = self.by_ticket.remove(&ticket) {
             self.open.remove(&number);
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_stays_the_oldest_until_its_write_ends() {
+    fn tracks_oldest_in_flight_serial() {
         let mut serials = SerialCounter::default();
         assert_eq!(serials.begin(Ticket(7)), Serial { number: 1, oldest: 1 });
         assert_eq!(serials.begin(Ticket(5)), Serial { number: 2, oldest: 1 });

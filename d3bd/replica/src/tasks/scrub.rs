@@ -154,7 +154,7 @@ fn report(events: &Events, id: DatabaseId, scrubbed: Scrubbed) {
         }
         Scrubbed::Corrupt { slot, reason } => {
             tracing::error!(database = %id, reason, "database file is corrupt");
-            events.send(Event::DatabaseCorrupt { database: id, slot, problem: reason });
+            events.send(Event::DatabaseCorrupt { database: id, slot, reason });
         }
         Scrubbed::Skipped(reason) => tracing::debug!(database = %id, reason, "could not scrub a database"),
     }

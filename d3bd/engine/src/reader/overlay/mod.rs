@@ -146,7 +146,7 @@ impl Overlay {
         // Query plans are not compared at commit: client logic does not depend on them.
         let shown = if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown };
         let time_ms = self.transaction.steps.last().map_or(time_ms, |last| last.time_ms.max(time_ms));
-        let mut step = TransactionStep { statement, time_ms, seed, reads, shown, answer: ResultDigest([0; 16]) };
+        let mut step = TransactionStep { statement, time_ms, seed, reads, shown, result_digest: ResultDigest([0; 16]) };
         self.slice.begin(Some(time_max));
         let outcome = {
             let steps_max = self.database.guard.steps_max();
@@ -159,7 +159,7 @@ impl Overlay {
         match d3b_sqlite::checksum::check(self.database.parts().0).and(outcome) {
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
-                step.answer = transaction::digest(&result, shown);
+                step.result_digest = transaction::digest(&result, shown);
                 self.transaction.steps.push(step);
                 self.statement_bytes += bytes;
                 StepResult { result, open: true }
@@ -215,7 +215,8 @@ impl Overlay {
                 StepStamp { time_ms: step.time_ms, seed: step.seed },
                 time_max,
             );
-            replayed.open && self.transaction.steps.last().is_some_and(|again| again.answer == step.answer)
+            replayed.open
+                && self.transaction.steps.last().is_some_and(|again| again.result_digest == step.result_digest)
         })
     }
 

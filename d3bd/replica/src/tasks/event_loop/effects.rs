@@ -96,9 +96,7 @@ impl EffectRunner {
                 self.runtime
                     .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
             }
-            Effect::StopServing { database, problem } => {
-                self.order(EngineOrder::StopServing { database, reason: problem })
-            }
+            Effect::StopServing { database, reason } => self.order(EngineOrder::StopServing { database, reason }),
             Effect::Void(entry) => self.order(EngineOrder::Void(entry)),
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
