@@ -1,4 +1,4 @@
-//! Clusters of real daemons on loopback.
+//! Test clusters of real `d3bd` processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -20,13 +20,13 @@ use crate::process::last_lines;
 use crate::replica::TestReplica;
 use crate::wait::{wait_for, wait_until};
 
-/// Some replicas in a temporary directory. Dropping it kills them. If the test has failed, the directory stays.
+/// A set of replicas in a temporary directory. Dropping it kills them; the directory is kept if the test failed.
 #[derive(Debug)]
 pub struct Cluster {
     replicas: BTreeMap<u32, TestReplica>,
     directory: Option<tempfile::TempDir>,
     pub http: Http,
-    /// The flags of every replica.
+    /// Command-line flags passed to every replica.
     flags: Vec<String>,
     tls: Option<TlsConfig>,
     _permit: Permit,
@@ -35,15 +35,15 @@ pub struct Cluster {
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
     pub replicas: u32,
-    /// Flags for every replica.
+    /// Command-line flags passed to every replica.
     pub flags: Vec<String>,
-    /// The hosts of the replicas, by ascending id. Without hosts they run on loopback.
+    /// Virtual network hosts, in replica ID order. If empty, the replicas run on loopback.
     pub hosts: Vec<NetworkHost>,
-    /// The peer addresses of the replicas, by ascending id. Without them they get free ports.
+    /// Peer addresses, in replica ID order. If empty, free ports are used.
     pub peers: Vec<SocketAddr>,
-    /// Environment variables for every replica.
+    /// Environment variables set for every replica.
     pub environment: Vec<(&'static str, String)>,
-    /// With what the tests send their requests by HTTPS. The flags must name certificates for that.
+    /// TLS configuration of the test's HTTP client. `flags` must configure matching server certificates.
     pub tls: Option<TlsConfig>,
 }
 
@@ -61,30 +61,28 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Another number of replicas than three.
+    /// Default options with the given number of replicas.
     pub fn replicas(replicas: u32) -> ClusterOptions {
         ClusterOptions { replicas, ..ClusterOptions::default() }
     }
 
-    /// Adds a flag with its value.
     pub fn flag(mut self, flag: &str, value: &str) -> ClusterOptions {
         self.flags.extend([flag.to_owned(), value.to_owned()]);
         self
     }
 
-    /// Adds an environment variable.
-    pub fn environment(mut self, (name, value): (&'static str, &str)) -> ClusterOptions {
+    pub fn environment(mut self, name: &'static str, value: &str) -> ClusterOptions {
         self.environment.push((name, value.to_owned()));
         self
     }
 
-    /// Runs the replicas on the hosts of a network.
+    /// Runs the replicas on virtual network hosts.
     pub fn on(mut self, hosts: Vec<NetworkHost>) -> ClusterOptions {
         self.hosts = hosts;
         self
     }
 
-    /// The addresses of a replica for clients and for its peers.
+    /// Returns a replica's client and peer addresses.
     fn addresses(&self, id: u32) -> (SocketAddr, SocketAddr) {
         match self.host(id) {
             Some(host) => ((host.address, HTTP_PORT).into(), (host.address, PEER_PORT).into()),
@@ -97,37 +95,38 @@ impl ClusterOptions {
     }
 }
 
-/// The port for clients of a replica on a host of its own.
+/// Client port of a replica that has its own virtual host.
 const HTTP_PORT: u16 = 8055;
-/// The port for peers of a replica on a host of its own.
+/// Peer port of a replica that has its own virtual host.
 pub(crate) const PEER_PORT: u16 = 8124;
 
 impl Cluster {
-    /// Three replicas that are ready.
+    /// Starts three replicas and waits until they are ready.
     pub fn start() -> Cluster {
         Cluster::with(ClusterOptions::default())
     }
 
-    /// Replicas that are ready.
+    /// Starts a cluster and waits until it is ready.
     pub fn with(options: ClusterOptions) -> Cluster {
         let mut cluster = Cluster::prepare(options);
         cluster.start_all();
         cluster
     }
 
-    /// Replicas that were not started.
+    /// Sets up a cluster without starting its replicas.
     pub fn prepare(options: ClusterOptions) -> Cluster {
         programs();
         let permit = Permit::wait();
-        let directory = tempfile::Builder::new().prefix("d3b-test-").tempdir().expect("a temporary directory");
+        let directory =
+            tempfile::Builder::new().prefix("d3b-test-").tempdir().expect("failed to create temp directory");
         let addresses: BTreeMap<u32, (SocketAddr, SocketAddr)> =
             (1..=options.replicas).map(|id| (id, options.addresses(id))).collect();
         let all: Vec<String> = addresses.iter().map(|(id, (_, peer))| format!("{id}={peer}")).collect();
         let mut common = vec!["--replicas".to_owned(), all.join(",")];
         if !options.hosts.is_empty() {
             let key = directory.path().join("cluster.key");
-            std::fs::write(&key, "the secret of this test, long enough for a key").expect("room for a key");
-            std::fs::set_permissions(&key, Permissions::from_mode(0o600)).expect("a file of this test");
+            std::fs::write(&key, "the secret of this test, long enough for a key").expect("failed to write key file");
+            std::fs::set_permissions(&key, Permissions::from_mode(0o600)).expect("failed to delete file");
             let path = key.to_string_lossy().into_owned();
             common.extend(["--insecure".to_owned(), "--cluster-key-file".to_owned(), path]);
         }
@@ -152,15 +151,15 @@ impl Cluster {
         }
     }
 
-    // Members that come and go.
+    // Membership changes.
 
-    /// Starts a fresh replica with `--join`. Returns its id. It may not be a member yet.
+    /// Starts a new replica with `--join` and returns its ID, without waiting for it to become a member.
     pub fn join(&mut self) -> u32 {
         let member = self.replica(self.live()[0]).url("");
         self.start_fresh(&["--join", &member], free_address())
     }
 
-    /// Starts a fresh reader, and waits until it is ready. Its later starts do not say that it is one. Returns its id.
+    /// Starts a new read replica, waits until it is ready and returns its ID. Restarts omit the `--reader` flag.
     pub fn join_reader(&mut self) -> u32 {
         let member = self.replica(self.live()[0]).url("");
         let id = self.start_fresh(&["--reader", "--join", &member], free_address());
@@ -169,15 +168,15 @@ impl Cluster {
         id
     }
 
-    /// Starts a fresh replica that knows the others and waits to be added. Returns its id.
+    /// Starts a new replica that lists the existing members and waits to be added. Returns its ID.
     pub fn prepare_spare(&mut self) -> u32 {
         let peer = free_address();
         let members = self.replica(self.live()[0]).cluster_info().replicas;
         let mut all: Vec<String> = members.iter().map(|member| format!("{}={}", member.id, member.peer)).collect();
         all.push(format!("{}={peer}", self.next_id()));
         let id = self.start_fresh(&["--replicas", &all.join(",")], peer);
-        wait_until(&format!("replica {id} listens"), || {
-            self.replica(id).try_get("/livez").is_some_and(|answer| answer.status == 200)
+        wait_until(&format!("replica {id} is listening"), || {
+            self.replica(id).try_get("/livez").is_some_and(|response| response.status == 200)
         });
         id
     }
@@ -197,16 +196,16 @@ impl Cluster {
         id
     }
 
-    /// Waits until a replica is a voter, according to another one.
+    /// Waits until replica `seen_by` reports `id` as a voter.
     #[track_caller]
     pub fn wait_until_votes(&self, id: u32, seen_by: u32) {
-        wait_until(&format!("replica {id} votes"), || {
+        wait_until(&format!("replica {id} is a voter"), || {
             let seen = self.replica(seen_by).cluster_info();
             seen.replicas.iter().any(|replica| replica.id == id && replica.role == "voter")
         });
     }
 
-    /// Kills a replica that is no longer a member, and forgets it.
+    /// Kills a removed member and drops it from this cluster handle.
     pub fn forget(&mut self, id: u32) {
         if let Some(mut replica) = self.replicas.remove(&id) {
             replica.kill();
@@ -215,28 +214,27 @@ impl Cluster {
 
     // Replicas.
 
-    /// The directory with the files of all replicas.
+    /// The directory that holds all replicas' files.
     pub fn directory(&self) -> &Path {
-        self.directory.as_ref().expect("it exists until the cluster is dropped").path()
+        self.directory.as_ref().expect("directory is only taken on drop").path()
     }
 
     pub fn ids(&self) -> Vec<u32> {
         self.replicas.keys().copied().collect()
     }
 
-    /// Every id but one.
     pub fn ids_except(&self, id: u32) -> Vec<u32> {
         self.ids().into_iter().filter(|other| *other != id).collect()
     }
 
-    /// The ids of the running replicas.
+    /// IDs of the running replicas.
     pub fn live(&self) -> Vec<u32> {
         self.replicas.values().filter(|replica| replica.is_running()).map(|replica| replica.id).collect()
     }
 
-    /// The ids of the running replicas but one.
-    pub fn others(&self, than: u32) -> Vec<u32> {
-        self.live().into_iter().filter(|id| *id != than).collect()
+    /// IDs of the running replicas, excluding one.
+    pub fn others(&self, excluded: u32) -> Vec<u32> {
+        self.live().into_iter().filter(|id| *id != excluded).collect()
     }
 
     pub fn replica(&self, id: u32) -> &TestReplica {
@@ -244,20 +242,20 @@ impl Cluster {
     }
 
     pub fn replica_mut(&mut self, id: u32) -> &mut TestReplica {
-        self.replicas.get_mut(&id).expect("a replica of this cluster")
+        self.replicas.get_mut(&id).expect("unknown replica ID")
     }
 
-    /// The HTTP address of every replica.
+    /// Base URLs of all replicas.
     pub fn endpoints(&self) -> Vec<String> {
         self.replicas.values().map(|replica| replica.url("")).collect()
     }
 
-    /// `d3bctl` with the addresses of all replicas.
+    /// Returns a `d3bctl` command that targets all replicas.
     pub fn d3bctl(&self) -> Command {
         self.d3bctl_at(&self.ids())
     }
 
-    /// `d3bctl` with the addresses of some replicas.
+    /// Returns a `d3bctl` command that targets the given replicas.
     pub fn d3bctl_at(&self, ids: &[u32]) -> Command {
         let endpoints: Vec<String> = ids.iter().map(|id| self.replica(*id).url("")).collect();
         let mut command = d3bctl(self.directory());
@@ -267,7 +265,7 @@ impl Cluster {
 
     // Starting and stopping.
 
-    /// Starts every replica that does not run, and waits until all are ready.
+    /// Starts all stopped replicas and waits until the cluster is ready.
     #[track_caller]
     pub fn start_all(&mut self) {
         self.replicas.values_mut().filter(|replica| !replica.is_running()).for_each(TestReplica::start);
@@ -278,24 +276,24 @@ impl Cluster {
         self.replicas.values_mut().for_each(TestReplica::kill);
     }
 
-    /// Waits until every running replica would serve a linearizable read.
+    /// Waits until every running replica can serve linearizable reads.
     #[track_caller]
     pub fn wait_ready(&mut self) {
         self.replicas.values_mut().filter(|replica| replica.is_running()).for_each(TestReplica::wait_ready);
     }
 
-    /// Restarts a replica if it does not run, and waits until it is ready.
+    /// Restarts a replica if it is down and waits until it is ready.
     #[track_caller]
     pub fn revive(&mut self, id: u32) {
         let replica = self.replica_mut(id);
         wait_until(&format!("replica {id} is ready again"), || {
             if replica.is_running()
-                && let Some(status) = replica.has_ended()
+                && let Some(status) = replica.exit_status()
             {
-                println!("replica {id} has stopped itself: {status}");
-                // A planted fault may have killed it. Any other signal is a crash.
-                let in_order = status.signal().is_none_or(|signal| signal == libc::SIGKILL);
-                assert!(in_order && !replica.said().contains("panicked"), "replica {id} has crashed: {status}");
+                println!("replica {id} exited: {status}");
+                // An injected fault may have sent SIGKILL. Any other signal is a crash.
+                let expected_exit = status.signal().is_none_or(|signal| signal == libc::SIGKILL);
+                assert!(expected_exit && !replica.output().contains("panicked"), "replica {id} crashed: {status}");
             }
             if !replica.is_running() {
                 replica.start();
@@ -306,13 +304,13 @@ impl Cluster {
 
     // Leaders.
 
-    /// Waits until the running replicas agree on a running leader. Returns its id.
+    /// Waits until the running replicas agree on a running leader, and returns its ID.
     #[track_caller]
     pub fn leader(&self) -> u32 {
         self.leader_among(&self.live())
     }
 
-    /// Waits until these replicas agree on a leader that is one of them. Returns its id.
+    /// Waits until the given replicas agree on a leader among them, and returns its ID.
     #[track_caller]
     pub fn leader_among(&self, ids: &[u32]) -> u32 {
         wait_for(&format!("replicas {ids:?} agree on a leader"), || {
@@ -324,7 +322,7 @@ impl Cluster {
         })
     }
 
-    /// A running replica that does not lead.
+    /// Returns the ID of a running follower.
     #[track_caller]
     pub fn follower(&self) -> u32 {
         self.others(self.leader())[0]
@@ -346,7 +344,7 @@ impl Cluster {
         self.replica(self.live()[0]).run(db, &format!("CREATE TABLE {table}"));
     }
 
-    /// Demands that all running replicas have the same databases, media and fingerprints. No write may be in progress.
+    /// Asserts that all running replicas have identical databases, media and fingerprints. No writes may be in flight.
     #[track_caller]
     pub fn assert_same_everywhere(&self) {
         let mut first = None;
@@ -355,7 +353,7 @@ impl Cluster {
             let seen: Vec<_> = self.replica(id).databases().into_iter().map(same).collect();
             assert_eq!(first.get_or_insert_with(|| seen.clone()), &seen, "replica {id} differs");
             let divergent = self.replica(id).cluster_info().divergent;
-            assert!(divergent.is_empty(), "replica {id} sees {divergent:?}");
+            assert!(divergent.is_empty(), "replica {id} reports divergence: {divergent:?}");
         }
     }
 }
@@ -366,27 +364,27 @@ impl Drop for Cluster {
         for replica in self.replicas.values_mut() {
             replica.kill();
             if failed {
-                eprintln!("---- the end of the log of replica {}:\n{}", replica.id, last_lines(&replica.log, 40));
+                eprintln!("---- log tail of replica {}:\n{}", replica.id, last_lines(&replica.log, 40));
             }
         }
         if failed && let Some(directory) = self.directory.take() {
-            eprintln!("---- data and logs are kept in {}", directory.keep().display());
+            eprintln!("---- data and logs preserved in {}", directory.keep().display());
         }
     }
 }
 
-/// How many clusters of one test process may run at once.
+/// Maximum number of concurrent clusters per test process.
 const CLUSTERS_MAX: usize = 4;
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// The right to run a cluster. Dropping it lets the next test begin.
+/// A permit to run one cluster, released on drop.
 #[derive(Debug)]
 pub struct Permit(());
 
 impl Permit {
-    /// Waits until fewer than [`CLUSTERS_MAX`] clusters run.
+    /// Blocks until fewer than [`CLUSTERS_MAX`] clusters are running.
     pub fn wait() -> Permit {
         let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
         let mut running =
@@ -407,31 +405,31 @@ fn free_address() -> SocketAddr {
     (IpAddr::from(Ipv4Addr::LOCALHOST), free_port()).into()
 }
 
-/// A free port of loopback. It is below the ports that the kernel assigns by itself, and each call of this process
-/// returns another one. So the port is still free when a replica that was down comes back.
+/// Returns a free loopback port. Ports are below the kernel's ephemeral range and are not handed out twice by this
+/// process, so a restarted replica finds its port still free.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let offset = u16::try_from(std::process::id() * 64 % 20_000).expect("below 20,000");
+    let offset = u16::try_from(std::process::id() * 64 % 20_000).expect("value out of range");
     for _ in 0..20_000 {
         let port = 11_000 + (offset + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
     }
-    panic!("no port of loopback is free");
+    panic!("no free loopback port");
 }
 
-/// `d3bd` in a directory, without settings from the environment or a configuration file.
+/// Returns a `d3bd` command that runs in `directory`, isolated from environment and configuration file settings.
 pub fn d3bd(directory: &Path) -> Command {
     without_settings(Command::new(&programs().d3bd), directory)
 }
 
-/// `d3bctl` in a directory, without settings from the environment.
+/// Returns a `d3bctl` command that runs in `directory`, isolated from environment settings.
 pub fn d3bctl(directory: &Path) -> Command {
     without_settings(Command::new(&programs().d3bctl), directory)
 }
 
-/// Removes the settings of d3b from the environment of a command, and runs it in a directory.
+/// Removes all `D3B*` variables from the command's environment and sets its working directory.
 pub fn without_settings(mut command: Command, directory: &Path) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("D3B")) {
         command.env_remove(name);

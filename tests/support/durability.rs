@@ -1,4 +1,4 @@
-//! The rule that a message is sent only when what it says is durable. The simulator and the tests of the core check it.
+//! Checks that a message is sent only after the state it reports is durable. Used by the simulator and the core tests.
 
 use d3b::Slot;
 use d3b_paxos::message::Message;
@@ -6,39 +6,41 @@ use d3b_paxos::types::{Ballot, Entry, Record};
 
 use crate::consensus::MemoryLog;
 
-/// What a message claims and its sender's disk does not hold.
+/// A claim in a message that the sender's disk does not back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Overstatement {
-    #[error("the promise of {0} is not durable")]
+pub enum NotDurable {
+    #[error("promise for ballot {0} is not durable")]
     Ballot(Ballot),
     #[error("slot {slot} is not durable at {ballot}")]
     Record { slot: Slot, ballot: Ballot },
 }
 
-/// Checks a message when it is sent. `applied` is the last slot that the sender has applied: up to there its records
-/// were checked already. `chosen` returns the chosen value of a slot.
+/// Checks a message at send time. `applied` is the sender's last applied slot; records up to it were already checked.
+/// `chosen` looks up a slot's chosen value.
 ///
 /// # Errors
-/// The message claims more than the sender's disk holds.
+///
+/// Returns the first promise or record that is not durable on `disk`.
 pub fn check<'a>(
     message: &Message,
     disk: &MemoryLog,
     applied: Slot,
     chosen: impl Fn(Slot) -> Option<&'a Entry>,
-) -> Result<(), Overstatement> {
+) -> Result<(), NotDurable> {
     match message {
         Message::Prepare { ballot, .. } => promised(disk, *ballot),
         Message::Promise { ballot, records, .. } => {
             promised(disk, *ballot)?;
-            // The disk may hold a record of a later ballot by now.
-            let missing = records.iter().find(|said| !disk.holds(said.slot, |held| held.ballot >= said.ballot));
+            // The record may since have been overwritten at a higher ballot.
+            let missing =
+                records.iter().find(|reported| !disk.holds(reported.slot, |held| held.ballot >= reported.ballot));
             missing.map_or(Ok(()), |Record { slot, ballot, .. }| record(*slot, *ballot))
         }
         Message::Accepted { ballot, upto, .. } => {
             promised(disk, *ballot)?;
-            let counts =
+            let is_durable =
                 |slot: &Slot| disk.holds(*slot, |held| held.ballot >= *ballot || chosen(*slot) == Some(&held.entry));
-            let missing = (applied.0 + 1..=upto.0).map(Slot).find(|slot| !counts(slot));
+            let missing = (applied.0 + 1..=upto.0).map(Slot).find(|slot| !is_durable(slot));
             missing.map_or(Ok(()), |slot| record(slot, *ballot))
         }
         Message::PreVote { .. }
@@ -54,10 +56,10 @@ pub fn check<'a>(
     }
 }
 
-fn promised(disk: &MemoryLog, ballot: Ballot) -> Result<(), Overstatement> {
-    if disk.promised() >= ballot { Ok(()) } else { Err(Overstatement::Ballot(ballot)) }
+fn promised(disk: &MemoryLog, ballot: Ballot) -> Result<(), NotDurable> {
+    if disk.promised() >= ballot { Ok(()) } else { Err(NotDurable::Ballot(ballot)) }
 }
 
-fn record(slot: Slot, ballot: Ballot) -> Result<(), Overstatement> {
-    Err(Overstatement::Record { slot, ballot })
+fn record(slot: Slot, ballot: Ballot) -> Result<(), NotDurable> {
+    Err(NotDurable::Record { slot, ballot })
 }

@@ -1,4 +1,4 @@
-//! A small HTTP client without retries and redirects. No status is an error.
+//! A minimal HTTP client that does not retry, follow redirects or treat any status code as an error.
 
 use std::io::Read;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use ureq::http::{HeaderMap, Request};
 use ureq::tls::TlsConfig;
 use ureq::{Agent, AsSendBody, Body, SendBody};
 
-/// How long a request may take. A daemon answers sooner, even if it refuses.
+/// Request timeout. The daemon always responds sooner, even if only with an error.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]
@@ -25,17 +25,17 @@ impl Default for Http {
 }
 
 impl Http {
-    /// Opens a connection for every request, so that a restart of the replica does not matter.
+    /// Creates a client that opens a new connection per request, so replica restarts do not affect it.
     pub fn new() -> Http {
         Http::with(0, TIMEOUT, TlsConfig::default())
     }
 
-    /// The same with these certificates, for HTTPS.
+    /// Like [`Http::new`], but for HTTPS with the given certificates.
     pub fn secure(tls: TlsConfig) -> Http {
         Http::with(0, TIMEOUT, tls)
     }
 
-    /// Keeps its connection, for loads.
+    /// Creates a client that reuses its connection, for generating load.
     pub fn persistent(timeout: Duration) -> Http {
         Http::with(1, timeout, TlsConfig::default())
     }
@@ -54,10 +54,11 @@ impl Http {
         Http { agent: config.new_agent() }
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the whole response.
     ///
     /// # Errors
-    /// The connection failed. The request may have been carried out or not.
+    ///
+    /// Fails on a connection error, in which case the request may or may not have been executed.
     pub fn try_send(
         &self,
         method: &str,
@@ -65,26 +66,27 @@ impl Http {
         headers: &[(&str, &str)],
         body: impl AsSendBody,
     ) -> Result<TestResponse, ureq::Error> {
-        let mut answer = self.run(method, url, headers, body)?;
-        let body = answer.body_mut().with_config().limit(1 << 30).read_to_vec()?;
+        let mut response = self.run(method, url, headers, body)?;
+        let body = response.body_mut().with_config().limit(1 << 30).read_to_vec()?;
         Ok(TestResponse {
             what: format!("{method} {url}"),
-            status: answer.status().as_u16(),
-            headers: answer.headers().clone(),
+            status: response.status().as_u16(),
+            headers: response.headers().clone(),
             body,
         })
     }
 
-    /// [`Http::try_send`] to a server that must answer.
+    /// Like [`Http::try_send`], but panics on a connection error.
     #[track_caller]
     pub fn send(&self, method: &str, url: &str, headers: &[(&str, &str)], body: impl AsSendBody) -> TestResponse {
         self.try_send(method, url, headers, body).unwrap_or_else(|error| panic!("{method} {url}: {error}"))
     }
 
-    /// GET.
+    /// Sends a GET request.
     ///
     /// # Errors
-    /// The connection failed.
+    ///
+    /// Fails on a connection error.
     pub fn try_get(&self, url: &str) -> Result<TestResponse, ureq::Error> {
         self.try_send("GET", url, &[], SendBody::none())
     }
@@ -109,40 +111,41 @@ impl Http {
         self.try_post(url, None, body).unwrap_or_else(|error| panic!("POST {url}: {error}"))
     }
 
-    /// POST with an idempotency key.
+    /// Sends a POST request with an idempotency key.
     #[track_caller]
     pub fn post_keyed(&self, url: &str, key: &str, body: &Value) -> TestResponse {
         self.try_post(url, Some(key), body).unwrap_or_else(|error| panic!("POST {url}: {error}"))
     }
 
-    /// POST, perhaps with an idempotency key.
+    /// Sends a POST request with an optional idempotency key.
     ///
     /// # Errors
-    /// The connection failed. The request may have been carried out or not.
+    ///
+    /// Fails on a connection error, in which case the request may or may not have been executed.
     pub fn try_post(&self, url: &str, key: Option<&str>, body: &Value) -> Result<TestResponse, ureq::Error> {
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(key.map(|key| ("idempotency-key", key)));
         self.try_send("POST", url, &headers, body.to_string().as_bytes())
     }
 
-    /// PUT of a body that may be larger than the memory.
+    /// Sends a PUT request with a streamed body.
     #[track_caller]
     pub fn put_reader(&self, url: &str, length: u64, mut reader: impl Read) -> TestResponse {
         let length = length.to_string();
         self.send("PUT", url, &[("content-length", &length)], SendBody::from_reader(&mut reader))
     }
 
-    /// GET of a body that may be larger than the memory. Returns its status, and a hasher that has read the body.
+    /// Sends a GET request and streams the body into a hasher. Returns the status and the hasher.
     #[track_caller]
     pub fn get_digest(&self, url: &str) -> (u16, Hasher) {
-        let mut answer =
+        let mut response =
             self.run("GET", url, &[], SendBody::none()).unwrap_or_else(|error| panic!("GET {url}: {error}"));
         let mut hasher = Hasher::new();
         let mut buffer = vec![0; 1 << 16];
-        let mut reader = answer.body_mut().as_reader();
+        let mut reader = response.body_mut().as_reader();
         loop {
             match reader.read(&mut buffer) {
-                Ok(0) => return (answer.status().as_u16(), hasher),
+                Ok(0) => return (response.status().as_u16(), hasher),
                 Ok(length) => hasher.update(&buffer[..length]),
                 Err(error) => panic!("GET {url}: {error} after {} bytes", hasher.length()),
             }
@@ -166,7 +169,7 @@ impl Http {
 
 #[derive(Debug, Clone)]
 pub struct TestResponse {
-    /// The request, for error messages.
+    /// Method and URL of the request, for failure messages.
     pub what: String,
     pub status: u16,
     pub headers: HeaderMap,
@@ -174,24 +177,24 @@ pub struct TestResponse {
 }
 
 impl TestResponse {
-    /// Demands a status.
+    /// Asserts the status code.
     #[track_caller]
     pub fn expect(self, status: u16) -> TestResponse {
         assert_eq!(self.status, status, "{}: {}", self.what, self.text());
         self
     }
 
-    /// Demands an error with this code.
+    /// Asserts that the response is an error with the given code.
     #[track_caller]
     pub fn expect_error(&self, code: Code) -> ApiError {
-        let problem = self.problem();
-        assert_eq!((self.status, problem.code), (code.status(), code), "{}: {}", self.what, self.text());
-        problem
+        let error = self.error();
+        assert_eq!((self.status, error.code), (code.status(), code), "{}: {}", self.what, self.text());
+        error
     }
 
-    /// The error in the body.
+    /// Parses the body as an RFC 9457 problem document.
     #[track_caller]
-    pub fn problem(&self) -> ApiError {
+    pub fn error(&self) -> ApiError {
         assert_eq!(
             self.header("content-type"),
             Some("application/problem+json"),
@@ -200,16 +203,17 @@ impl TestResponse {
             self.status,
             self.text()
         );
-        ApiError::from_json(&self.body).unwrap_or_else(|| panic!("{}: not a problem: {}", self.what, self.text()))
+        ApiError::from_json(&self.body)
+            .unwrap_or_else(|| panic!("{}: invalid problem document: {}", self.what, self.text()))
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     #[track_caller]
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{}: {error}: {}", self.what, self.text()))
     }
 
-    /// The rows in the answer to a statement.
+    /// The `rows` field of a query response.
     #[track_caller]
     pub fn rows(&self) -> Value {
         self.json::<Value>()["rows"].take()
@@ -224,7 +228,7 @@ impl TestResponse {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
-    /// The header `D3b-Slot`.
+    /// The value of the `D3b-Slot` header.
     #[track_caller]
     pub fn slot(&self) -> u64 {
         let slot = self.header("d3b-slot").unwrap_or_else(|| panic!("{}: no D3b-Slot", self.what));
@@ -232,7 +236,7 @@ impl TestResponse {
     }
 }
 
-/// Encodes a form as `curl -F` does. Returns the content type and the body.
+/// Encodes a multipart form like `curl -F`. Returns the content type and the body.
 pub fn form(parts: &[(&str, &[u8])]) -> (String, Vec<u8>) {
     const BOUNDARY: &str = "----d3b-tests-4711";
     let mut body = Vec::new();

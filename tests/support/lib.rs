@@ -1,12 +1,10 @@
-//! What the tests share.
+//! Shared test support.
 //!
-//! - Real daemons: `cluster`, `replica`, `process`, `http`, `raw`, `sample`, `wait`, and `build`, which builds them.
-//! - Faults of networks, disks and clocks: `faults`.
-//! - Clients that check what they were told: `load`, `recorder`, `linearizability` and `serializability`, with threads by
-//!   `workers`.
-//! - The consensus core and the driver without threads and files: `sim`, the simulator, with `consensus`, `oracle` and
-//!   `durability`.
-//! - Benchmarks: `measure`.
+//! - Running real daemons: `build`, `cluster`, `replica`, `process`, `http`, `raw`, `sample` and `wait`.
+//! - Network, disk and clock fault injection: `faults`.
+//! - Workloads and history checkers: `load`, `recorder`, `workers`, `linearizability` and `serializability`.
+//! - Deterministic testing of the Paxos core and the driver: `sim`, `consensus`, `oracle`, `durability` and `rng`.
+//! - Benchmark helpers: `measure`.
 
 pub mod build;
 pub mod cluster;

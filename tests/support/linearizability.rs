@@ -1,39 +1,41 @@
-//! Checks whether a concurrent history is linearizable: whether the operations could have happened one after another,
-//! each at some moment between its call and its return.
+//! A linearizability checker for register histories. A history is linearizable if each operation can be ordered at some
+//! instant between its call and its return.
 //!
-//! The algorithm is the search of Wing and Gong (1993), with the cache of Lowe (2017). It puts the operations in order
-//! one by one. If it reaches the same operations and the same state a second time, it does not search there again.
+//! The algorithm is the backtracking search of Wing and Gong (1993) with Lowe's memoization (2017): it linearizes one
+//! operation at a time and never revisits the same set of linearized operations with the same state.
 //!
-//! An operation with an unknown outcome may have happened at any later moment, or never. Many of them would make many
-//! orders, but most need not be tried. If no other operation notices it, it can be left out. If a later one notices it,
-//! it can be put right before that one. Of several equal unknown operations, the one that was called first is used. An
-//! operation that can come next and changes nothing comes next: later it could not do better.
+//! An operation with an unknown outcome may take effect at any time after its call, or never. These rules keep the
+//! search space small:
+//!
+//! - An unknown operation that no other operation observes is left out.
+//! - An unknown operation that is observed is placed directly before its observer.
+//! - Among identical unknown operations, the earliest call is used first.
+//! - An operation that is eligible and does not change the state is linearized immediately.
 
 use std::collections::{HashMap, HashSet};
 
-/// An operation on a register. Values are numbers, and 0 means empty.
+/// An operation on a register. The value 0 means empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RegisterAction {
-    /// Sets the value.
     Write(u64),
-    /// Sets the value to `to` if it is `from`.
+    /// Compare-and-swap: sets the value to `to` if it is `from`.
     Swap {
         from: u64,
         to: u64,
     },
-    /// Empties the register. Refused if it is empty.
+    /// Empties the register. Fails if it is already empty.
     Delete,
     Read,
 }
 
-/// What the client got.
+/// The outcome observed by the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Observed {
-    /// Whether it was done. A write always is.
+    /// Whether the operation took effect. Always true for a write.
     Done(bool),
-    /// The value that a read returned.
+    /// The value returned by a read.
     Value(u64),
-    /// No answer. The operation may have been done, or may still be done.
+    /// No response. The operation may have taken effect, or may still do so.
     Unknown,
 }
 
@@ -41,9 +43,9 @@ pub enum Observed {
 pub struct RegisterOperation {
     pub action: RegisterAction,
     pub observed: Observed,
-    /// The time of the call, on a clock that all clients share.
+    /// Call time, on a clock shared by all clients.
     pub called: u64,
-    /// The time of the answer. Ignored if the outcome is unknown.
+    /// Return time. Ignored if the outcome is unknown.
     pub returned: u64,
 }
 
@@ -52,13 +54,12 @@ impl RegisterOperation {
         self.observed == Observed::Unknown
     }
 
-    /// Whether it leaves any value as it is.
-    fn only_looks(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         self.action == RegisterAction::Read || self.observed == Observed::Done(false)
     }
 
-    /// Whether this operation is only possible because of the one right before it. That one has an unknown outcome, and
-    /// changed the value from `before` to `state`.
+    /// Whether this operation depends on its direct predecessor, an unknown operation that changed the value from
+    /// `before` to `state`.
     fn needs(&self, before: u64, state: u64) -> bool {
         match (self.action, self.is_unknown()) {
             (RegisterAction::Swap { from, .. }, true) => from == state,
@@ -67,7 +68,7 @@ impl RegisterOperation {
         }
     }
 
-    /// The value after this operation, or `None` if the operation is not possible.
+    /// The value after this operation, or `None` if its outcome is impossible in `state`.
     fn apply(&self, state: u64) -> Option<u64> {
         match (self.action, self.observed) {
             (RegisterAction::Write(value), Observed::Done(true) | Observed::Unknown) => Some(value),
@@ -87,27 +88,28 @@ impl RegisterOperation {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no order explains this history of one register:\n{0}")]
+#[error("register history is not linearizable:\n{0}")]
 pub struct NotLinearizable(String);
 
-/// A call or a return, in the list of the operations that are not ordered yet.
+/// A call or return event in the list of operations that are not yet linearized.
 #[derive(Debug, Clone, Copy)]
 struct CallOrReturn {
     operation: usize,
-    /// The place of the return in the list. `None` for a return, and for a call that never returns.
+    /// List index of the matching return. `None` for a return, and for a call that never returns.
     returns_at: Option<usize>,
     is_return: bool,
     previous: usize,
     next: usize,
 }
 
-/// The place before the first entry of the list.
+/// Index of the list's sentinel node.
 const HEAD: usize = 0;
 
-/// Checks the history of a register that is empty at first.
+/// Checks the history of an initially empty register.
 ///
 /// # Errors
-/// It is not linearizable. The message contains the history.
+///
+/// Fails if the history is not linearizable. The error message lists the history.
 pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
     let mut ends = list(history);
     let twins = twins(history);
@@ -126,7 +128,7 @@ pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
             if let Some(next) = next
                 && tried.insert((placed.clone(), next))
             {
-                order.push(OrderedStep { at, before: state, is_free: history[end.operation].only_looks() });
+                order.push(OrderedStep { at, before: state, is_free: history[end.operation].is_read_only() });
                 state = next;
                 returns -= usize::from(end.returns_at.is_some());
                 lift(&mut ends, at);
@@ -137,7 +139,7 @@ pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
             }
             continue;
         }
-        // An operation has returned that cannot come next, so the last choice was wrong.
+        // Reached the return of an operation that cannot be linearized next, so backtrack.
         loop {
             let Some(OrderedStep { at: last, before, is_free }) = order.pop() else {
                 return Err(NotLinearizable(describe(history)));
@@ -156,36 +158,36 @@ pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
     Ok(())
 }
 
-/// The register after the operations that are ordered.
+/// Register state after the operations linearized so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct RegisterState {
     value: u64,
-    /// The value before the last operation, if that one has an unknown outcome and no other one has noticed it yet.
+    /// The value before the last operation, if that operation's outcome is unknown and nothing has observed it yet.
     unnoticed: Option<u64>,
 }
 
 impl RegisterState {
-    /// The state after `operation`, if that one can come next, and gains nothing by coming later.
+    /// The state after `operation`, or `None` if it cannot come next or the pruning rules exclude it.
     fn after(self, operation: &RegisterOperation) -> Option<RegisterState> {
         let value = operation.apply(self.value)?;
         let idle = operation.is_unknown() && value == self.value;
-        let in_vain = self.unnoticed.is_some_and(|before| !operation.needs(before, self.value));
+        let unobserved = self.unnoticed.is_some_and(|before| !operation.needs(before, self.value));
         let unnoticed = Some(self.value).filter(|_| operation.is_unknown());
-        (!idle && !in_vain).then_some(RegisterState { value, unnoticed })
+        (!idle && !unobserved).then_some(RegisterState { value, unnoticed })
     }
 }
 
-/// An operation that was put in order.
+/// An entry on the backtracking stack.
 #[derive(Debug, Clone, Copy)]
 struct OrderedStep {
-    /// The place of its call in the list.
+    /// List index of the call.
     at: usize,
     before: RegisterState,
-    /// Whether it changes nothing, so that no order without it here is better.
+    /// The operation is read-only, so backtracking need not try alternatives at this position.
     is_free: bool,
 }
 
-/// For each operation with an unknown outcome: the previous equal one, if that one's outcome is unknown, too.
+/// Maps each unknown operation to the previous unknown operation with the same action, if any.
 fn twins(history: &[RegisterOperation]) -> Vec<Option<usize>> {
     let mut unknown: Vec<usize> = (0..history.len()).filter(|index| history[*index].is_unknown()).collect();
     unknown.sort_by_key(|index| (history[*index].called, *index));
@@ -197,7 +199,7 @@ fn twins(history: &[RegisterOperation]) -> Vec<Option<usize>> {
     twins
 }
 
-/// All calls and returns in order of time, as a linked list. Operations can be taken out and put back.
+/// Builds a time-ordered doubly linked list of calls and returns, from which operations can be removed and restored.
 fn list(history: &[RegisterOperation]) -> Vec<CallOrReturn> {
     let mut moments: Vec<(u64, bool, usize)> = Vec::new();
     for (index, operation) in history.iter().enumerate() {
@@ -206,7 +208,7 @@ fn list(history: &[RegisterOperation]) -> Vec<CallOrReturn> {
             moments.push((operation.returned, true, index));
         }
     }
-    // At equal times calls come first, so operations that touch count as concurrent.
+    // Calls sort before returns at the same time, so touching operations are treated as concurrent.
     moments.sort_unstable();
     let count = moments.len();
     let blank = CallOrReturn {
@@ -219,18 +221,18 @@ fn list(history: &[RegisterOperation]) -> Vec<CallOrReturn> {
     let mut ends = vec![blank];
     let mut called_at = vec![HEAD; history.len()];
     for (index, (_, is_return, operation)) in moments.into_iter().enumerate() {
-        let place = index + 1;
+        let position = index + 1;
         if is_return {
-            ends[called_at[operation]].returns_at = Some(place);
+            ends[called_at[operation]].returns_at = Some(position);
         } else {
-            called_at[operation] = place;
+            called_at[operation] = position;
         }
         ends.push(CallOrReturn {
             operation,
             returns_at: None,
             is_return,
             previous: index,
-            next: (place + 1) % (count + 1),
+            next: (position + 1) % (count + 1),
         });
     }
     ends
@@ -290,28 +292,29 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_in_order_is_linearizable() {
+    fn accepts_sequential_history() {
         assert!(check(&[]).is_ok());
         assert!(check(&[read(0, 1, 0), write(2, 3, 7), read(4, 5, 7), write(6, 7, 8), read(8, 9, 8)]).is_ok());
     }
 
     #[test]
-    fn overlapping_operations_may_go_either_way() {
+    fn accepts_either_order_of_overlapping_operations() {
         assert!(check(&[write(0, 10, 1), write(0, 10, 2), read(11, 12, 1), read(13, 14, 1)]).is_ok());
         assert!(check(&[write(0, 10, 1), read(1, 2, 1), read(3, 4, 1)]).is_ok());
     }
 
     #[test]
-    fn a_stale_read_is_not() {
+    fn rejects_stale_read() {
         assert!(check(&[write(0, 1, 7), read(2, 3, 0)]).is_err());
         assert!(check(&[write(0, 1, 7), write(2, 3, 8), read(4, 5, 7)]).is_err());
-        // Once a read has seen the new value, the old one is gone, although the write has not returned.
+        // Once a read has observed the new value, the old one must not reappear, even though the write has not
+        // returned.
         assert!(check(&[write(0, 100, 7), read(1, 2, 7), read(3, 4, 0)]).is_err());
         assert!(check(&[write(0, 10, 1), write(0, 10, 2), read(11, 12, 1), read(13, 14, 2)]).is_err());
     }
 
     #[test]
-    fn an_unknown_outcome_happens_late_or_never() {
+    fn unknown_outcome_takes_effect_late_or_never() {
         let unknown = operation(0, 0, RegisterAction::Write(7), Observed::Unknown);
         assert!(check(&[unknown, read(1, 2, 0), read(3, 4, 7)]).is_ok());
         assert!(check(&[unknown, read(1, 2, 0)]).is_ok());
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn swaps_and_deletions_are_told_apart_by_their_outcome() {
+    fn checks_swap_and_delete_outcomes() {
         let swap = |at, from, to, done| operation(at, at + 1, RegisterAction::Swap { from, to }, Observed::Done(done));
         let delete = |at, done| operation(at, at + 1, RegisterAction::Delete, Observed::Done(done));
         assert!(check(&[write(0, 1, 1), swap(2, 1, 2, true), read(4, 5, 2)]).is_ok());
@@ -332,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn many_unknown_outcomes_make_few_orders() {
+    fn prunes_search_with_many_unknown_outcomes() {
         let unknown = |called, action| operation(called, 0, action, Observed::Unknown);
         let mut history = Vec::new();
         for n in 1..=200 {
@@ -343,12 +346,12 @@ mod tests {
         }
         assert!(check(&history).is_ok());
         history.push(read(2_011, 2_012, 1));
-        assert!(check(&history).is_err(), "every order is tried in vain");
+        assert!(check(&history).is_err(), "the search should exhaust every order");
     }
 
-    /// Compares with a search through every order, for small random histories.
+    /// Compares the checker with brute force on small random histories.
     #[test]
-    fn agrees_with_trying_every_order() {
+    fn agrees_with_brute_force() {
         let mut random = 1_u64;
         let mut below = |bound: u64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -376,7 +379,7 @@ mod tests {
             assert_eq!(check(&history).is_ok(), expected, "{}", describe(&history));
             if expected { right += 1 } else { wrong += 1 }
         }
-        assert!(right > 500 && wrong > 500, "{right} and {wrong}");
+        assert!(right > 500 && wrong > 500, "{right} valid and {wrong} invalid histories");
     }
 
     fn brute(history: &[RegisterOperation], done: &mut Vec<bool>, state: u64) -> bool {
@@ -385,7 +388,7 @@ mod tests {
             return true;
         }
         for index in (0..history.len()).filter(|index| !done[*index]).collect::<Vec<_>>() {
-            // No operation that returned before this call may come after it.
+            // Every operation that returned before this call must already be linearized.
             let late = (0..history.len())
                 .any(|other| other != index && open(other, done) && history[other].returned < history[index].called);
             if late {

@@ -1,4 +1,4 @@
-//! Writers that remember which of their writes were acknowledged.
+//! A write workload that tracks which writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,29 +10,29 @@ use crate::http::Http;
 use crate::replica::TestReplica;
 use crate::workers::{WorkerControl, Workers};
 
-/// A write: the number of the writer, and the number of the write.
+/// Identifies a write by writer number and sequence number.
 pub type Write = (u64, u64);
 
-/// Writers at work. Each sends one write after the other, with an idempotency key for each. If a replica does not
-/// answer, it repeats the request with the same key at the next one.
+/// Running writers. Each sends writes sequentially, with one idempotency key per write, and retries at the next replica
+/// if it gets no response.
 #[derive(Debug)]
 pub struct WriteLoad(Workers<WriteRecord>);
 
-/// What the writers know at the end.
+/// The outcome of every write that was sent.
 #[derive(Debug, Default)]
 pub struct WriteRecord {
     pub acknowledged: BTreeSet<Write>,
-    /// Sent, but never answered.
+    /// Writes that were sent but never acknowledged.
     pub unknown: BTreeSet<Write>,
 }
 
-/// The database of the load.
+/// Name of the workload's database.
 pub const DB: &str = "load";
 
 impl WriteLoad {
-    /// Creates the table, and starts writers that are spread over all replicas.
+    /// Creates the table and starts writers spread across all replicas.
     pub fn start(cluster: &Cluster, writers: u64) -> WriteLoad {
-        // Without a key or a unique index, so that a repeated write shows.
+        // No primary key or unique index, so that duplicate writes are detectable.
         cluster.create_with(DB, "writes(writer INTEGER, number INTEGER)");
         WriteLoad(Workers::start((0..writers).map(|writer| {
             let endpoints = cluster.endpoints();
@@ -40,7 +40,7 @@ impl WriteLoad {
         })))
     }
 
-    /// Waits until `count` more writes were acknowledged.
+    /// Waits until `count` more writes have been acknowledged.
     #[track_caller]
     pub fn wait_for_more(&self, count: u64) {
         self.0.wait_for_more(count);
@@ -60,7 +60,7 @@ impl WriteLoad {
 
 fn work(writer: u64, endpoints: &[String], control: &WorkerControl) -> WriteRecord {
     let http = Http::persistent(Duration::from_secs(15));
-    let mut endpoint = usize::try_from(writer).expect("few writers");
+    let mut endpoint = usize::try_from(writer).expect("too many writers");
     let mut record = WriteRecord::default();
     for number in 0.. {
         if control.is_stopped() {
@@ -71,14 +71,14 @@ fn work(writer: u64, endpoints: &[String], control: &WorkerControl) -> WriteReco
         loop {
             let url = format!("{}/v1/db/{DB}/query?timeout=3s", endpoints[endpoint % endpoints.len()]);
             match http.try_post(&url, Some(&key), &body) {
-                Ok(answer) if answer.status == 200 => {
+                Ok(response) if response.status == 200 => {
                     record.acknowledged.insert((writer, number));
-                    control.answered();
+                    control.record_response();
                     break;
                 }
-                // The write may have been carried out. The next request with the same key tells.
-                Ok(answer) if matches!(answer.status, 429 | 503 | 504) => {}
-                Ok(answer) => panic!("writer {writer}, write {number}: {} {}", answer.status, answer.text()),
+                // The outcome is unknown. Retrying with the same key resolves it.
+                Ok(response) if matches!(response.status, 429 | 503 | 504) => {}
+                Ok(response) => panic!("writer {writer}, write {number}: {} {}", response.status, response.text()),
                 Err(_) => {}
             }
             if control.is_stopped() {
@@ -93,14 +93,15 @@ fn work(writer: u64, endpoints: &[String], control: &WorkerControl) -> WriteReco
 }
 
 impl WriteRecord {
-    /// Demands that a replica has every acknowledged write once, every unknown one at most once, and no others.
+    /// Asserts that the replica has every acknowledged write exactly once, every unknown write at most once, and
+    /// nothing else.
     #[track_caller]
     pub fn verify(&self, replica: &TestReplica) {
         let rows = replica.run(DB, "SELECT writer, number, count(*) FROM writes GROUP BY 1, 2");
-        let number = |value: &Value| value.as_u64().expect("a number that a writer sent");
+        let number = |value: &Value| value.as_u64().expect("expected an integer");
         let found: BTreeMap<Write, u64> = rows
             .as_array()
-            .expect("rows")
+            .expect("expected rows")
             .iter()
             .map(|row| ((number(&row[0]), number(&row[1])), number(&row[2])))
             .collect();
@@ -109,12 +110,12 @@ impl WriteRecord {
         let invented: Vec<_> =
             found.keys().filter(|write| !self.acknowledged.contains(write) && !self.unknown.contains(write)).collect();
         let id = replica.id;
-        assert!(lost.is_empty(), "replica {id} has lost {lost:?}");
-        assert!(repeated.is_empty(), "replica {id} has repeated {repeated:?}");
+        assert!(lost.is_empty(), "replica {id} lost writes: {lost:?}");
+        assert!(repeated.is_empty(), "replica {id} has duplicate writes: {repeated:?}");
         assert!(invented.is_empty(), "replica {id} has writes that no client sent: {invented:?}");
     }
 
-    /// [`WriteRecord::verify`] on every running replica.
+    /// Runs [`WriteRecord::verify`] on every running replica.
     #[track_caller]
     pub fn verify_everywhere(&self, cluster: &Cluster) {
         assert!(!self.acknowledged.is_empty(), "no write was acknowledged");

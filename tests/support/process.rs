@@ -1,4 +1,4 @@
-//! Child processes that never outlive the test, and what `/proc` says about them.
+//! Child processes that cannot outlive the test, and `/proc` helpers to inspect them.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus};
 
 use crate::wait::{wait_for, wait_until};
 
-/// A child process. It is killed when this is dropped, or when the thread that started it ends.
+/// A child process that is killed on drop or when the spawning thread exits.
 #[derive(Debug)]
 pub struct ChildProcess {
     child: Child,
@@ -25,7 +25,7 @@ impl ChildProcess {
         };
         // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
         unsafe { command.pre_exec(prepare) };
-        let child = command.spawn().unwrap_or_else(|error| panic!("{command:?} cannot be started: {error}"));
+        let child = command.spawn().unwrap_or_else(|error| panic!("failed to spawn {command:?}: {error}"));
         ChildProcess { child }
     }
 
@@ -33,67 +33,67 @@ impl ChildProcess {
         self.child.id()
     }
 
-    /// For its pipes.
+    /// Gives access to the child's pipes.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 
-    /// The exit status, if the process has ended.
+    /// The exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child of ours can be waited for")
+        self.child.try_wait().expect("failed to wait for child process")
     }
 
     #[track_caller]
-    pub fn wait_for_end(&mut self) -> ExitStatus {
-        wait_for(&format!("process {} ends", self.pid()), || self.ended())
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_for(&format!("process {} exits", self.pid()), || self.ended())
     }
 
     pub fn signal(&self, signal: i32) {
-        let pid = i32::try_from(self.pid()).expect("process ids are small");
-        // SAFETY: kill has no memory effects; the child was not waited for, so the id is still its own.
+        let pid = i32::try_from(self.pid()).expect("PID fits in i32");
+        // SAFETY: kill accesses no memory. The child has not been reaped, so its PID cannot have been reused.
         unsafe { libc::kill(pid, signal) };
     }
 
-    /// Sends SIGSTOP, and waits until it takes effect: once one thread has stopped, none returns from the kernel.
+    /// Sends SIGSTOP and waits for it to take effect. Once one thread has stopped, no other returns from the kernel.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
         let threads = format!("/proc/{}/task", self.pid());
         wait_until("a thread has stopped", || {
             let threads = std::fs::read_dir(&threads).into_iter().flatten().flatten();
             let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
-            // The state follows the name, which may have any characters.
+            // The state follows the process name, which may contain any character.
             states.any(|state| state.rsplit(") ").next().is_some_and(|state| state.starts_with(['T', 'Z'])))
         });
     }
 
-    /// Limits how many files the process may have open.
+    /// Sets the process's open file limit.
     pub fn limit_files(&self, count: u64) {
         self.limit(libc::RLIMIT_NOFILE, count);
     }
 
-    /// Lets the process allocate at most `more` bytes in addition to what it has.
+    /// Limits the process to `more` bytes beyond its current allocation.
     pub fn limit_memory(&self, more: u64) {
-        // RLIMIT_AS would not do: the allocator reserves far more addresses than it uses.
+        // RLIMIT_AS is unsuitable because the allocator reserves far more address space than it uses.
         self.limit(libc::RLIMIT_DATA, memory(self.pid(), "VmData:").saturating_add(more));
     }
 
-    /// Sets a limit, but not above the hard limit.
+    /// Sets a soft limit, capped at the hard limit.
     fn limit(&self, resource: libc::__rlimit_resource_t, value: u64) {
-        let pid = i32::try_from(self.pid()).expect("process ids are small");
+        let pid = i32::try_from(self.pid()).expect("PID fits in i32");
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: both structures are initialized and outlive the calls; the child was not waited for, so the id is its
-        // own.
+        // SAFETY: the struct is initialized and outlives both calls. The child has not been reaped, so its PID is
+        // valid.
         let done = unsafe {
             let read = libc::prlimit(pid, resource, std::ptr::null(), &raw mut limit);
             limit.rlim_cur = value.min(limit.rlim_max);
             read == 0 && libc::prlimit(pid, resource, &raw const limit, std::ptr::null_mut()) == 0
         };
-        assert!(done, "the limit of process {pid} cannot be set: {}", std::io::Error::last_os_error());
+        assert!(done, "failed to set resource limit of process {pid}: {}", std::io::Error::last_os_error());
     }
 
-    /// Sends SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
-        // An error means that it is gone already.
+        // An error means it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -105,38 +105,38 @@ impl Drop for ChildProcess {
     }
 }
 
-/// The highest resident memory of a process since [`forget_peak`], in bytes.
+/// Peak resident set size since the last [`reset_peak_memory`], in bytes.
 pub fn peak_memory(pid: u32) -> u64 {
     memory(pid, "VmHWM:")
 }
 
-/// The resident memory of a process, in bytes.
+/// Resident set size, in bytes.
 pub fn resident_memory(pid: u32) -> u64 {
     memory(pid, "VmRSS:")
 }
 
-/// How many file descriptors a process has open.
+/// Number of open file descriptors.
 pub fn open_files(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the process is there").count()
+    std::fs::read_dir(format!("/proc/{pid}/fd")).expect("process should exist").count()
 }
 
-/// A line of `/proc/PID/status`, in bytes.
+/// Reads a memory field of `/proc/PID/status`, in bytes.
 fn memory(pid: u32, what: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is there");
-    let line = status.lines().find_map(|line| line.strip_prefix(what)).expect("a process has memory");
-    let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().expect("a number of KiB");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");
+    let line = status.lines().find_map(|line| line.strip_prefix(what)).expect("missing memory field");
+    let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().expect("invalid memory size");
     kib * 1024
 }
 
 /// Resets [`peak_memory`].
-pub fn forget_peak(pid: u32) {
-    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("the peak of a child of ours can be reset");
+pub fn reset_peak_memory(pid: u32) {
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("failed to reset peak memory");
 }
 
-/// The remote addresses of all open IPv4 connections in the network namespace of a process.
+/// Remote addresses of all established IPv4 connections in the process's network namespace.
 pub fn connections(pid: u32) -> Vec<SocketAddr> {
     const ESTABLISHED: &str = "01";
-    let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("the process is there");
+    let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("process should exist");
     let parse = |line: &str| -> Option<SocketAddr> {
         let mut words = line.split_whitespace().skip(2);
         let remote = words.next()?;
@@ -149,14 +149,14 @@ pub fn connections(pid: u32) -> Vec<SocketAddr> {
     table.lines().skip(1).filter_map(parse).collect()
 }
 
-/// Whether a process exists and has not ended.
+/// Whether the process exists and has not exited.
 pub fn is_alive(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The state comes after the name, which is in parentheses and may contain any character.
+    // The state follows the parenthesized process name, which may contain any character.
     !matches!(status.rsplit(')').next().and_then(|rest| rest.trim().chars().next()), None | Some('Z' | 'X'))
 }
 
-/// The last lines of a text file.
+/// Returns the last `count` lines of a text file.
 pub fn last_lines(path: &Path, count: usize) -> String {
     let text = String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let lines: Vec<&str> = text.lines().collect();

@@ -218,24 +218,24 @@ impl RecordingClient {
         loop {
             let endpoint = &self.shared.endpoints[self.endpoint % self.shared.endpoints.len()];
             match self.http.try_send(method, &format!("{endpoint}{path}"), &headers, body) {
-                Ok(answer) if matches!(answer.status, 200 | 201) => {
+                Ok(response) if matches!(response.status, 200 | 201) => {
                     control.record_response();
                     // Switch replicas occasionally.
                     if self.random.percent(20) {
                         self.endpoint += 1;
                     }
-                    return RequestOutcome::Done(answer);
+                    return RequestOutcome::Done(response);
                 }
-                Ok(answer) if answer.status == 409 && answer.error().code == Code::ExpectationFailed => {
+                Ok(response) if response.status == 409 && response.error().code == Code::ExpectationFailed => {
                     control.record_response();
                     return RequestOutcome::Rejected;
                 }
                 // The outcome is unknown. Retrying with the same key resolves it.
-                Ok(answer) if matches!(answer.status, 429 | 503 | 504 | 507) => {}
+                Ok(response) if matches!(response.status, 429 | 503 | 504 | 507) => {}
                 // On a busy machine, applying an entry or running the read may exceed the timeout. Only reads have no
                 // key.
-                Ok(answer) if answer.status == 408 && key.is_none() => {}
-                Ok(answer) => panic!("{method} {endpoint}{path} {key:?}: {} {}", answer.status, answer.text()),
+                Ok(response) if response.status == 408 && key.is_none() => {}
+                Ok(response) => panic!("{method} {endpoint}{path} {key:?}: {} {}", response.status, response.text()),
                 Err(_) => {}
             }
             if started.elapsed() > GIVE_UP {
@@ -255,8 +255,8 @@ impl RecordingClient {
         let called = self.shared.now();
         let body = json!({"sql": "SELECT value FROM registers WHERE name = ?", "args": [register]}).to_string();
         let path = format!("/v1/db/{}/query?timeout=1s", database(register));
-        let RequestOutcome::Done(answer) = self.send(control, "POST", &path, None, body.as_bytes()) else { return };
-        let value = value_in(&answer);
+        let RequestOutcome::Done(response) = self.send(control, "POST", &path, None, body.as_bytes()) else { return };
+        let value = value_in(&response);
         self.seen.insert(register, value);
         self.note(register, None, RegisterAction::Read, Observed::Value(value), called);
     }
@@ -266,12 +266,12 @@ impl RecordingClient {
         let endpoint = self.random.pick(&self.shared.endpoints);
         let url = format!("{endpoint}/v1/db/{}/query?level=stale", database(register));
         let body = json!({"sql": "SELECT value FROM registers WHERE name = ?", "args": [register]});
-        let Ok(answer) = self.http.try_post(&url, None, &body) else { return };
-        match answer.status {
-            200 => self.observations.stale.push((register, value_in(&answer), self.shared.now())),
+        let Ok(response) = self.http.try_post(&url, None, &body) else { return };
+        match response.status {
+            200 => self.observations.stale.push((register, value_in(&response), self.shared.now())),
             // A replica that has just started may not have the database or table yet.
             400 | 404 | 503 => {}
-            _ => panic!("POST {url}: {} {}", answer.status, answer.text()),
+            _ => panic!("POST {url}: {} {}", response.status, response.text()),
         }
     }
 
@@ -335,15 +335,19 @@ impl RecordingClient {
         self.observations.media.insert(name.clone(), digest);
         self.endpoint += 1;
         let path = format!("/v1/db/{}/media/{name}?level=linearizable&timeout=1s", database(0));
-        if let RequestOutcome::Done(answer) = self.send(control, "GET", &path, None, b"") {
-            assert!(Digest::of(&answer.body) == digest, "{path} returned wrong content ({} bytes)", answer.body.len());
+        if let RequestOutcome::Done(response) = self.send(control, "GET", &path, None, b"") {
+            assert!(
+                Digest::of(&response.body) == digest,
+                "{path} returned wrong content ({} bytes)",
+                response.body.len()
+            );
         }
     }
 }
 
 /// The value returned by a query, or 0 if there is no row.
-fn value_in(answer: &TestResponse) -> u64 {
-    match &answer.json::<Value>()["rows"][0][0] {
+fn value_in(response: &TestResponse) -> u64 {
+    match &response.json::<Value>()["rows"][0][0] {
         Value::Null => 0,
         value => value.as_u64().expect("expected an integer"),
     }
@@ -407,12 +411,12 @@ impl RecordedHistory {
     fn check_tokens(&self, replica: &TestReplica) -> Result<BTreeSet<u64>, String> {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         for db in (0..DATABASES).map(database) {
-            let answer = replica.try_sql(&db, "SELECT token, count(*) FROM tokens GROUP BY 1", json!([]));
-            if answer.status != 200 {
-                return Err(format!("failed to read {db}: {} {}", answer.status, answer.text()));
+            let response = replica.try_sql(&db, "SELECT token, count(*) FROM tokens GROUP BY 1", json!([]));
+            if response.status != 200 {
+                return Err(format!("failed to read {db}: {} {}", response.status, response.text()));
             }
-            let rows = answer.json::<Value>();
-            let rows = rows["rows"].as_array().expect("rows");
+            let rows = response.json::<Value>();
+            let rows = rows["rows"].as_array().expect("expected rows");
             let number = |value: &Value| value.as_u64().expect("expected an integer");
             found.extend(rows.iter().map(|row| (number(&row[0]), number(&row[1]))));
         }
@@ -485,10 +489,10 @@ impl RecordedHistory {
         // After a linearizable read, the replica has applied every upload, so plain GETs find the files.
         let _ = replica.databases();
         for (name, digest) in &self.observations.media {
-            let answer = replica.get(&format!("/v1/db/{}/media/{name}", database(0)));
-            if answer.status != 200 || Digest::of(&answer.body) != *digest {
-                let status = answer.status;
-                let length = answer.body.len();
+            let response = replica.get(&format!("/v1/db/{}/media/{name}", database(0)));
+            if response.status != 200 || Digest::of(&response.body) != *digest {
+                let status = response.status;
+                let length = response.body.len();
                 return Err(format!("replica {}: GET {name} returned status {status} and {length} bytes", replica.id));
             }
         }

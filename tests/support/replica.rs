@@ -1,4 +1,4 @@
-//! One real daemon of a [`crate::Cluster`].
+//! A single `d3bd` instance in a [`crate::Cluster`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -19,15 +19,15 @@ use crate::http::{Http, TestResponse};
 use crate::process::{ChildProcess, connections, last_lines};
 use crate::wait::wait_until;
 
-/// A daemon. It may be restarted any number of times.
+/// A daemon that can be restarted any number of times.
 #[derive(Debug)]
 pub struct TestReplica {
     pub id: u32,
     pub data_dir: PathBuf,
-    /// What all its processes have printed.
+    /// Combined stdout and stderr of all its runs.
     pub log: PathBuf,
     address: SocketAddr,
-    /// The flags of its next start.
+    /// Command-line flags for the next start.
     pub flags: Vec<String>,
     host: Option<NetworkHost>,
     environment: Vec<(OsString, OsString)>,
@@ -60,10 +60,10 @@ impl TestReplica {
         }
     }
 
-    // The process.
+    // Process control.
 
     fn command(&self) -> Command {
-        let mut command = d3bd(self.log.parent().expect("it is in the cluster's directory"));
+        let mut command = d3bd(self.log.parent().expect("log path has a parent"));
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(host) = self.host.clone() {
             // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
@@ -80,28 +80,28 @@ impl TestReplica {
         self.environment.push((name.into(), value.as_ref().into()));
     }
 
-    /// Changes the value of a flag for the next start, and returns the old one.
+    /// Changes a flag's value for the next start and returns the old value.
     pub fn change_flag(&mut self, flag: &str, value: &str) -> String {
-        let at = self.flags.iter().position(|known| known == flag).expect("the replica has that flag");
+        let at = self.flags.iter().position(|known| known == flag).expect("flag is not set");
         std::mem::replace(&mut self.flags[at + 1], value.to_owned())
     }
 
-    /// Starts the process, without waiting.
+    /// Starts the process without waiting for it to be ready.
     #[track_caller]
     pub fn start(&mut self) {
-        assert!(self.process.is_none(), "replica {} runs already", self.id);
-        let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
+        assert!(self.process.is_none(), "replica {} is already running", self.id);
+        let log = File::options().create(true).append(true).open(&self.log).expect("failed to open log file");
         let mut command = self.command();
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+        command.stdin(Stdio::null()).stdout(log.try_clone().expect("failed to clone file handle")).stderr(log);
         self.process = Some(ChildProcess::spawn(&mut command));
     }
 
-    /// Waits until it would serve a linearizable read.
+    /// Waits until the replica can serve linearizable reads.
     #[track_caller]
     pub fn wait_ready(&mut self) {
         wait_until(&format!("replica {} is ready", self.id), || {
-            if let Some(status) = self.process.as_mut().expect("it was started").ended() {
-                panic!("replica {} has ended ({status}):\n{}", self.id, last_lines(&self.log, 20));
+            if let Some(status) = self.process.as_mut().expect("replica was not started").ended() {
+                panic!("replica {} exited ({status}):\n{}", self.id, last_lines(&self.log, 20));
             }
             self.is_ready()
         });
@@ -114,14 +114,14 @@ impl TestReplica {
         self.wait_ready();
     }
 
-    /// Sends SIGKILL, if the process runs.
+    /// Sends SIGKILL if the process is running.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill();
         }
     }
 
-    /// Stops the process until [`TestReplica::resume`].
+    /// Suspends the process until [`TestReplica::resume`].
     pub fn pause(&self) {
         self.process().pause();
     }
@@ -131,36 +131,36 @@ impl TestReplica {
         self.process().signal(libc::SIGCONT);
     }
 
-    /// Sends SIGTERM, without waiting.
-    pub fn ask_to_stop(&self) {
+    /// Sends SIGTERM without waiting.
+    pub fn request_stop(&self) {
         self.process().signal(libc::SIGTERM);
     }
 
-    /// Sends SIGTERM, and waits until the process has ended successfully.
+    /// Sends SIGTERM and waits for a successful exit.
     #[track_caller]
     pub fn stop(&mut self) {
-        self.ask_to_stop();
-        let status = self.wait_for_end();
-        assert!(status.success(), "replica {} was asked to stop: {status}", self.id);
+        self.request_stop();
+        let status = self.wait_for_exit();
+        assert!(status.success(), "replica {} did not shut down cleanly: {status}", self.id);
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits for the process to exit.
     #[track_caller]
-    pub fn wait_for_end(&mut self) -> ExitStatus {
-        let status = self.process.as_mut().expect("it runs").wait_for_end();
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let status = self.process.as_mut().expect("replica is not running").wait_for_exit();
         self.process = None;
         status
     }
 
-    /// Whether the process was started, and is not yet known to have ended.
+    /// Whether the process was started and has not been observed to exit.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// The exit status, if the process has ended by itself.
+    /// The exit status, if the process has exited.
     #[track_caller]
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        let status = self.process.as_mut().expect("it was started").ended();
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut().expect("replica was not started").ended();
         if status.is_some() {
             self.process = None;
         }
@@ -169,7 +169,7 @@ impl TestReplica {
 
     #[track_caller]
     pub fn process(&self) -> &ChildProcess {
-        self.process.as_ref().expect("it runs")
+        self.process.as_ref().expect("replica is not running")
     }
 
     #[track_caller]
@@ -177,8 +177,8 @@ impl TestReplica {
         self.process().pid()
     }
 
-    /// What all its processes have printed.
-    pub fn said(&self) -> String {
+    /// Combined stdout and stderr of all its runs.
+    pub fn output(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
@@ -188,12 +188,11 @@ impl TestReplica {
         self.address
     }
 
-    /// The URL of a path.
     pub fn url(&self, path: &str) -> String {
         format!("{}://{}{path}", self.scheme, self.address)
     }
 
-    /// GET. `None` if the replica does not answer.
+    /// Sends a GET request. Returns `None` on a connection error.
     pub fn try_get(&self, path: &str) -> Option<TestResponse> {
         self.http.try_get(&self.url(path)).ok()
     }
@@ -218,19 +217,19 @@ impl TestReplica {
         self.http.delete(&self.url(path))
     }
 
-    /// Runs a statement. It may fail.
+    /// Runs a statement and returns the response, even if it is an error.
     #[track_caller]
     pub fn try_sql(&self, db: &str, sql: &str, args: Value) -> TestResponse {
         self.post(&format!("/v1/db/{db}/query"), &json!({ "sql": sql, "args": args }))
     }
 
-    /// Runs a statement that must succeed. Returns its rows.
+    /// Runs a statement that must succeed, and returns its rows.
     #[track_caller]
     pub fn sql(&self, db: &str, sql: &str, args: Value) -> Value {
         self.try_sql(db, sql, args).expect(200).rows()
     }
 
-    /// [`TestReplica::sql`] without arguments.
+    /// Like [`TestReplica::sql`], without arguments.
     #[track_caller]
     pub fn run(&self, db: &str, sql: &str) -> Value {
         self.sql(db, sql, json!([]))
@@ -242,34 +241,34 @@ impl TestReplica {
         self.run(db, sql)[0][0].take()
     }
 
-    // What it reports.
+    // Status.
 
-    /// Whether it would serve a linearizable read now.
+    /// Whether the replica can serve linearizable reads.
     pub fn is_ready(&self) -> bool {
-        self.try_get("/readyz").is_some_and(|answer| answer.status == 200)
+        self.try_get("/readyz").is_some_and(|response| response.status == 200)
     }
 
-    /// Waits until it refuses linearizable reads because it has no quorum.
+    /// Waits until the replica reports that it has no quorum.
     #[track_caller]
     pub fn wait_no_quorum(&self) {
         wait_until(&format!("replica {} has no quorum", self.id), || {
             self.try_get("/readyz")
-                .is_some_and(|answer| answer.status == 503 && answer.problem().code == Code::NoQuorum)
+                .is_some_and(|response| response.status == 503 && response.error().code == Code::NoQuorum)
         });
     }
 
-    /// The cluster as this replica sees it.
+    /// This replica's view of the cluster.
     #[track_caller]
     pub fn cluster_info(&self) -> ClusterInfo {
         self.get("/v1/cluster").expect(200).json()
     }
 
-    /// [`TestReplica::cluster_info`], or `None` if it does not answer.
+    /// Like [`TestReplica::cluster_info`], but returns `None` on failure.
     pub fn try_cluster_info(&self) -> Option<ClusterInfo> {
-        self.try_get("/v1/cluster").filter(|answer| answer.status == 200).map(|answer| answer.json())
+        self.try_get("/v1/cluster").filter(|response| response.status == 200).map(|response| response.json())
     }
 
-    /// Waits until it reports this state, such as `evicted`.
+    /// Waits until the replica reports the given state, such as `evicted`.
     #[track_caller]
     pub fn wait_for_state(&self, state: &str) {
         wait_until(&format!("replica {} is {state}", self.id), || {
@@ -277,26 +276,26 @@ impl TestReplica {
         });
     }
 
-    /// The leader, if it answers and knows one.
+    /// The leader according to this replica, or `None` if it is unreachable or has no leader.
     pub fn leader(&self) -> Option<u32> {
         self.try_cluster_info()?.leader
     }
 
-    /// Every database, by a linearizable read. It waits for long writes.
+    /// Lists all databases with a linearizable read, waiting out long-running writes.
     #[track_caller]
     pub fn databases(&self) -> Vec<DatabaseInfo> {
         self.get("/v1/db?level=linearizable&timeout=5m").expect(200).json::<DatabaseList>().databases
     }
 
-    /// Whether it has opened a connection to another replica. Both must run on hosts of their own.
+    /// Whether this replica has an outgoing connection to `other`. Both must run on virtual network hosts.
     #[track_caller]
-    pub fn speaks_to(&self, other: &TestReplica) -> bool {
+    pub fn is_connected_to(&self, other: &TestReplica) -> bool {
         connections(self.pid()).contains(&SocketAddr::new(other.address.ip(), PEER_PORT))
     }
 
-    // Its files.
+    // Files.
 
-    /// Every file in its data directory.
+    /// Lists all files in the data directory.
     pub fn files(&self) -> Vec<PathBuf> {
         let mut files = Vec::new();
         list(&self.data_dir, &mut files);
@@ -304,41 +303,42 @@ impl TestReplica {
         files
     }
 
-    /// Opens its log. Edits get valid page checksums. The replica must be down.
+    /// Opens the Paxos log through the checksum VFS, so that edits get valid page checksums. The replica must be down.
     pub fn open_log(&self) -> Connection {
         d3b_engine::vfs::register();
         let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
         Connection::open_with_flags_and_vfs(self.data_dir.join("log.sqlite3"), flags, d3b_engine::vfs::VFS)
-            .expect("a log")
+            .expect("failed to open log")
     }
 
-    /// The file of the database with this id.
+    /// Path of the database file with the given ID.
     pub fn database_file(&self, id: &str) -> PathBuf {
         self.data_dir.join("databases").join(format!("{id}.sqlite3"))
     }
 
-    /// Edits a database and updates its checksums, as if a bug had written wrong data. The replica must be down.
+    /// Edits a database and updates its checksums, simulating a bug that wrote wrong data. The replica must be down.
     pub fn edit_database(&self, id: &str, sql: &str) -> usize {
         let file = self.database_file(id);
-        let changed = Connection::open(&file).and_then(|connection| connection.execute(sql, [])).expect("a database");
+        let changed = Connection::open(&file)
+            .and_then(|connection| connection.execute(sql, []))
+            .expect("database operation failed");
         reseal(&file);
         changed
     }
 
-    /// The file of a blob, whether it exists or not.
+    /// Path of a blob, which may not exist.
     pub fn blob(&self, digest: &Digest) -> PathBuf {
         let name = digest.to_string();
         self.data_dir.join("blobs").join(&name[..2]).join(name)
     }
 
-    /// Waits until it has a blob.
     #[track_caller]
     pub fn wait_for_blob(&self, digest: &Digest) {
         wait_until(&format!("replica {} has blob {digest}", self.id), || self.blob(digest).exists());
     }
 }
 
-/// Lists the files in a directory, some of which may disappear meanwhile.
+/// Lists files recursively, tolerating concurrent deletions.
 fn list(directory: &Path, files: &mut Vec<PathBuf>) {
     let Ok(entries) = std::fs::read_dir(directory) else { return };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
@@ -350,7 +350,7 @@ fn list(directory: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Makes the checksums of a closed SQLite file match its edited content, so that only the other checks can find the edit.
+/// Recomputes the checksums of a closed, edited SQLite file, so that only other checks can detect the edit.
 pub fn reseal(file: &Path) {
-    d3b_engine::checksum::seal_unverified(file).expect("a file of the replica");
+    d3b_engine::checksum::seal_unverified(file).expect("failed to recompute checksums");
 }

@@ -1,58 +1,58 @@
-//! Random numbers that depend on a seed only.
+//! Deterministic random numbers.
 
-/// A small and fast generator, which gives the same numbers on every machine.
+/// A small, fast generator (SplitMix64) that produces the same sequence on every platform.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// The generator of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// A generator for one part of a run, so that a change in another part does not change its numbers.
+    /// Derives an independent generator, so that changes in one part of a run do not shift the numbers in another.
     #[must_use]
     pub fn fork(&mut self) -> Random {
         Random(self.word())
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn word(&mut self) -> u64 {
         d3b::splitmix64(&mut self.0)
     }
 
-    /// A number below a bound; 0 if the bound is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.word() % bound.max(1)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True `chance` times in a thousand.
+    /// Returns true with probability `chance / 1000`.
     pub fn per_mille(&mut self, chance: u64) -> bool {
         self.below(1_000) < chance
     }
 
-    /// True `chance` times in a hundred.
+    /// Returns true with probability `chance / 100`.
     pub fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 
-    /// One of several.
+    /// Picks a random element.
     ///
     /// # Panics
-    /// When there are none.
+    ///
+    /// Panics if `choices` is empty.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
-        assert!(!choices.is_empty(), "there is nothing to pick from");
-        let index = usize::try_from(self.below(choices.len() as u64)).expect("an index of a slice");
+        assert!(!choices.is_empty(), "cannot pick from an empty slice");
+        let index = usize::try_from(self.below(choices.len() as u64)).expect("index fits in usize");
         &choices[index]
     }
 
-    /// A waiting time around a mean: mostly shorter, sometimes much longer.
+    /// Returns a long-tailed delay: usually below `mean`, occasionally much higher.
     pub fn around(&mut self, mean: u64) -> u64 {
         match self.below(16) {
             0 => self.between(mean, 8 * mean),

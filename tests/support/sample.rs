@@ -1,4 +1,4 @@
-//! Files to upload.
+//! Sample databases and files.
 
 use std::io::Read;
 use std::path::Path;
@@ -6,24 +6,24 @@ use std::path::Path;
 use d3b::{Digest, Hasher};
 use rusqlite::Connection;
 
-/// Creates a database file in rollback mode, and runs SQL in it.
+/// Creates a database file in rollback journal mode and runs `sql` in it.
 #[track_caller]
 pub fn make_database(path: &Path, sql: &str) {
-    let connection = Connection::open(path).expect("a database file");
-    connection.execute_batch(sql).expect("valid SQL");
-    connection.close().expect("a database that can be closed");
+    let connection = Connection::open(path).expect("failed to open database");
+    connection.execute_batch(sql).expect("SQL failed");
+    connection.close().expect("failed to close database");
 }
 
-/// The bytes of a file by [`make_database`].
+/// Returns the contents of a file created by [`make_database`].
 #[track_caller]
 pub fn database_bytes(sql: &str) -> Vec<u8> {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
     let path = directory.path().join("sample.sqlite3");
     make_database(&path, sql);
-    std::fs::read(&path).expect("the file that was just made")
+    std::fs::read(&path).expect("failed to read database file")
 }
 
-/// A shop: tables, an index, a view, a trigger and some rows.
+/// A sample schema with tables, an index, a view, a trigger and a few rows.
 pub const SHOP: &str = "
     CREATE TABLE users(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, joined TEXT DEFAULT CURRENT_TIMESTAMP);
     CREATE TABLE orders(id INTEGER PRIMARY KEY AUTOINCREMENT, user INTEGER NOT NULL REFERENCES users(id), total REAL);
@@ -33,20 +33,20 @@ pub const SHOP: &str = "
     INSERT INTO users(name) VALUES('Ann'), ('Bob'), ('Cy');
     INSERT INTO orders(user, total) VALUES(1, 9.5), (2, 20), (1, 0.5);";
 
-/// The schema and all rows of a database file, as text.
+/// Dumps a database file's schema and rows as text.
 #[track_caller]
 pub fn dump(file: &[u8]) -> String {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
     let path = directory.path().join("dump.sqlite3");
-    std::fs::write(&path, file).expect("room for a copy");
-    let connection = Connection::open(&path).expect("a database file");
+    std::fs::write(&path, file).expect("failed to write copy");
+    let connection = Connection::open(&path).expect("failed to open database");
     let texts = |sql: &str| -> Vec<String> {
-        let mut statement = connection.prepare(sql).expect("valid SQL");
-        // A text may have bytes that are not UTF-8.
+        let mut statement = connection.prepare(sql).expect("SQL failed");
+        // TEXT values may contain invalid UTF-8.
         let escaped =
             |bytes: &[u8]| std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned);
-        let rows = statement.query_map([], |row| Ok(escaped(row.get_ref(0)?.as_bytes()?))).expect("a query");
-        rows.collect::<Result<_, _>>().expect("texts")
+        let rows = statement.query_map([], |row| Ok(escaped(row.get_ref(0)?.as_bytes()?))).expect("query failed");
+        rows.collect::<Result<_, _>>().expect("expected strings")
     };
     let mut out = texts("SELECT type || ' ' || name || ' ' || coalesce(sql, '') FROM sqlite_schema ORDER BY 1");
     for table in texts("SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY 1") {
@@ -59,7 +59,7 @@ pub fn dump(file: &[u8]) -> String {
     out.join("\n")
 }
 
-/// Pseudorandom bytes from a seed: a file of any length that takes no memory.
+/// A seeded pseudorandom byte stream of any length that uses constant memory.
 #[derive(Debug, Clone)]
 pub struct Noise {
     state: u64,
@@ -75,7 +75,7 @@ impl Noise {
         let mut hasher = Hasher::new();
         let mut buffer = vec![0; 1 << 16];
         loop {
-            match self.read(&mut buffer).expect("noise can be read") {
+            match self.read(&mut buffer).expect("reading noise cannot fail") {
                 0 => return hasher.finish(),
                 length => hasher.update(&buffer[..length]),
             }
@@ -84,7 +84,7 @@ impl Noise {
 
     pub fn bytes(mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.read_to_end(&mut bytes).expect("noise can be read");
+        self.read_to_end(&mut bytes).expect("reading noise cannot fail");
         bytes
     }
 }

@@ -1,47 +1,47 @@
-//! Waits for conditions. Only this file lets a test sleep.
+//! Polling helpers. This is the only test code that is allowed to sleep.
 
 use std::time::{Duration, Instant};
 
-/// How long the tests wait for a condition, unless they say otherwise. It is ample even on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Default timeout for conditions, generous enough for a busy machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a condition is checked.
+/// Poll interval.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until a condition holds. If it does not within [`PATIENCE`], it panics with `what`.
+/// Polls until `condition` holds. Panics with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    wait_until_within(PATIENCE, what, condition);
+    wait_until_within(WAIT_TIMEOUT, what, condition);
 }
 
-/// [`wait_until`] with another limit.
+/// Like the function without `_within`, with a custom timeout.
 #[track_caller]
 pub fn wait_until_within(limit: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     wait_for_within(limit, what, || condition().then_some(()));
 }
 
-/// Waits until `look` finds something. If it does not within [`PATIENCE`], it panics with `what`.
+/// Polls until `poll` returns a value. Panics with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]
-pub fn wait_for<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    wait_for_within(PATIENCE, what, look)
+pub fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    wait_for_within(WAIT_TIMEOUT, what, poll)
 }
 
-/// [`wait_for`] with another limit.
+/// Like the function without `_within`, with a custom timeout.
 #[track_caller]
-pub fn wait_for_within<T>(limit: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for_within<T>(limit: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + limit;
     loop {
-        // The last check comes after the deadline. Otherwise a pause of this process alone could fail the test.
+        // Always poll once after the deadline, so that a stall of the test process alone cannot fail the test.
         let late = Instant::now() >= deadline;
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(!late, "within {limit:?}: {what}");
+        assert!(!late, "timed out after {limit:?} waiting until {what}");
         std::thread::sleep(INTERVAL);
     }
 }
 
-/// The pause of a client before it repeats a refused request.
+/// Sleeps briefly before a retry.
 pub fn back_off() {
     std::thread::sleep(INTERVAL);
 }

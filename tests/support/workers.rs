@@ -1,4 +1,4 @@
-//! Client threads that work until the test tells them to stop.
+//! Client threads that run until stopped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,34 +6,34 @@ use std::thread::JoinHandle;
 
 use crate::wait::wait_until;
 
-/// Threads that send requests. Dropping it stops them, also when the test fails.
+/// A set of client threads. Dropping it stops them, even if the test fails.
 #[derive(Debug)]
 pub struct Workers<T> {
     control: Arc<WorkerControl>,
     threads: Vec<JoinHandle<T>>,
 }
 
-/// What the threads and the test tell each other.
+/// State shared between the threads and the test.
 #[derive(Debug, Default)]
 pub struct WorkerControl {
     stop: AtomicBool,
-    answered: AtomicU64,
+    completed: AtomicU64,
 }
 
 impl WorkerControl {
-    /// Whether the threads should end.
+    /// Whether the threads should exit.
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Counts an answered request.
-    pub fn answered(&self) {
-        self.answered.fetch_add(1, Ordering::AcqRel);
+    /// Counts a completed request.
+    pub fn record_response(&self) {
+        self.completed.fetch_add(1, Ordering::AcqRel);
     }
 }
 
 impl<T: Send + 'static> Workers<T> {
-    /// Starts one thread for each piece of work.
+    /// Starts one thread per closure.
     pub fn start<W: FnOnce(&WorkerControl) -> T + Send + 'static>(work: impl IntoIterator<Item = W>) -> Workers<T> {
         let control = Arc::new(WorkerControl::default());
         let start = |work: W| {
@@ -44,26 +44,26 @@ impl<T: Send + 'static> Workers<T> {
         Workers { control, threads }
     }
 
-    /// How many requests were answered so far.
+    /// Number of requests completed so far.
     pub fn count(&self) -> u64 {
-        self.control.answered.load(Ordering::Acquire)
+        self.control.completed.load(Ordering::Acquire)
     }
 
-    /// Waits until `count` more requests were answered.
+    /// Waits until `count` more requests have completed.
     #[track_caller]
     pub fn wait_for_more(&self, count: u64) {
         let goal = self.count() + count;
-        wait_until(&format!("{count} more requests are answered"), || {
-            assert!(self.threads.iter().all(|thread| !thread.is_finished()), "a client has got a wrong answer");
+        wait_until(&format!("{count} more requests complete"), || {
+            assert!(self.threads.iter().all(|thread| !thread.is_finished()), "a client thread exited early");
             self.count() >= goal
         });
     }
 
-    /// Stops the threads, and returns their results.
+    /// Stops the threads and returns their results.
     #[track_caller]
     pub fn finish(mut self) -> Vec<T> {
         self.control.stop.store(true, Ordering::Release);
-        self.threads.drain(..).map(|thread| thread.join().expect("no client has got a wrong answer")).collect()
+        self.threads.drain(..).map(|thread| thread.join().expect("client thread panicked")).collect()
     }
 }
 
@@ -71,13 +71,13 @@ impl<T> Drop for Workers<T> {
     fn drop(&mut self) {
         self.control.stop.store(true, Ordering::Release);
         for thread in self.threads.drain(..) {
-            // If it has panicked, the message was printed.
+            // A panic in the thread has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// Sets a flag when it is dropped, also when the test fails. The threads of a scope can then end.
+/// Sets a flag on drop, so that scoped threads can exit even if the test panics.
 #[derive(Debug)]
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 

@@ -1,11 +1,11 @@
-//! A copy-on-write value that remembers its hash. The model checker clones and hashes the cluster at every step, and a
-//! step changes only a small part of it.
+//! A copy-on-write value with a cached hash. The model checker clones and hashes the whole cluster at every step,
+//! although a step changes very little of it.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
-/// Two values count as equal if their hashes are.
+/// Equality compares hashes only.
 #[derive(Debug, Clone)]
 pub struct Hashed<T>(Arc<(T, OnceLock<u64>)>);
 

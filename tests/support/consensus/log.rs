@@ -1,4 +1,4 @@
-//! The Paxos log of a replica in memory. Everything in it is durable.
+//! An in-memory Paxos log whose contents are treated as durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use d3b::Slot;
 use d3b_paxos::types::{Ballot, Configuration, Record};
 use d3b_paxos::{PersistBatch, Storage, StorageError};
 
-/// A record as it lies on the disk.
+/// A record as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Stored {
     record: Record,
-    /// Whether its checksum no longer matches.
+    /// Simulates a checksum mismatch.
     corrupt: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct MemoryLog {
     promised: Ballot,
-    /// The configuration, and whether the replica held the log up to it when it was chosen. If not, the replica was
-    /// told of it.
+    /// The configuration, and whether the log was complete up to its slot when it was chosen. The flag is false if the
+    /// configuration was learned out of band.
     configuration: Option<(Arc<Configuration>, bool)>,
     records: BTreeMap<Slot, Stored>,
     base: Slot,
@@ -32,45 +32,45 @@ impl Default for MemoryLog {
 }
 
 impl MemoryLog {
-    /// The highest ballot that was made durable.
+    /// The highest durably promised ballot.
     #[must_use]
     pub fn promised(&self) -> Ballot {
         self.promised
     }
 
-    /// The configuration that was adopted last.
+    /// The most recently adopted configuration.
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         self.configuration.as_ref().map(|(configuration, _)| Configuration::clone(configuration))
     }
 
-    /// The replica held the log up to this slot as it was chosen. See [`d3b_paxos::Restored::commit_durable`].
+    /// The slot up to which the log is known to hold chosen values. See [`d3b_paxos::Restored::commit_durable`].
     #[must_use]
     pub fn held(&self) -> Slot {
         let held = self.configuration.as_ref().filter(|(_, held)| *held);
         held.map_or(Slot::ZERO, |(configuration, _)| configuration.slot)
     }
 
-    /// Writes a configuration that the replica was told, rather than one that the log brought.
+    /// Stores a configuration that was learned out of band rather than from the log.
     pub fn form(&mut self, configuration: Configuration) {
         self.configuration = Some((Arc::new(configuration), false));
     }
 
-    /// The first slot that the log holds.
+    /// The first slot in the log.
     #[must_use]
     pub fn base(&self) -> Slot {
         self.base
     }
 
-    /// Drops the records below a slot.
+    /// Discards the records below `base`.
     pub fn cut(&mut self, base: Slot) {
         self.base = self.base.max(base);
         let base = self.base;
         self.records = self.records.split_off(&base);
     }
 
-    /// Begins the log anew with the record at a snapshot's slot, by the rules of the shipped log. Returns false if the
-    /// log begins later already. `careless` plants the bug of [`crate::sim::SimBug::CarelessManifest`].
+    /// Restarts the log at a snapshot's record, following the same rules as the production log. Returns false if the
+    /// log already starts at a later slot. `careless` enables the `CarelessManifest` mutant.
     #[must_use]
     pub fn begin_at(&mut self, record: &Record, configuration: &Configuration, careless: bool) -> bool {
         if self.base() > record.slot {
@@ -90,7 +90,7 @@ impl MemoryLog {
         true
     }
 
-    /// The last slot that the log holds.
+    /// The last slot in the log.
     #[must_use]
     pub fn last(&self) -> Slot {
         self.records.last_key_value().map_or(Slot::ZERO, |(slot, _)| *slot)
@@ -100,12 +100,13 @@ impl MemoryLog {
         self.records.get(&slot).map(|stored| &stored.record)
     }
 
-    /// Whether the record of a slot satisfies a condition. What was cut counts: it was chosen, and applied durably.
+    /// Whether the record in `slot` satisfies `condition`. Truncated slots always do: they were chosen and durably
+    /// applied.
     pub fn holds(&self, slot: Slot, condition: impl FnOnce(&Record) -> bool) -> bool {
         slot < self.base || self.record(slot).is_some_and(condition)
     }
 
-    /// Makes a whole batch durable at once, as a transaction does.
+    /// Writes a batch atomically.
     pub fn write(&mut self, batch: &PersistBatch) {
         if let Some(promised) = batch.promised {
             self.promised = promised;
@@ -118,8 +119,8 @@ impl MemoryLog {
         }
     }
 
-    /// Damages a record. Returns false if there is none.
-    pub fn damage(&mut self, slot: Slot) -> bool {
+    /// Marks a record as corrupt. Returns false if it does not exist.
+    pub fn mark_corrupt(&mut self, slot: Slot) -> bool {
         match self.records.get_mut(&slot) {
             Some(stored) => {
                 stored.corrupt = true;
@@ -138,13 +139,11 @@ impl Storage for MemoryLog {
             return Ok(records);
         }
         if from < self.base() {
-            return Err(StorageError {
-                message: format!("slot {from} lies before the log's beginning, {}", self.base()),
-            });
+            return Err(StorageError { message: format!("slot {from} precedes the first log slot {}", self.base()) });
         }
         for (slot, stored) in self.records.range(from..=upto) {
             if stored.corrupt {
-                return Err(StorageError { message: format!("the record of slot {slot} is damaged") });
+                return Err(StorageError { message: format!("record in slot {slot} is corrupt") });
             }
             bytes += stored.record.entry.size();
             if bytes > bytes_max && !records.is_empty() {

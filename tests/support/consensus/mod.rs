@@ -1,4 +1,4 @@
-//! What the tests of the consensus core share: a cluster of cores in memory, its configurations and its settings.
+//! Shared fixtures for Paxos core tests: an in-memory cluster, configurations and settings.
 
 mod cluster;
 mod hashed;
@@ -12,15 +12,15 @@ pub use cluster::{CoreCluster, CoreNode, CoreOutput};
 pub use hashed::{Hashed, hash_of};
 pub use log::MemoryLog;
 
-/// Where the wall clocks of these tests begin, in milliseconds since 1970.
+/// Initial wall-clock time, in milliseconds since the Unix epoch.
 pub const CLOCK_MS: u64 = 1_750_000_000_000;
 
-/// The first disk of a replica.
+/// The ID of a replica's original disk.
 pub fn disk_of(id: ReplicaId) -> DiskId {
-    DiskId([u8::try_from(id.0).expect("few replicas"); 16])
+    DiskId([u8::try_from(id.0).expect("replica ID out of range"); 16])
 }
 
-/// The configuration that forms a cluster of the replicas 1 to `count`, all on their first disks.
+/// The initial configuration of replicas 1 to `count`, each on its original disk.
 pub fn founding(count: u32) -> Configuration {
     let member = |id| (id, Member::voter(disk_of(id), format!("replica-{id}")));
     Configuration::founding(ClusterId([7; 16]), (1..=count).map(ReplicaId).map(member).collect())
@@ -40,7 +40,7 @@ pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> CoreSettings {
     }
 }
 
-/// Starts a replica with what its log remembers. `founding` is the configuration if the log has none.
+/// Starts a replica from its log. `founding` is used if the log has no configuration.
 pub fn start(
     settings: CoreSettings,
     log: MemoryLog,

@@ -1,7 +1,7 @@
-//! Faults of networks, disks and clocks around real replicas, all on one machine.
+//! Network, disk and clock fault injection for real replicas on a single machine.
 //!
-//! Network namespaces and mounts belong to threads and processes of the test, and have no names. So the kernel removes
-//! them when the test ends, even if it crashes.
+//! Network namespaces and mounts are anonymous and owned by the test's threads and processes, so the kernel cleans them
+//! up when the test exits, even after a crash.
 
 pub mod mounts;
 pub mod needs;
@@ -12,13 +12,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::rng::Random;
 
-/// The environment variable with the seed of a test's first run.
+/// Environment variable that sets the seed of a test's first run.
 const SEED: &str = "D3B_FAULTS_SEED";
-/// The environment variable with the number of minutes for which each test repeats with fresh seeds.
+/// Environment variable that makes each test repeat with new seeds for the given number of minutes.
 const MINUTES: &str = "D3B_FAULTS_MINUTES";
 
-/// Runs a test with a fresh seed, once or for the time in `D3B_FAULTS_MINUTES`. The seed decides which fault hits which
-/// replica. Threads and processes are scheduled freely, so a seed repeats a run only approximately.
+/// Runs a test with a random seed, once or for `D3B_FAULTS_MINUTES`. The seed determines which fault hits which
+/// replica. Scheduling is not controlled, so a seed reproduces a run only approximately.
 pub fn with_seeds(test: impl Fn(&mut Random)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let deadline = Instant::now() + Duration::from_secs(60 * number(MINUTES).unwrap_or(0));

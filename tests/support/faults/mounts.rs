@@ -1,4 +1,4 @@
-//! File systems for one test: small ones that fill up, and ones that lose power.
+//! Per-test file systems that can fill up or lose power.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -7,20 +7,21 @@ use std::process::Command;
 
 use crate::wait::wait_until;
 
-/// Stops an ext4 file system as a power cut does. `EXT4_IOC_SHUTDOWN` of `fs/ext4/ext4.h`, `_IOR('X', 125, __u32)`.
+/// Shuts down an ext4 file system like a power failure. `EXT4_IOC_SHUTDOWN` in `fs/ext4/ext4.h`, `_IOR('X', 125,
+/// __u32)`.
 const EXT4_SHUTDOWN: libc::Ioctl = 0x8004_587d;
-/// Data and journal that are only in memory never reach the disk.
+/// Shutdown flag that discards unflushed data and journal entries.
 const WITHOUT_FLUSH: u32 = 2;
 /// The major device number of loop devices.
 const LOOP_MAJOR: u32 = 7;
 
-/// Gives the calling thread its own mounts, and every thread and process that it starts later. The kernel removes them
-/// when the last of these has ended.
-pub fn own_mounts() {
-    // SAFETY: it changes which mounts the calling thread sees, and no memory.
+/// Moves the calling thread, and all threads and processes it spawns later, into a private mount namespace. The kernel
+/// removes the namespace when the last of them exits.
+pub fn unshare_mounts() {
+    // SAFETY: this only changes the calling thread's mount namespace and accesses no memory.
     let unshared = unsafe { libc::unshare(libc::CLONE_NEWNS) };
-    assert_eq!(unshared, 0, "no mount namespace: {}", std::io::Error::last_os_error());
-    // Other processes must not see the mounts that follow.
+    assert_eq!(unshared, 0, "failed to create mount namespace: {}", std::io::Error::last_os_error());
+    // Keep later mounts from propagating to other processes.
     run(Command::new("mount").args(["--make-rprivate", "/"]));
 }
 
@@ -30,14 +31,14 @@ fn run(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A mount. Dropping it unmounts the file system.
+/// A mounted file system, unmounted on drop.
 #[derive(Debug)]
 pub struct Mount {
     at: PathBuf,
 }
 
 impl Mount {
-    /// A file system in memory.
+    /// Mounts a size-limited in-memory file system.
     #[track_caller]
     pub fn tmpfs(at: &Path, mebibytes: u64) -> Mount {
         make_directory(at);
@@ -49,10 +50,10 @@ impl Mount {
         &self.at
     }
 
-    /// Fills the file system with one file. Returns its path.
+    /// Fills the file system with a single file and returns its path.
     pub fn fill(&self) -> PathBuf {
         let path = self.at.join("lost+found");
-        let mut file = File::create(&path).expect("a full disk has room for one more name");
+        let mut file = File::create(&path).expect("failed to create filler file");
         let piece = vec![0x55; 1 << 16];
         let mut length = piece.len();
         while length > 0 {
@@ -68,12 +69,12 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // A process that still uses the file system keeps it until it ends.
+        // A lazy unmount completes once the last process using the file system exits.
         let _ = Command::new("umount").arg("--lazy").arg(&self.at).output();
     }
 }
 
-/// An ext4 file system in a file, whose power can be cut.
+/// An ext4 file system on a loop device, for simulating power failures.
 #[derive(Debug)]
 pub struct LoopDisk {
     image: PathBuf,
@@ -83,35 +84,35 @@ pub struct LoopDisk {
 impl LoopDisk {
     #[track_caller]
     pub fn new(image: &Path, at: &Path, mebibytes: u64) -> LoopDisk {
-        File::create_new(image).and_then(|file| file.set_len(mebibytes << 20)).expect("room for a disk");
+        File::create_new(image).and_then(|file| file.set_len(mebibytes << 20)).expect("failed to create disk image");
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(image));
         make_directory(at);
         mount(image, at);
         LoopDisk { image: image.to_owned(), mount: Mount { at: at.to_owned() } }
     }
 
-    /// Cuts the power: what was not synced is lost. From now on every access fails.
+    /// Simulates a power failure: unsynced data is lost and all further I/O fails.
     pub fn cut_power(&self) {
-        let directory = File::open(&self.mount.at).expect("the mounted directory");
-        let device = std::os::unix::fs::MetadataExt::dev(&directory.metadata().expect("it is open"));
+        let directory = File::open(&self.mount.at).expect("failed to open mount point");
+        let device = std::os::unix::fs::MetadataExt::dev(&directory.metadata().expect("failed to stat file"));
         assert_eq!(libc::major(device), LOOP_MAJOR, "{} is not on a loop device", self.mount.at.display());
         let how = WITHOUT_FLUSH;
         // SAFETY: the descriptor is open, and the kernel reads four bytes that outlive the call.
         let done = unsafe { libc::ioctl(directory.as_raw_fd(), EXT4_SHUTDOWN, &raw const how) };
-        assert_eq!(done, 0, "the power cannot be cut: {}", std::io::Error::last_os_error());
+        assert_eq!(done, 0, "failed to shut down file system: {}", std::io::Error::last_os_error());
     }
 
-    /// Mounts the file system again, when no process uses it any more.
+    /// Remounts the file system once no process is using it.
     #[track_caller]
     pub fn restore_power(&self) {
-        wait_until("no process uses the disk any more", || {
+        wait_until("the disk is no longer in use", || {
             Command::new("umount").arg(&self.mount.at).output().is_ok_and(|output| output.status.success())
         });
         mount(&self.image, &self.mount.at);
     }
 }
 
-/// The journal is written on a sync, and hardly ever by itself.
+/// Mounts with a long commit interval, so that in practice only a sync flushes the journal.
 #[track_caller]
 fn mount(image: &Path, at: &Path) {
     run(Command::new("mount").args(["-t", "ext4", "-o", "loop,commit=300"]).arg(image).arg(at));
@@ -119,5 +120,5 @@ fn mount(image: &Path, at: &Path) {
 
 #[track_caller]
 fn make_directory(at: &Path) {
-    std::fs::create_dir_all(at).expect("a directory to mount on");
+    std::fs::create_dir_all(at).expect("failed to create mount point");
 }

@@ -1,13 +1,13 @@
-//! What a test needs from the machine. A test without it is skipped, and says so.
+//! Host prerequisites. A test whose prerequisites are missing reports that it was skipped.
 
 use std::io::Write as _;
 use std::path::Path;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prerequisite {
-    /// The rights of root, among them the right to make namespaces.
+    /// Root privileges, including permission to create namespaces.
     Root,
-    /// A program, and the package that contains it.
+    /// A program and the package that provides it.
     Program(&'static str, &'static str),
     Device(&'static str),
 }
@@ -28,7 +28,7 @@ pub const LOOP: &[Prerequisite] = &[
 pub const PRELOAD: &[Prerequisite] = &[Prerequisite::Program("cc", "gcc")];
 
 impl Prerequisite {
-    /// Its name for people, if it is missing.
+    /// Returns the prerequisite's display name if it is missing.
     fn missing(self) -> Option<String> {
         match self {
             Prerequisite::Root => (!may_make_namespaces()).then(|| "root".to_owned()),
@@ -38,8 +38,8 @@ impl Prerequisite {
     }
 }
 
-/// Whether the machine has everything. If not, a line on stderr says that the test is skipped. It bypasses the capture
-/// of test output, so that a script can count the skipped tests.
+/// Whether all prerequisites are available. If not, prints a `skipped:` line to stderr, bypassing the test harness's
+/// output capture so that scripts can count skipped tests.
 pub fn are_met(needs: &[&[Prerequisite]]) -> bool {
     let mut missing: Vec<String> =
         needs.iter().flat_map(|needs| needs.iter()).filter_map(|need| need.missing()).collect();
@@ -49,7 +49,7 @@ pub fn are_met(needs: &[&[Prerequisite]]) -> bool {
     }
     let thread = std::thread::current();
     let line = format!("skipped: {}: needs {}\n", thread.name().unwrap_or("a test"), missing.join(" and "));
-    // A line that cannot be written must not fail the test.
+    // A write error must not fail the test.
     let _ = std::io::stderr().write_all(line.as_bytes());
     false
 }
@@ -61,7 +61,7 @@ fn is_in_path(program: &str) -> bool {
 
 fn may_make_namespaces() -> bool {
     let attempt = || {
-        // SAFETY: the thread ends right after it. The call moves it into new namespaces, and touches no memory.
+        // SAFETY: the call accesses no memory, and the thread it moves into new namespaces exits immediately.
         unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS) == 0 }
     };
     std::thread::spawn(attempt).join().unwrap_or(false)

@@ -1,7 +1,7 @@
-//! A network of hosts whose links a test controls: they can cut (also one way), lose, delay, duplicate and reorder
+//! A virtual network whose links can be cut (in one or both directions) and can drop, delay, duplicate and reorder
 //! packets.
 //!
-//! Each host is a network namespace with one TUN device. A thread of the test carries the packets between the devices.
+//! Each host is a network namespace with one TUN device. A thread in the test process forwards packets between them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -17,47 +17,48 @@ use std::time::{Duration, Instant};
 
 use crate::rng::Random;
 
-/// The name of each host's device.
+/// Name of the TUN device on each host.
 const DEVICE: &str = "d3b0";
-/// Larger than any packet of such a device, in bytes.
+/// Upper bound on the packet size, in bytes.
 const PACKET_MAX: usize = 2_000;
-/// The host of the test itself.
+/// Index of the host that runs the test itself.
 pub const TEST: usize = 0;
 
-/// What happens to packets from one host to another. Each direction has its own link.
+/// Fault settings for one direction between two hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LinkQuality {
-    /// Whether every packet is lost.
+    /// Drops all packets.
     pub cut: bool,
-    /// How many percent of the packets are lost.
+    /// Percentage of packets dropped.
     pub loss: u64,
-    /// How many percent of the packets arrive twice.
+    /// Percentage of packets delivered twice.
     pub duplicated: u64,
-    /// How many percent of the packets overtake earlier ones.
+    /// Percentage of packets that skip the delay and so overtake earlier ones.
     pub reordered: u64,
-    /// The delay in milliseconds.
+    /// Base delay in milliseconds.
     pub delay: u64,
-    /// The highest additional delay in milliseconds.
+    /// Maximum additional random delay in milliseconds.
     pub jitter: u64,
 }
 
 pub const CUT: LinkQuality = LinkQuality { cut: true, loss: 0, duplicated: 0, reordered: 0, delay: 0, jitter: 0 };
 
-/// A network namespace with its address.
+/// A network namespace and its IP address.
 #[derive(Debug, Clone)]
 pub struct NetworkHost {
     pub address: Ipv4Addr,
-    /// For `setns`.
+    /// File descriptor for `setns`.
     pub namespace: Arc<OwnedFd>,
 }
 
 impl NetworkHost {
-    /// Moves the calling thread to this host, and with it every thread and process that it starts later.
+    /// Moves the calling thread, and all threads and processes it spawns later, to this host.
     ///
     /// # Errors
-    /// The kernel refuses.
+    ///
+    /// Fails if `setns` fails.
     pub fn enter(&self) -> std::io::Result<()> {
-        // SAFETY: the descriptor is open. The call changes the network of the calling thread, and touches no memory.
+        // SAFETY: the descriptor is open. The call only changes the thread's network namespace and accesses no memory.
         match unsafe { libc::setns(self.namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
             0 => Ok(()),
             _ => Err(std::io::Error::last_os_error()),
@@ -65,12 +66,12 @@ impl NetworkHost {
     }
 }
 
-/// Host 0 belongs to the test. The others belong to the replicas with the same number.
+/// Host 0 runs the test; host N runs replica N.
 #[derive(Debug)]
 pub struct VirtualNetwork {
     hosts: Vec<NetworkHost>,
     links: Arc<Links>,
-    /// Closing it ends the switch.
+    /// Closing this pipe stops the switch thread.
     stop: Option<PipeWriter>,
     switch: Option<JoinHandle<()>>,
 }
@@ -88,42 +89,42 @@ impl Links {
 }
 
 impl VirtualNetwork {
-    /// A network for some replicas, without faults. The calling thread moves to host 0.
+    /// Creates a fault-free network and moves the calling thread to host 0.
     pub fn new(replicas: usize, seed: u64) -> VirtualNetwork {
         let count = replicas + 1;
         let made: Vec<(NetworkHost, File)> = (0..count).map(make_host).collect();
         let (hosts, devices): (Vec<NetworkHost>, Vec<File>) = made.into_iter().unzip();
         let links = Arc::new(Links { hosts: count, links: Mutex::new(vec![LinkQuality::default(); count * count]) });
-        let (stopped, stop) = std::io::pipe().expect("a pipe");
+        let (stopped, stop) = std::io::pipe().expect("missing pipe");
         let shared = Arc::clone(&links);
         let switch = std::thread::spawn(move || {
             let stopped = File::from(OwnedFd::from(stopped));
             Switch { devices, stopped, links: shared, random: Random::new(seed), waiting: BinaryHeap::new(), count: 0 }
                 .run();
         });
-        hosts[TEST].enter().expect("a thread of root's may change its network");
+        hosts[TEST].enter().expect("failed to enter network namespace");
         VirtualNetwork { hosts, links, stop: Some(stop), switch: Some(switch) }
     }
 
-    /// The hosts of the replicas, by ascending id.
+    /// The replicas' hosts, in replica ID order.
     pub fn replicas(&self) -> Vec<NetworkHost> {
         self.hosts[TEST + 1..].to_vec()
     }
 
-    /// Changes the link from one host to another. The other direction stays.
+    /// Configures the link from one host to another, leaving the reverse direction unchanged.
     pub fn set(&self, from: u32, to: u32, link: LinkQuality) {
         println!("link {from} -> {to}: {link:?}");
         let at = from as usize * self.hosts.len() + to as usize;
         self.links.links.lock().unwrap_or_else(PoisonError::into_inner)[at] = link;
     }
 
-    /// Cuts both links between two hosts.
+    /// Cuts the link between two hosts in both directions.
     pub fn cut(&self, one: u32, other: u32) {
         self.set(one, other, CUT);
         self.set(other, one, CUT);
     }
 
-    /// Changes all links between replicas. Those of the test stay good.
+    /// Configures all links between replicas. Links to the test host are unaffected.
     pub fn set_all(&self, link: LinkQuality) {
         println!("every link: {link:?}");
         let mut links = self.links.links.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,7 +134,7 @@ impl VirtualNetwork {
         }
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn heal(&self) {
         self.set_all(LinkQuality::default());
     }
@@ -143,17 +144,17 @@ impl Drop for VirtualNetwork {
     fn drop(&mut self) {
         self.stop = None;
         if let Some(switch) = self.switch.take() {
-            // If it has panicked, the message was printed.
+            // A panic in the thread has already been printed.
             let _ = switch.join();
         }
     }
 }
 
-/// Creates a namespace with its device.
+/// Creates a network namespace with a TUN device.
 fn make_host(number: usize) -> (NetworkHost, File) {
-    let address = Ipv4Addr::new(10, 78, 0, u8::try_from(number + 1).expect("few hosts"));
+    let address = Ipv4Addr::new(10, 78, 0, u8::try_from(number + 1).expect("too many hosts"));
     let make = move || -> std::io::Result<(NetworkHost, File)> {
-        // SAFETY: the thread ends right after it. The call moves it into a new namespace, and touches no memory.
+        // SAFETY: the call accesses no memory, and it moves only this short-lived thread into a new namespace.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
             return Err(std::io::Error::last_os_error());
         }
@@ -172,27 +173,28 @@ fn make_host(number: usize) -> (NetworkHost, File) {
         let namespace = Arc::new(File::open("/proc/thread-self/ns/net")?.into());
         Ok((NetworkHost { address, namespace }, device))
     };
-    let made = std::thread::spawn(make).join().expect("a network can be set up");
-    made.unwrap_or_else(|error| panic!("no network namespace with a device: {error}"))
+    let made = std::thread::spawn(make).join().expect("network setup thread panicked");
+    made.unwrap_or_else(|error| panic!("failed to set up network namespace: {error}"))
 }
 
-/// Opens a TUN device in the network of the calling thread.
+/// Opens a TUN device in the calling thread's network namespace.
 fn open_device() -> std::io::Result<File> {
     let device = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
-    // SAFETY: this is a plain C structure, for which zeros are valid.
+    // SAFETY: `ifreq` is a plain C struct for which all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (place, byte) in request.ifr_name.iter_mut().zip(DEVICE.bytes()) {
-        *place = byte.cast_signed();
+    for (target, byte) in request.ifr_name.iter_mut().zip(DEVICE.bytes()) {
+        *target = byte.cast_signed();
     }
-    request.ifr_ifru.ifru_flags = libc::c_short::try_from(libc::IFF_TUN | libc::IFF_NO_PI).expect("small flags");
-    // SAFETY: the request is initialized and outlives the call, and its name ends with a zero.
+    request.ifr_ifru.ifru_flags =
+        libc::c_short::try_from(libc::IFF_TUN | libc::IFF_NO_PI).expect("TUN flags fit in a short");
+    // SAFETY: the request is initialized and outlives the call, and its name is NUL-terminated.
     match unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
         -1 => Err(std::io::Error::last_os_error()),
         _ => Ok(device),
     }
 }
 
-/// A packet in flight. The order of the fields is the order of delivery.
+/// A packet in flight. The derived ordering is the delivery order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Packet {
     due: Instant,
@@ -201,7 +203,7 @@ struct Packet {
     bytes: Vec<u8>,
 }
 
-/// Carries the packets between the devices.
+/// Forwards packets between the devices.
 struct Switch {
     devices: Vec<File>,
     stopped: File,
@@ -221,25 +223,25 @@ impl Switch {
         }
     }
 
-    /// Waits for a packet or a deadline. Returns whether the network was dropped.
+    /// Waits for a packet or the next delivery time. Returns true once the network has been dropped.
     fn wait(&self) -> bool {
         let descriptors = self.devices.iter().chain([&self.stopped]).map(File::as_raw_fd);
         let mut polled: Vec<libc::pollfd> =
             descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
         let left = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(Instant::now()));
-        // Rounded up, to avoid a busy loop in the last millisecond.
+        // Round up to avoid spinning during the last millisecond.
         let left = left.map_or(1_000, |left| i32::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(1_000));
-        // SAFETY: pointer and length belong to one vector, which outlives the call.
+        // SAFETY: the pointer and length describe a vector that outlives the call.
         unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, left) };
         polled.last().is_some_and(|stopped| stopped.revents != 0)
     }
 
     fn take_from(&mut self, from: usize) {
         let mut buffer = [0; PACKET_MAX];
-        // The limit keeps one host from delaying the others.
+        // Bounded so that one host cannot starve the others.
         for _ in 0..64 {
             let Ok(length) = (&self.devices[from]).read(&mut buffer) else { return };
-            // Only IPv4. The last byte of the destination is the number of the host.
+            // IPv4 only. The last byte of the destination address identifies the host.
             if length < 20 || buffer[0] >> 4 != 4 || buffer[16..19] != [10, 78, 0] {
                 continue;
             }
@@ -271,7 +273,7 @@ impl Switch {
         let now = Instant::now();
         while self.waiting.peek().is_some_and(|Reverse(next)| next.due <= now) {
             let Some(Reverse(packet)) = self.waiting.pop() else { return };
-            // A host whose queue is full loses the packet.
+            // The packet is dropped if the host's queue is full.
             let _ = (&self.devices[packet.to]).write(&packet.bytes);
         }
     }

@@ -1,5 +1,5 @@
-//! Faults of file operations and of the clock, by a library between a daemon and its libc: `fixtures/faults.c`. Each
-//! daemon maps a control file, in which the test writes the current fault.
+//! File I/O and clock fault injection through an `LD_PRELOAD` library, `fixtures/faults.c`. Each daemon maps a control
+//! file to which the test writes the active fault.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,12 +12,12 @@ use crate::cluster::Cluster;
 use crate::replica::TestReplica;
 use crate::wait::wait_until;
 
-/// The system calls that can fail.
+/// System calls that faults can be injected into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SystemCall {
     /// fsync and fdatasync.
     Sync = 1,
-    /// write, pwrite and the like.
+    /// write, pwrite and variants.
     Write = 2,
     Open = 4,
     Rename = 8,
@@ -25,32 +25,32 @@ pub enum SystemCall {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallFault {
-    /// The call fails with this error number, and does nothing.
+    /// The call fails with this errno and has no effect.
     Fail(i32),
-    /// The call reports success, and does nothing.
+    /// The call reports success but has no effect.
     Lie,
-    /// A write writes one half, and fails with this error number.
+    /// Torn write: half of the data is written, then the call fails with this errno.
     Tear(i32),
-    /// A write writes one half, and the process is killed.
+    /// Torn write: half of the data is written, then the process is killed.
     TearAndKill,
-    /// The call takes this many microseconds longer.
+    /// Delays the call by the given number of microseconds.
     Delay(u32),
 }
 
-/// Which calls fail, and how.
+/// Selects which calls fail and how.
 #[derive(Debug, Clone, Copy)]
 pub struct FaultRule<'a> {
     pub call: SystemCall,
-    /// Only calls for files whose path contains this text.
+    /// Matches only files whose path contains this substring.
     pub path: &'a str,
-    /// How many calls succeed first.
+    /// Number of matching calls to let through first.
     pub skip: u32,
-    /// How many calls fail then. 0 means all.
+    /// Number of calls to fail after that; 0 means unlimited.
     pub count: u32,
     pub fault: CallFault,
 }
 
-/// The fields of the control file, each of eight bytes, in the order of `fixtures/faults.c`.
+/// Indexes of the control file's 8-byte fields. Must match `fixtures/faults.c`.
 const CLOCK: u64 = 0;
 const CALL: u64 = 1;
 const ACTION: u64 = 2;
@@ -63,7 +63,7 @@ const PATH: u64 = 8;
 const PATH_MAX: usize = 255;
 const LENGTH: u64 = PATH * 8 + PATH_MAX as u64 + 1;
 
-/// The control file of one replica.
+/// Handle to one replica's fault control file.
 #[derive(Debug)]
 pub struct Faults {
     control: File,
@@ -71,22 +71,23 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Prepares a replica that was not started yet.
+    /// Enables fault injection for a replica that has not been started yet.
     pub fn of(replica: &mut TestReplica) -> Faults {
         let path = replica.log.with_extension("faults");
-        let control = File::options().read(true).write(true).create_new(true).open(&path).expect("a new file");
-        control.set_len(LENGTH).expect("room for a few bytes");
+        let control =
+            File::options().read(true).write(true).create_new(true).open(&path).expect("failed to create file");
+        control.set_len(LENGTH).expect("failed to size control file");
         replica.set_environment("LD_PRELOAD", library());
         replica.set_environment("FAULTS_CONTROL", &path);
         Faults { control, name: format!("replica {}", replica.id) }
     }
 
-    /// Prepares every replica of a cluster that was not started yet. Returns their control files by ascending id.
+    /// Enables fault injection for a cluster that has not been started yet. Returns the handles in replica ID order.
     pub fn of_all(cluster: &mut Cluster) -> Vec<Faults> {
         cluster.ids().into_iter().map(|id| Faults::of(cluster.replica_mut(id))).collect()
     }
 
-    /// Replaces the current fault.
+    /// Replaces the active fault.
     pub fn set(&self, rule: FaultRule<'_>) {
         println!("{}: {rule:?}", self.name);
         assert!(rule.path.len() < PATH_MAX, "{} is too long", rule.path);
@@ -100,7 +101,7 @@ impl Faults {
         self.clear();
         let mut path = rule.path.as_bytes().to_vec();
         path.push(0);
-        self.control.write_all_at(&path, PATH * 8).expect("the control file");
+        self.control.write_all_at(&path, PATH * 8).expect("control file I/O failed");
         self.put(CALL, rule.call as i64);
         self.put(DETAIL, detail);
         self.put(SKIP, i64::from(rule.skip));
@@ -111,40 +112,40 @@ impl Faults {
         self.put(ACTION, action);
     }
 
-    /// Ends the current fault.
+    /// Deactivates the fault.
     pub fn clear(&self) {
         self.put(ACTION, 0);
     }
 
-    /// How many calls have failed since the last [`Faults::set`].
+    /// Number of faults injected since the last [`Faults::set`].
     pub fn hits(&self) -> i64 {
         self.get(HIT)
     }
 
-    /// Waits until a call has failed.
+    /// Waits until the fault has been injected at least once.
     #[track_caller]
     pub fn wait_for_hit(&self) {
-        wait_until(&format!("{}: a call fails", self.name), || self.hits() > 0);
+        wait_until(&format!("the fault is injected on {}", self.name), || self.hits() > 0);
     }
 
-    /// Sets how far the wall clock is ahead, in milliseconds.
+    /// Sets the wall-clock offset, in milliseconds.
     pub fn set_clock(&self, ahead: i64) {
-        println!("{}: the clock is {ahead} ms ahead", self.name);
+        println!("{}: clock offset is {ahead} ms", self.name);
         self.put(CLOCK, ahead);
     }
 
     fn put(&self, word: u64, value: i64) {
-        self.control.write_all_at(&value.to_ne_bytes(), word * 8).expect("the control file");
+        self.control.write_all_at(&value.to_ne_bytes(), word * 8).expect("control file I/O failed");
     }
 
     fn get(&self, word: u64) -> i64 {
         let mut bytes = [0; 8];
-        self.control.read_exact_at(&mut bytes, word * 8).expect("the control file");
+        self.control.read_exact_at(&mut bytes, word * 8).expect("control file I/O failed");
         i64::from_ne_bytes(bytes)
     }
 }
 
-/// Builds the library, once in each test process.
+/// Builds the library once per test process.
 fn library() -> &'static Path {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
     LIBRARY.get_or_init(|| {
@@ -156,8 +157,8 @@ fn library() -> &'static Path {
             .arg(fixture("faults.c"))
             .arg("-ldl")
             .status();
-        assert!(status.is_ok_and(|status| status.success()), "faults.c does not build");
-        std::fs::rename(&fresh, &library).expect("the library can be renamed");
+        assert!(status.is_ok_and(|status| status.success()), "failed to compile faults.c");
+        std::fs::rename(&fresh, &library).expect("failed to rename library");
         library
     })
 }

@@ -1,4 +1,4 @@
-//! Databases for the load generator of `d3bctl bench`.
+//! Database setup for the `d3bctl bench` load generator.
 
 use d3bctl::bench::d3b::{FILL, TABLES};
 use serde_json::json;
@@ -6,10 +6,10 @@ use serde_json::json;
 use crate::wait::wait_until;
 use crate::{Cluster, TestReplica};
 
-/// How many rows one statement inserts at most.
+/// Maximum number of rows inserted per statement.
 const FILL_ROWS_MAX: u64 = 4_000;
 
-/// Creates a database with the tables of a load, and inserts `rows` rows with texts of `size` bytes.
+/// Creates a database with the benchmark tables and inserts `rows` rows, each with a string of `size` bytes.
 #[track_caller]
 pub fn prepare(replica: &TestReplica, db: &str, rows: u64, size: usize) {
     wait_until(&format!("{db} is created"), || {
@@ -19,7 +19,7 @@ pub fn prepare(replica: &TestReplica, db: &str, rows: u64, size: usize) {
         replica.run(db, sql);
     }
     let text = "x".repeat(size);
-    let step = usize::try_from(FILL_ROWS_MAX).expect("a small number");
+    let step = usize::try_from(FILL_ROWS_MAX).expect("value fits in usize");
     for first in (1..=rows).step_by(step) {
         let args = json!([first, rows.min(first + FILL_ROWS_MAX - 1), text]);
         let path = format!("/v1/db/{db}/query?timeout=60s");
@@ -27,11 +27,11 @@ pub fn prepare(replica: &TestReplica, db: &str, rows: u64, size: usize) {
     }
 }
 
-/// Waits until every replica has all rows, so that stale reads find them.
+/// Waits until every replica has applied all rows, so that stale reads find them.
 #[track_caller]
 pub fn settle(cluster: &Cluster, db: &str) {
     for id in cluster.live() {
-        // A replica serves a linearizable read only when it has applied everything.
+        // A linearizable read waits for the replica to catch up.
         cluster.replica(id).value(db, "SELECT count(*) FROM things");
     }
 }
