@@ -1,7 +1,6 @@
-//! Clusters of real processes: what users are promised, also when replicas are killed, paused or wiped, or get bad
-//! input.
+//! End-to-end tests against clusters of real processes, including replicas that are killed, paused or wiped.
 //!
-//! Every test starts its own cluster and waits for conditions. If it fails, the data and the logs are kept, and their
+//! Each test starts its own cluster and polls for conditions. On failure, the data and logs are preserved and their
 //! path is printed.
 
 mod api {

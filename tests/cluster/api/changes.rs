@@ -1,4 +1,4 @@
-//! The feed of changed rows.
+//! Change data capture: the change feed.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -10,28 +10,28 @@ use d3b::Code;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
 
-/// Follows the changes of a table with `d3bctl` while the leader is killed.
+/// Streams a table's changes with `d3bctl watch` while the leader is killed.
 #[test]
-fn nothing_is_missing_when_the_leader_dies() {
+fn feed_is_complete_across_leader_failure() {
     const ROWS: u64 = 300;
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(n INTEGER PRIMARY KEY)");
     cluster.create_with("other", "t(n)");
     let mut command = cluster.d3bctl();
     command.args(["watch", "--keep", "shop", "t", "-o", "ndjson"]);
-    let mut watch = command.stdout(Stdio::piped()).spawn().expect("d3bctl");
+    let mut watch = command.stdout(Stdio::piped()).spawn().expect("failed to run d3bctl");
     let seen: Arc<Mutex<Vec<Value>>> = Arc::default();
     let reader = {
         let seen = Arc::clone(&seen);
-        let out = BufReader::new(watch.stdout.take().expect("it is piped"));
+        let out = BufReader::new(watch.stdout.take().expect("stream is piped"));
         std::thread::spawn(move || {
             for line in out.lines() {
-                let line = serde_json::from_str(&line.expect("text")).expect("each line is JSON");
-                seen.lock().expect("no panic").push(line);
+                let line = serde_json::from_str(&line.expect("expected UTF-8 text")).expect("invalid JSON line");
+                seen.lock().expect("a thread panicked").push(line);
             }
         })
     };
-    wait_until("the database keeps its changes", || {
+    wait_until("change capture is enabled", || {
         let url = cluster.replica(1).url("/v1/db/shop/changes?to=1");
         cluster.http.get(&url).status == 200
     });
@@ -47,27 +47,28 @@ fn nothing_is_missing_when_the_leader_dies() {
         let url = cluster.replica(writer).url("/v1/db/shop/query");
         let body = json!({ "sql": "INSERT INTO t VALUES(?)", "args": [n] });
         wait_until("the row is written", || {
-            cluster.http.try_post(&url, Some(&format!("row {n}")), &body).is_ok_and(|answer| answer.status == 200)
+            cluster.http.try_post(&url, Some(&format!("row {n}")), &body).is_ok_and(|response| response.status == 200)
         });
         cluster.replica(writer).try_sql("other", "INSERT INTO t VALUES(1)", json!([]));
     }
-    let last = || seen.lock().expect("no panic").last().map(|line| line["new"]["n"].clone());
-    wait_until("the last row was seen", || last() == Some(json!(ROWS)));
-    watch.kill().expect("it runs until it is interrupted");
-    watch.wait().expect("it has ended");
-    reader.join().expect("no panic");
-    let rows: Vec<Value> = seen.lock().expect("no panic").iter().map(|line| line["new"]["n"].clone()).collect();
-    assert_eq!(json!(rows), json!((1..=ROWS).collect::<Vec<_>>()), "each once, and in order");
+    let last = || seen.lock().expect("a thread panicked").last().map(|line| line["new"]["n"].clone());
+    wait_until("the last row is received", || last() == Some(json!(ROWS)));
+    watch.kill().expect("failed to kill process");
+    watch.wait().expect("failed to wait for process");
+    reader.join().expect("a thread panicked");
+    let rows: Vec<Value> =
+        seen.lock().expect("a thread panicked").iter().map(|line| line["new"]["n"].clone()).collect();
+    assert_eq!(json!(rows), json!((1..=ROWS).collect::<Vec<_>>()), "rows must arrive exactly once and in order");
 }
 
 #[test]
-fn changes_have_their_rows_and_their_account() {
+fn changes_include_rows_and_account() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, name, data)");
     let path = "/v1/db/shop/changes";
     replica.get(path).expect_error(Code::Precondition);
-    let began = replica.put(path, b"").expect(200).slot();
+    let enabled_at = replica.put(path, b"").expect(200).slot();
     replica.run("shop", "INSERT INTO t VALUES(1, 'Ann', x'00ff')");
     replica.run("shop", "UPDATE t SET name = 'Anna'");
     replica.run("shop", "ALTER TABLE t DROP COLUMN data");
@@ -75,10 +76,11 @@ fn changes_have_their_rows_and_their_account() {
 
     let lines = |query: &str| -> Vec<Value> {
         let text = replica.get(&format!("{path}?{query}")).expect(200).text();
-        let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        let mut lines: Vec<Value> =
+            text.lines().map(|line| serde_json::from_str(line).expect("invalid JSON")).collect();
         assert_eq!(lines.pop(), Some(json!({"end": true, "next": last + 1})));
         for line in &mut lines {
-            let line = line.as_object_mut().expect("an object");
+            let line = line.as_object_mut().expect("expected an object");
             assert!(line.remove("time").is_some() && line.remove("account").is_some());
         }
         lines
@@ -86,14 +88,14 @@ fn changes_have_their_rows_and_their_account() {
     let ann = json!({"id": 1, "name": "Ann", "data": {"$blob": "AP8="}});
     let anna = json!({"id": 1, "name": "Anna", "data": {"$blob": "AP8="}});
     let all = json!([
-        {"slot": began + 1, "table": "t", "op": "insert", "new": ann},
-        {"slot": began + 2, "table": "t", "op": "update", "old": ann, "new": anna},
-        {"slot": began + 3, "op": "schema"},
+        {"slot": enabled_at + 1, "table": "t", "op": "insert", "new": ann},
+        {"slot": enabled_at + 2, "table": "t", "op": "update", "old": ann, "new": anna},
+        {"slot": enabled_at + 3, "op": "schema"},
         {"slot": last, "table": "t", "op": "delete", "old": {"id": 1, "name": "Anna"}},
     ]);
-    assert_eq!(json!(lines(&format!("from={}&to={last}", began + 1))), all);
-    assert_eq!(json!(lines(&format!("from={}&to={last}&table=u", began + 1))), json!([all[2]]));
-    replica.get(&format!("{path}?from={began}&to={last}")).expect_error(Code::SlotCompacted);
+    assert_eq!(json!(lines(&format!("from={}&to={last}", enabled_at + 1))), all);
+    assert_eq!(json!(lines(&format!("from={}&to={last}&table=u", enabled_at + 1))), json!([all[2]]));
+    replica.get(&format!("{path}?from={enabled_at}&to={last}")).expect_error(Code::SlotCompacted);
 
     let url = replica.url(&format!("{path}?to={last}"));
     let headers = [("accept", "text/event-stream"), ("last-event-id", &last.to_string())];
@@ -103,20 +105,21 @@ fn changes_have_their_rows_and_their_account() {
     assert!(text.starts_with(&format!("id: {last}\ndata: {{\"account\":null,")), "{text}");
     assert!(text.ends_with("\n\n"), "{text}");
 
-    let said = cluster.d3bctl().args(["log", "show", &(began + 2).to_string()]).output().expect("d3bctl");
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    assert!(said.contains(r#""update t id=1 name=\"Ann\" -> \"Anna\"""#), "{said}");
-    let entry: Value = replica.get(&format!("/v1/log/{}", began + 2)).expect(200).json();
-    let steps = ["written", "chosen", "applied"].map(|step| entry["steps"][step].as_str().expect("a time"));
+    let output =
+        cluster.d3bctl().args(["log", "show", &(enabled_at + 2).to_string()]).output().expect("failed to run d3bctl");
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.contains(r#""update t id=1 name=\"Ann\" -> \"Anna\"""#), "{output}");
+    let entry: Value = replica.get(&format!("/v1/log/{}", enabled_at + 2)).expect(200).json();
+    let steps = ["written", "chosen", "applied"].map(|step| entry["steps"][step].as_str().expect("expected a time"));
     assert!(steps.is_sorted(), "{steps:?}");
-    assert!(said.contains(&format!("applied {}", &steps[2][11..23])), "{said}");
+    assert!(output.contains(&format!("applied {}", &steps[2][11..23])), "{output}");
     replica.delete(path).expect(200);
     replica.get(path).expect_error(Code::Precondition);
 }
 
-/// A reader whose account is deleted in the middle gets nothing more.
+/// A subscriber receives no more changes once its account is deleted.
 #[test]
-fn a_feed_ends_with_the_rights_of_its_reader() {
+fn feed_ends_when_account_is_deleted() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create_with("shop", "t(n)");
@@ -133,13 +136,13 @@ fn a_feed_ends_with_the_rights_of_its_reader() {
     let account = |name: &str, role: &str| json!({"account": name, "password": password, "role": role});
     replica.post("/v1/accounts", &account("root", "admin")).expect(201);
     send("POST", "/v1/accounts", &account("ann", "reader")).expect(201);
-    let mut stream = TcpStream::connect(replica.address()).expect("it listens");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
+    let mut stream = TcpStream::connect(replica.address()).expect("failed to connect");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("failed to set timeout");
     let request =
         format!("GET /v1/db/shop/changes HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\n\r\n", basic("ann"));
-    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("it reads");
-    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("an answer before the timeout"));
-    let mut until = |text: &str| lines.find(|line| line.contains(text)).expect("the line comes");
+    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("failed to send request");
+    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("timed out reading the response"));
+    let mut until = |text: &str| lines.find(|line| line.contains(text)).expect("expected line not found");
     until("200 OK");
     let insert = |n: u64| send("POST", "/v1/db/shop/query", &json!({"sql": "INSERT INTO t VALUES(?)", "args": [n]}));
     insert(41).expect(200);
@@ -152,9 +155,9 @@ fn a_feed_ends_with_the_rights_of_its_reader() {
     assert!(last.contains("unauthorized") && !last.contains("42,"), "{last}");
 }
 
-/// The original schema service kept its accounts in a table that its clients read and write.
+/// The original schema service stored its accounts in a `users` table that clients read and write directly.
 #[test]
-fn clients_of_the_original_service_keep_their_users() {
+fn original_users_table_is_supported() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     let raw = |sql: &str, args: Value| replica.post("/", &json!({"table": "schemas", "query": sql, "args": args}));
@@ -171,9 +174,9 @@ fn clients_of_the_original_service_keep_their_users() {
     raw(insert, json!(["bob", "", "", ""])).expect_error(Code::Unauthorized);
 }
 
-/// Each line repeats the column name, so this small entry is sent in several pieces.
+/// Every line repeats the long column name, so this small entry is sent in several chunks.
 #[test]
-fn an_entry_that_is_sent_in_pieces_is_complete() {
+fn entry_sent_in_chunks_is_complete() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create_with("shop", &format!("t(n INTEGER PRIMARY KEY, {})", "c".repeat(10_000)));
@@ -183,9 +186,9 @@ fn an_entry_that_is_sent_in_pieces_is_complete() {
     replica.run("shop", fill);
     let to = replica.try_sql("shop", "INSERT INTO t(n) VALUES(251)", json!([])).expect(200).slot();
     let body = replica.get(&format!("/v1/db/shop/changes?from={from}&to={to}")).expect(200).body;
-    let text = String::from_utf8(body).expect("text");
-    let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(lines.pop().expect("a last line")["end"], true);
+    let text = String::from_utf8(body).expect("expected UTF-8 text");
+    let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("invalid JSON")).collect();
+    assert_eq!(lines.pop().expect("expected at least one line")["end"], true);
     let rows: Vec<Value> = lines.iter().map(|line| line["new"]["n"].clone()).collect();
     assert_eq!(json!(rows), json!((1..=251).collect::<Vec<_>>()));
 }

@@ -1,4 +1,4 @@
-//! The web console: its files, and how browsers must treat what users have stored.
+//! The web console's assets, and browser security headers on user content.
 
 use d3b::Code;
 use d3b::api::DatabaseList;
@@ -6,26 +6,26 @@ use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions};
 use ureq::SendBody;
 
-/// The most that all files of the console may weigh, each compressed by itself.
+/// Size budget for all console assets, each compressed separately.
 const COMPRESSED_BYTES_MAX: usize = 300_000;
 
 #[test]
-fn a_browser_gets_the_console_and_its_files() {
+fn serves_console_and_assets_to_browsers() {
     let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     let get =
         |path: &str, headers: &[(&str, &str)]| cluster.http.send("GET", &replica.url(path), headers, SendBody::none());
     let page = get("/", &[("accept", "text/html,application/xhtml+xml;q=0.9,*/*;q=0.8")]).expect(200);
-    let policy = page.header("content-security-policy").expect("a policy");
+    let policy = page.header("content-security-policy").expect("expected a policy");
     assert!(policy.starts_with("default-src 'none'; script-src 'self'; ") && !policy.contains("unsafe"), "{policy}");
     assert_eq!((page.header("content-type"), page.header("vary")), (Some("text/html; charset=utf-8"), Some("accept")));
 
-    // Every file that the page or another file names exists, and is sent only once.
+    // Every referenced asset exists and supports conditional requests.
     let mut found = vec![page.text()];
     let mut names: Vec<String> = Vec::new();
     let mut compressed = 0;
     while let Some(text) = found.pop() {
-        compressed += zstd::encode_all(text.as_bytes(), 1).expect("compressed").len();
+        compressed += zstd::encode_all(text.as_bytes(), 1).expect("compression failed").len();
         let named =
             text.split('"').filter_map(|part| part.strip_prefix("console/").or_else(|| part.strip_prefix("./")));
         for name in named.map(str::to_owned) {
@@ -33,21 +33,21 @@ fn a_browser_gets_the_console_and_its_files() {
                 continue;
             }
             let file = get(&format!("/console/{name}"), &[]).expect(200);
-            let tag = file.header("etag").expect("a tag").to_owned();
+            let tag = file.header("etag").expect("missing ETag").to_owned();
             assert_eq!(
                 (file.header("cache-control"), file.header("x-content-type-options"), file.header("referrer-policy")),
                 (Some("no-cache"), Some("nosniff"), Some("no-referrer"))
             );
             get(&format!("/console/{name}"), &[("if-none-match", &tag)]).expect(304);
             names.push(name);
-            found.push(String::from_utf8(file.body).expect("text"));
+            found.push(String::from_utf8(file.body).expect("expected UTF-8 text"));
         }
     }
     assert!(names.len() > 10, "{names:?}");
-    assert!(compressed < COMPRESSED_BYTES_MAX, "the console has {compressed} bytes when it is compressed");
+    assert!(compressed < COMPRESSED_BYTES_MAX, "the compressed console is {compressed} bytes");
     get("/console/nothing.js", &[]).expect_error(Code::NotFound);
 
-    // Other clients see what they always saw.
+    // Non-browser clients are unaffected.
     get("/", &[("accept", "*/*")]).expect_error(Code::MethodNotAllowed);
     replica
         .post("/", &serde_json::json!({"table": "schemas", "query": "SELECT name FROM tables", "args": []}))
@@ -55,7 +55,7 @@ fn a_browser_gets_the_console_and_its_files() {
 }
 
 #[test]
-fn a_browser_never_runs_what_users_have_stored() {
+fn user_content_is_sandboxed() {
     let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     replica.put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
@@ -77,13 +77,13 @@ fn a_browser_never_runs_what_users_have_stored() {
 }
 
 #[track_caller]
-fn check_inert(answer: &d3b_tests::TestResponse) {
-    assert_eq!(answer.header("content-security-policy"), Some("sandbox; default-src 'none'"));
-    assert_eq!(answer.header("x-content-type-options"), Some("nosniff"));
+fn check_inert(response: &d3b_tests::TestResponse) {
+    assert_eq!(response.header("content-security-policy"), Some("sandbox; default-src 'none'"));
+    assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
 }
 
 #[test]
-fn databases_and_the_log_have_pages() {
+fn paginates_databases_and_log() {
     let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     for name in ["a", "b", "c"] {

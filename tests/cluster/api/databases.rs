@@ -1,4 +1,4 @@
-//! Uploads and downloads of whole databases.
+//! Uploading and downloading whole databases.
 
 use d3b::Code;
 use d3b::api::{DatabaseChange, DatabaseInfo, Schema};
@@ -7,7 +7,7 @@ use d3b_tests::{Cluster, Http};
 use serde_json::json;
 
 #[test]
-fn a_database_uploaded_at_one_replica_is_usable_on_all() {
+fn uploaded_database_is_usable_on_all_replicas() {
     let cluster = Cluster::start();
     let file = database_bytes(SHOP);
     let change: DatabaseChange = cluster.replica(2).put("/v1/db/shop/file", &file).expect(201).json();
@@ -26,11 +26,11 @@ fn a_database_uploaded_at_one_replica_is_usable_on_all() {
     let downloads: Vec<Vec<u8>> =
         cluster.ids().iter().map(|id| cluster.replica(*id).get("/v1/db/shop/file").expect(200).body).collect();
     for file in &downloads {
-        assert_eq!(&file[18..20], [1, 1], "a download is in rollback mode");
-        assert!(!dump(file).contains("d3b_"), "a download has none of d3b's tables");
+        assert_eq!(&file[18..20], [1, 1], "downloads must use rollback journal mode");
+        assert!(!dump(file).contains("d3b_"), "downloads must not contain internal tables");
         assert_eq!(dump(file), dump(&downloads[0]));
     }
-    // A database can be replaced by its own download. After a deletion the name is free.
+    // A download can be uploaded as a replacement. Deleting a database frees its name.
     let again: DatabaseChange = cluster.replica(3).put("/v1/db/shop/file", &downloads[0]).expect(200).json();
     assert!(again.replaced && again.id != change.id);
     assert_eq!(dump(&cluster.replica(1).get("/v1/db/shop/file").expect(200).body), dump(&downloads[0]));
@@ -41,7 +41,7 @@ fn a_database_uploaded_at_one_replica_is_usable_on_all() {
 }
 
 #[test]
-fn the_catalogue_can_be_queried_but_not_written() {
+fn catalogue_is_read_only() {
     let cluster = Cluster::start();
     cluster.create("shop");
     for id in cluster.ids() {
@@ -53,13 +53,13 @@ fn the_catalogue_can_be_queried_but_not_written() {
             json!([{"name": "shop"}])
         );
     }
-    let refused = cluster.replica(1).try_sql("schemas", "DELETE FROM tables", json!([]));
-    assert!(matches!(refused.status, 400 | 403), "{} {}", refused.status, refused.text());
+    let rejected = cluster.replica(1).try_sql("schemas", "DELETE FROM tables", json!([]));
+    assert!(matches!(rejected.status, 400 | 403), "{} {}", rejected.status, rejected.text());
     assert_eq!(cluster.replica(2).value("schemas", "SELECT count(*) FROM tables"), 1);
 }
 
 #[test]
-fn of_concurrent_uploads_with_one_name_one_creates_the_database() {
+fn exactly_one_concurrent_upload_creates_database() {
     let cluster = Cluster::start();
     let versions: Vec<Vec<u8>> =
         (0..4).map(|n| database_bytes(&format!("CREATE TABLE t(n); INSERT INTO t VALUES({n})"))).collect();
@@ -69,29 +69,25 @@ fn of_concurrent_uploads_with_one_name_one_creates_the_database() {
                 .iter()
                 .enumerate()
                 .map(|(n, version)| {
-                    let id = u32::try_from(n).expect("few") % 3 + 1;
+                    let id = u32::try_from(n).expect("value out of range") % 3 + 1;
                     let url = cluster.replica(id).url(&format!("/v1/db/{name}/file"));
                     scope.spawn(move || Http::new().send("PUT", &url, headers, version.as_slice()).status)
                 })
                 .collect();
-            uploads.into_iter().map(|upload| upload.join().expect("an answer")).collect()
+            uploads.into_iter().map(|upload| upload.join().expect("request thread panicked")).collect()
         })
     };
     let content = |name: &str| -> i64 {
         let values: Vec<_> =
             cluster.ids().iter().map(|id| cluster.replica(*id).value(name, "SELECT n FROM t")).collect();
         assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
-        values[0].as_i64().expect("a number")
+        values[0].as_i64().expect("expected a number")
     };
 
     let statuses = upload_all("created", &[("if-none-match", "*")]);
     let winners: Vec<usize> = (0..4).filter(|n| statuses[*n] == 201).collect();
     assert_eq!((winners.len(), statuses.iter().filter(|status| **status == 409).count()), (1, 3), "{statuses:?}");
-    assert_eq!(
-        usize::try_from(content("created")),
-        Ok(winners[0]),
-        "the content is that of the client that created it"
-    );
+    assert_eq!(usize::try_from(content("created")), Ok(winners[0]), "the content must come from the winning upload");
 
     let statuses = upload_all("replaced", &[]);
     assert_eq!(statuses.iter().filter(|status| **status == 201).count(), 1, "{statuses:?}");

@@ -1,4 +1,4 @@
-//! Media files: every replica serves them, and deleted files disappear from every disk.
+//! Media files: every replica serves them, and deletion removes them from every disk.
 
 use d3b::api::{MediaInfo, MediaList};
 use d3b::{Code, Digest};
@@ -8,7 +8,7 @@ use serde_json::json;
 use ureq::SendBody;
 
 #[test]
-fn a_replica_without_the_bytes_still_serves_a_media_file() {
+fn serves_media_missing_from_local_disk() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let bytes = Noise::new(7, 3_000_000).bytes();
@@ -19,24 +19,24 @@ fn a_replica_without_the_bytes_still_serves_a_media_file() {
         let replica = cluster.replica(id);
         replica.wait_for_blob(&digest);
         let _ = replica.databases();
-        std::fs::remove_file(replica.blob(&digest)).expect("the blob's file");
-        let answer = replica.get("/v1/db/shop/media/film.mp4").expect(200);
-        assert_eq!(answer.header("etag"), Some(format!("\"sha256-{digest}\"").as_str()));
-        assert!(answer.body == bytes, "replica {id} serves other bytes");
+        std::fs::remove_file(replica.blob(&digest)).expect("failed to access blob file");
+        let response = replica.get("/v1/db/shop/media/film.mp4").expect(200);
+        assert_eq!(response.header("etag"), Some(format!("\"sha256-{digest}\"").as_str()));
+        assert!(response.body == bytes, "replica {id} served wrong content");
         let range = cluster.http.send(
             "GET",
             &replica.url("/v1/db/shop/media/film.mp4"),
             &[("range", "bytes=1000000-1999999")],
             SendBody::none(),
         );
-        assert!(range.expect(206).body == bytes[1_000_000..2_000_000], "replica {id} serves another range");
-        // In the next round this replica must have the file again.
-        std::fs::write(replica.blob(&digest), &bytes).expect("the blob's file can be put back");
+        assert!(range.expect(206).body == bytes[1_000_000..2_000_000], "replica {id} served wrong range content");
+        // Restore the file so that the next replica can fetch it.
+        std::fs::write(replica.blob(&digest), &bytes).expect("failed to restore blob file");
     }
 }
 
 #[test]
-fn a_start_gets_the_files_that_are_missing() {
+fn fetches_missing_files_on_startup() {
     let mut cluster = Cluster::start();
     cluster.create("shop");
     let digest = Digest::of(b"film");
@@ -44,9 +44,9 @@ fn a_start_gets_the_files_that_are_missing() {
     let id = cluster.follower();
     cluster.replica(id).wait_for_blob(&digest);
     cluster.replica_mut(id).kill();
-    std::fs::remove_file(cluster.replica(id).blob(&digest)).expect("the blob's file");
+    std::fs::remove_file(cluster.replica(id).blob(&digest)).expect("failed to access blob file");
     cluster.replica_mut(id).start();
-    // No client asks for it.
+    // The replica fetches the blob without any client requesting it.
     cluster.replica(id).wait_for_blob(&digest);
 }
 
@@ -64,13 +64,13 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
     assert_eq!((info.file_id.as_str(), info.r#type.as_str(), info.size), ("a/b c ä.txt", "text/plain", 5));
     for id in cluster.ids() {
         let replica = cluster.replica(id);
-        // After a linearizable read the replica knows the file, so that plain GETs find it.
+        // This linearizable read catches the replica up, so that plain GETs find the file.
         let list: MediaList = replica.get("/v1/db/shop/media").expect(200).json();
         assert_eq!(list.media.as_slice(), std::slice::from_ref(&info));
         let path = "/v1/db/shop/media/a%2Fb%20c%20%C3%A4.txt";
         let got = replica.get(path).expect(200);
         assert_eq!((got.body.as_slice(), got.header("content-type")), (&b"hello"[..], Some("text/plain")));
-        let etag = got.header("etag").expect("an ETag").to_owned();
+        let etag = got.header("etag").expect("expected an ETag").to_owned();
         let url = replica.url(path);
         cluster.http.send("GET", &url, &[("if-none-match", &etag)], SendBody::none()).expect(304);
         let head = cluster.http.send("HEAD", &url, &[], SendBody::none()).expect(200);
@@ -80,12 +80,12 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
         cluster.http.send("GET", &url, &[("if-match", &etag)], SendBody::none()).expect(200);
         let other = [("if-match", "\"other\"")];
         cluster.http.send("GET", &url, &other, SendBody::none()).expect_error(Code::Precondition);
-        // `curl -C 3` sends the rest of a file. It must not replace the whole.
+        // `curl -C 3` uploads only the tail of a file, which must not replace the whole file.
         let rest = [("content-range", "bytes 3-4/5")];
         cluster.http.send("PUT", &url, &rest, &b"lo"[..]).expect_error(Code::BadRequest);
         assert_eq!(replica.get(path).expect(200).body, b"hello");
     }
-    // Every replica sees that it is replaced, and then deleted.
+    // Every replica sees the replacement and then the deletion.
     cluster.http.send("PUT", &url, &[], &b"hello again"[..]);
     for id in cluster.ids() {
         let _ = cluster.replica(id).databases();
@@ -114,18 +114,23 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
     for (n, picture) in pictures.iter().enumerate() {
         cluster.replica(2).put(&format!("/v1/db/shop/media/{n}.jpg"), picture).expect(201);
     }
-    let shop = cluster.replica(1).databases().into_iter().find(|info| info.name == "shop").expect("it was uploaded");
+    let shop = cluster
+        .replica(1)
+        .databases()
+        .into_iter()
+        .find(|info| info.name == "shop")
+        .expect("uploaded database not found");
     let holds =
         |id: u32, text: &str| cluster.replica(id).files().iter().any(|path| path.to_string_lossy().contains(text));
     for id in cluster.ids() {
-        wait_until(&format!("replica {id} has everything"), || {
+        wait_until(&format!("replica {id} has all files"), || {
             holds(id, &shop.id) && pictures.iter().all(|picture| holds(id, &Digest::of(picture).to_string()))
         });
     }
 
     cluster.replica(3).delete("/v1/db/shop/media/0.jpg").expect(200);
     for id in cluster.ids() {
-        wait_until(&format!("replica {id} drops a deleted media file"), || {
+        wait_until(&format!("replica {id} removes the deleted media file"), || {
             !holds(id, &Digest::of(pictures[0]).to_string())
         });
     }
@@ -136,12 +141,12 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
         replica.try_sql("shop", "SELECT 1", json!([])).expect_error(Code::DatabaseNotFound);
         replica.get("/v1/db/shop/media/1.jpg").expect_error(Code::DatabaseNotFound);
         replica.get("/v1/db/shop/file").expect_error(Code::DatabaseNotFound);
-        wait_until(&format!("replica {id} drops the files"), || {
+        wait_until(&format!("replica {id} removes the files"), || {
             !holds(id, &shop.id)
                 && !holds(id, &Digest::of(pictures[1]).to_string())
                 && !holds(id, &Digest::of(&image).to_string())
         });
-        assert!(holds(id, &Digest::of(kept).to_string()), "replica {id} has deleted a file that is still used");
+        assert!(holds(id, &Digest::of(kept).to_string()), "replica {id} deleted a file that is still in use");
         assert_eq!(replica.get("/v1/db/other/media/kept.jpg").expect(200).body, kept);
     }
     cluster.replica(1).delete("/v1/db/shop").expect_error(Code::DatabaseNotFound);
@@ -149,7 +154,7 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
 }
 
 #[test]
-fn no_name_of_a_user_is_in_a_file_name() {
+fn file_names_contain_no_user_input() {
     let cluster = Cluster::start();
     cluster.replica(1).put("/v1/db/Secret-Shop.2/file", &database_bytes(SHOP)).expect(201);
     cluster.replica(2).put("/v1/db/Secret-Shop.2/media/secret-cat.jpg", b"meow").expect(201);
@@ -157,15 +162,15 @@ fn no_name_of_a_user_is_in_a_file_name() {
         let replica = cluster.replica(id);
         replica.wait_for_blob(&Digest::of(b"meow"));
         let databases = replica.databases();
-        let shop = databases.iter().find(|info| info.name == "Secret-Shop.2").expect("it was uploaded");
+        let shop = databases.iter().find(|info| info.name == "Secret-Shop.2").expect("uploaded database not found");
         assert!(shop.id.len() == 64 && shop.id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{}", shop.id);
         for path in replica.files() {
             let name = path
                 .strip_prefix(&replica.data_dir)
-                .expect("below the data directory")
+                .expect("path is under the data directory")
                 .to_string_lossy()
                 .to_lowercase();
-            assert!(!name.contains("secret"), "{name} contains a name");
+            assert!(!name.contains("secret"), "{name} contains a user-supplied name");
         }
         assert!(replica.database_file(&shop.id).exists());
     }

@@ -1,4 +1,4 @@
-//! Interactive transactions over HTTP, among other clients and while replicas are killed.
+//! Interactive transactions over HTTP, with concurrent clients and replica failures.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use d3b::Code;
 use d3b_tests::{Cluster, ClusterOptions, Http, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
 
-/// A transaction as its client sees it.
+/// Client handle for one transaction.
 struct TransactionClient<'c> {
     http: &'c Http,
     id: String,
@@ -16,8 +16,9 @@ struct TransactionClient<'c> {
 
 impl TransactionClient<'_> {
     fn begin<'c>(http: &'c Http, url: &str) -> Option<TransactionClient<'c>> {
-        let begun = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({})).ok()?;
-        let id = (begun.status == 201).then(|| begun.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
+        let response = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({})).ok()?;
+        let id =
+            (response.status == 201).then(|| response.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
         Some(TransactionClient { http, id })
     }
 
@@ -28,8 +29,8 @@ impl TransactionClient<'_> {
     }
 
     fn value(&self, url: &str, sql: &str, args: Value) -> Option<i64> {
-        let answer = self.run(url, sql, args)?;
-        (answer.status == 200).then(|| answer.rows()[0][0].as_i64().unwrap())
+        let response = self.run(url, sql, args)?;
+        (response.status == 200).then(|| response.rows()[0][0].as_i64().unwrap())
     }
 
     fn commit(&self, url: &str) -> Option<TestResponse> {
@@ -38,7 +39,7 @@ impl TransactionClient<'_> {
 }
 
 #[test]
-fn a_transaction_works_through_every_replica() {
+fn transaction_works_through_any_replica() {
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     let urls: Vec<String> = cluster.ids().iter().map(|id| cluster.replica(*id).url("")).collect();
@@ -49,7 +50,7 @@ fn a_transaction_works_through_every_replica() {
         }
         let before = cluster.replica(1).value("shop", "SELECT count(*) FROM t").as_i64().unwrap();
         assert_eq!(client.value(&urls[0], "SELECT count(*) FROM t", json!([])), Some(before + 3));
-        // A client that asks again gets the same answer.
+        // Retrying the commit returns the same result.
         let slots: Vec<Value> = urls.iter().map(|url| client.commit(url).unwrap().expect(200).json()).collect();
         assert!(slots.iter().all(|slot| *slot == slots[0]), "{slots:?}");
         client.run(&urls[0], "SELECT 1", json!([])).unwrap().expect_error(Code::TransactionNotFound);
@@ -59,29 +60,29 @@ fn a_transaction_works_through_every_replica() {
 }
 
 #[test]
-fn a_transaction_outlives_the_leader_but_not_its_replica() {
+fn transaction_survives_leader_failure_but_not_its_replica() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     let leader = cluster.leader();
     let others = cluster.ids_except(leader);
     let [holder, last] = [0, 1].map(|at| cluster.replica(others[at]).url(""));
-    let [kept, lost] =
+    let [surviving, lost] =
         [&holder, &cluster.replica(leader).url("")].map(|url| TransactionClient::begin(&cluster.http, url).unwrap().id);
     let http = Http::new();
-    let [kept, lost] = [kept, lost].map(|id| TransactionClient { http: &http, id });
-    for client in [&kept, &lost] {
+    let [surviving, lost] = [surviving, lost].map(|id| TransactionClient { http: &http, id });
+    for client in [&surviving, &lost] {
         client.run(&holder, "INSERT INTO t VALUES(1)", json!([])).unwrap().expect(200);
     }
     cluster.replica_mut(leader).kill();
-    wait_until("another replica leads", || cluster.replica(others[0]).is_ready());
-    kept.commit(&last).unwrap().expect(200);
+    wait_until("a new leader is elected", || cluster.replica(others[0]).is_ready());
+    surviving.commit(&last).unwrap().expect(200);
     lost.commit(&last).unwrap().expect_error(Code::TransactionNotFound);
     assert_eq!(cluster.replica(others[1]).value("shop", "SELECT count(*) FROM t"), 1);
 }
 
-/// Clients move money between accounts in transactions, others read the total, and the leader is killed.
+/// Clients transfer money between accounts and check the total while leaders are killed.
 #[test]
-fn money_is_neither_lost_nor_made_while_leaders_die() {
+fn bank_total_is_preserved_across_leader_failures() {
     const ACCOUNTS: u64 = 4;
     const TOTAL: i64 = 400;
     let mut cluster = Cluster::start();
@@ -109,7 +110,7 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
         }
         for _ in 0..3 {
             let before = committed.load(Ordering::Relaxed);
-            wait_until("transactions go on", || committed.load(Ordering::Relaxed) >= before + 20);
+            wait_until("more transactions commit", || committed.load(Ordering::Relaxed) >= before + 20);
             let leader = cluster.leader();
             cluster.replica_mut(leader).kill();
             cluster.replica_mut(leader).start_ready();
@@ -123,22 +124,24 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
     }
     cluster.assert_same_everywhere();
 
-    /// Moves money in one transaction. Returns `None` if that certainly has not happened.
+    /// Transfers money in one transaction. Returns `None` if it definitely did not commit.
     fn transfer(http: &Http, urls: &[String], url: &str, round: u64) -> Option<()> {
         let from = round % ACCOUNTS;
         let to = (round / ACCOUNTS + 1 + round) % ACCOUNTS;
         let client = TransactionClient::begin(http, url)?;
         let total = client.value(url, "SELECT sum(money) FROM accounts", json!([]))?;
-        assert_eq!(total, TOTAL, "a transaction sees a state that never was");
+        assert_eq!(total, TOTAL, "a transaction observed an inconsistent state");
         let money = client.value(url, "SELECT money FROM accounts WHERE id = ?", json!([from]))?;
         let change = "UPDATE accounts SET money = money + ? WHERE id = ?";
         for (amount, account) in [(-money / 2, from), (money / 2, to)] {
-            client.run(url, change, json!([amount, account])).filter(|answer| answer.status == 200)?;
+            client.run(url, change, json!([amount, account])).filter(|response| response.status == 200)?;
         }
-        client.run(url, "INSERT INTO ledger VALUES(?)", json!([client.id])).filter(|answer| answer.status == 200)?;
-        // A commit without an answer is asked for again, at another replica too.
+        client
+            .run(url, "INSERT INTO ledger VALUES(?)", json!([client.id]))
+            .filter(|response| response.status == 200)?;
+        // Retry the commit, on other replicas too, until its outcome is known.
         let mut next = std::iter::once(url).chain(urls.iter().map(String::as_str).cycle());
-        let outcome = wait_for("a commit has an outcome", || {
+        let outcome = wait_for("the commit outcome is known", || {
             let status = client.commit(next.next()?)?.status;
             [200, 404, 409].contains(&status).then_some(status)
         });
@@ -146,10 +149,10 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
     }
 }
 
-/// Each of them sees the next rowid, and the rows of the others come between its statements. Others write without a
-/// transaction.
+/// Every transaction observes the next rowid while other transactions and non-transactional writes insert rows between
+/// its statements.
 #[test]
-fn inserts_of_many_clients_all_commit() {
+fn concurrent_inserts_all_commit() {
     const CLIENTS: usize = 32;
     const ROUNDS: usize = 3;
     let cluster = Cluster::start();
@@ -191,22 +194,24 @@ fn inserts_of_many_clients_all_commit() {
     cluster.assert_same_everywhere();
 }
 
-/// A client that always has a transaction open would keep the log from starting over.
+/// An always-open transaction would prevent the WAL from being reset.
 #[test]
-fn transactions_end_when_the_write_ahead_log_has_grown_too_long() {
-    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(("D3B_TEST_LOG_MAX", "1000000")));
+fn aborts_transactions_when_wal_grows_too_large() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment("D3B_TEST_LOG_MAX", "1000000"));
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("");
     let [reader, writer] = [(); 2].map(|()| TransactionClient::begin(&cluster.http, &url).unwrap());
     reader.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     writer.value(&url, "INSERT INTO t VALUES(1) RETURNING x", json!([])).unwrap();
-    let problem = wait_for("the transaction ends", || {
+    let error = wait_for("the transaction is aborted", || {
         cluster.replica(1).run("shop", "INSERT INTO t VALUES(randomblob(100000))");
-        let answer = reader.run(&url, "SELECT 1", json!([])).unwrap();
-        (answer.status != 200).then(|| answer.expect_error(Code::Conflict))
+        let response = reader.run(&url, "SELECT 1", json!([])).unwrap();
+        (response.status != 200).then(|| response.expect_error(Code::Conflict))
     });
-    assert!(problem.detail.contains("write-ahead log") && problem.hint.is_some(), "{problem:?}");
-    wait_until("the other one ends, too", || writer.run(&url, "SELECT 1", json!([])).unwrap().status == 409);
+    assert!(error.detail.contains("write-ahead log") && error.hint.is_some(), "{error:?}");
+    wait_until("the other transaction is aborted too", || {
+        writer.run(&url, "SELECT 1", json!([])).unwrap().status == 409
+    });
     reader.commit(&url).unwrap().expect_error(Code::Conflict);
     let next = TransactionClient::begin(&cluster.http, &url).unwrap();
     next.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
@@ -214,11 +219,11 @@ fn transactions_end_when_the_write_ahead_log_has_grown_too_long() {
 }
 
 #[test]
-fn one_client_gets_half_of_the_places_for_transactions() {
+fn one_client_gets_half_of_transaction_permits() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("/v1/db/shop/transactions?timeout=1ms");
-    let answers = std::iter::repeat_with(|| cluster.http.post(&url, &json!({})));
-    let refused = answers.take(200).find(|answer| answer.status != 201).unwrap().expect_error(Code::Overloaded);
-    assert!(refused.detail.contains("holds 128 of 256"), "{refused:?}");
+    let responses = std::iter::repeat_with(|| cluster.http.post(&url, &json!({})));
+    let rejected = responses.take(200).find(|response| response.status != 201).unwrap().expect_error(Code::Overloaded);
+    assert!(rejected.detail.contains("holds 128 of 256"), "{rejected:?}");
 }

@@ -1,4 +1,5 @@
-//! Hrana over a WebSocket: who is let in, what is bounded, and how it ends. `tests/compat/clients/js/protocols.mjs` tries all its requests.
+//! Hrana over WebSocket: access control, limits and shutdown. `tests/compat/clients/js/protocols.mjs` covers all
+//! request types.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -9,14 +10,14 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::tungstenite::{self, Error, HandshakeError, Message, WebSocket};
 
-use crate::security::access::Guarded;
+use crate::security::access::AuthCluster;
 
 const ENDLESS: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
 
 pub(crate) struct TestSocket(WebSocket<TcpStream>);
 
 impl TestSocket {
-    /// The error is the status of a refusal.
+    /// Returns the HTTP status as the error if the handshake is rejected.
     fn open(replica: &TestReplica, path: &str, headers: &[(&'static str, &str)]) -> Result<TestSocket, u16> {
         let mut request = format!("ws://{}{path}", replica.address()).into_client_request().unwrap();
         for (name, value) in headers {
@@ -26,16 +27,16 @@ impl TestSocket {
         stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
         match tungstenite::client(request, stream) {
             Ok((socket, _)) => Ok(TestSocket(socket)),
-            Err(HandshakeError::Failure(Error::Http(refusal))) => Err(refusal.status().as_u16()),
+            Err(HandshakeError::Failure(Error::Http(response))) => Err(response.status().as_u16()),
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Has the stream 0 of the database `shop` open.
+    /// Connects to the `shop` database, sends `hello` and opens stream 0.
     pub(crate) fn greeted(replica: &TestReplica, token: &str) -> TestSocket {
         let mut socket = TestSocket::open(replica, "/v1/db/shop", &[("sec-websocket-protocol", "hrana3")]).unwrap();
         assert_eq!(socket.hello(token), "hello_ok");
-        assert_eq!(code(&socket.ask(json!({"type": "open_stream", "stream_id": 0}))), "response_ok");
+        assert_eq!(code(&socket.call(json!({"type": "open_stream", "stream_id": 0}))), "response_ok");
         socket
     }
 
@@ -48,9 +49,9 @@ impl TestSocket {
         self.0.send(json!({"type": "request", "request_id": 1, "request": request}).to_string().into()).unwrap();
     }
 
-    /// The next answer, or the code with which the server closes.
+    /// Returns the next response, or the close code as the error.
     fn next(&mut self) -> Result<Value, u16> {
-        // The server pings while it has nothing to say.
+        // Skip the pings that the server sends while idle.
         for _ in 0..5 {
             match self.0.read().unwrap() {
                 Message::Text(text) => return Ok(serde_json::from_str(&text).unwrap()),
@@ -58,20 +59,20 @@ impl TestSocket {
                 _ => {}
             }
         }
-        panic!("no answer");
+        panic!("no response");
     }
 
-    fn ask(&mut self, request: Value) -> Value {
+    fn call(&mut self, request: Value) -> Value {
         self.send(request);
         self.next().unwrap()
     }
 
-    /// Runs a statement that must succeed, and returns its first value.
+    /// Runs a statement that must succeed and returns its first value.
     #[track_caller]
     pub(crate) fn value(&mut self, sql: &str) -> Value {
-        let answer = self.ask(execute(0, sql));
-        assert_eq!(answer["type"], "response_ok", "{answer}");
-        answer["response"]["result"]["rows"][0][0]["value"].clone()
+        let response = self.call(execute(0, sql));
+        assert_eq!(response["type"], "response_ok", "{response}");
+        response["response"]["result"]["rows"][0][0]["value"].clone()
     }
 }
 
@@ -79,9 +80,9 @@ fn execute(stream: u32, sql: &str) -> Value {
     json!({"type": "execute", "stream_id": stream, "stmt": {"sql": sql}})
 }
 
-/// The code of an error, or else the type of the answer.
-fn code(answer: &Value) -> String {
-    answer["error"]["code"].as_str().or(answer["type"].as_str()).unwrap().to_owned()
+/// The error code of a response, or its type if it is not an error.
+fn code(response: &Value) -> String {
+    response["error"]["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
 }
 
 fn with_shop() -> Cluster {
@@ -91,22 +92,22 @@ fn with_shop() -> Cluster {
 }
 
 #[test]
-fn pages_hosts_and_rights_are_checked() {
+fn checks_origin_host_and_permissions() {
     let options = ClusterOptions::replicas(1).flag("--origins", "https://app.example").flag("--domain", "db.example");
-    let guarded = Guarded::with(options);
-    let replica = guarded.cluster.replica(1);
-    let reader = guarded.account("reader", "reader", &["shop"]);
+    let auth = AuthCluster::with(options);
+    let replica = auth.cluster.replica(1);
+    let reader = auth.account("reader", "reader", &["shop"]);
     let bearer = format!("Bearer {reader}");
     let cookie = format!("d3b_session={reader}");
-    let page = ("origin", "https://app.example");
+    let origin = ("origin", "https://app.example");
     for (path, headers, token, expected) in [
         ("/v1/db/shop", &[][..], "", Ok("UNAUTHORIZED")),
         ("/v1/db/shop", &[], "wrong", Ok("UNAUTHORIZED")),
         ("/v1/db/other/", &[], &reader, Ok("FORBIDDEN")),
         ("/", &[("host", "other.db.example")], &reader, Ok("FORBIDDEN")),
-        ("/", &[("host", "shop.db.example"), page], &reader, Ok("hello_ok")),
+        ("/", &[("host", "shop.db.example"), origin], &reader, Ok("hello_ok")),
         ("/v1/db/shop", &[("authorization", &bearer)], "", Ok("hello_ok")),
-        ("/v1/db/shop", &[page, ("authorization", &bearer), ("cookie", &cookie)], "", Ok("UNAUTHORIZED")),
+        ("/v1/db/shop", &[origin, ("authorization", &bearer), ("cookie", &cookie)], "", Ok("UNAUTHORIZED")),
         ("/v1/db/shop", &[("origin", "https://evil.example")], "", Err(403)),
         ("/v1/db/shop", &[("host", "evil.example")], "", Err(421)),
         ("/v1/db/shop", &[("sec-websocket-protocol", "chat")], "", Err(400)),
@@ -117,21 +118,21 @@ fn pages_hosts_and_rights_are_checked() {
     }
     let mut socket = TestSocket::greeted(replica, &reader);
     assert_eq!(socket.value("SELECT 1"), "1");
-    assert_eq!(code(&socket.ask(execute(0, "CREATE TABLE new(n)"))), "FORBIDDEN");
-    guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/reader", &Value::Null).expect(200);
-    assert_eq!(code(&socket.ask(execute(0, "SELECT 1"))), "UNAUTHORIZED");
-    assert_eq!((socket.hello(&guarded.root).as_str(), socket.next()), ("FORBIDDEN", Err(1008)));
+    assert_eq!(code(&socket.call(execute(0, "CREATE TABLE new(n)"))), "FORBIDDEN");
+    auth.send(1, &auth.root, "DELETE", "/v1/accounts/reader", &Value::Null).expect(200);
+    assert_eq!(code(&socket.call(execute(0, "SELECT 1"))), "UNAUTHORIZED");
+    assert_eq!((socket.hello(&auth.root).as_str(), socket.next()), ("FORBIDDEN", Err(1008)));
 }
 
 #[test]
-fn bad_messages_are_refused_and_everything_is_bounded() {
+fn rejects_bad_messages_and_enforces_limits() {
     let cluster = with_shop();
     let replica = cluster.replica(1);
-    let stranger = || TestSocket::open(replica, "/v1/db/shop", &[]).unwrap();
-    let mut silent = stranger();
+    let unauthenticated = || TestSocket::open(replica, "/v1/db/shop", &[]).unwrap();
+    let mut silent = unauthenticated();
     let request = json!({"type": "request", "request_id": 1, "request": execute(0, "SELECT 1")}).to_string();
     for (message, expected) in [("{".to_owned(), 1002), (request, 1002), (" ".repeat(100_000), 1009)] {
-        let mut socket = stranger();
+        let mut socket = unauthenticated();
         socket.0.send(message.into()).unwrap();
         assert_eq!(socket.next(), Err(expected));
     }
@@ -144,35 +145,35 @@ fn bad_messages_are_refused_and_everything_is_bounded() {
         json!({"type": "fetch_cursor", "cursor_id": 7, "max_count": 1}),
         execute(7, "SELECT 1"),
     ] {
-        assert_eq!(code(&socket.ask(request.clone())), "BAD_REQUEST", "{request}");
+        assert_eq!(code(&socket.call(request.clone())), "BAD_REQUEST", "{request}");
     }
-    let mut first_refused =
-        |request: fn(u32) -> Value| (1..2_000).find(|id| code(&socket.ask(request(*id))) != "response_ok");
-    assert_eq!(first_refused(|id| json!({"type": "open_stream", "stream_id": id})), Some(1_024));
-    assert_eq!(first_refused(|id| json!({"type": "store_sql", "sql_id": id, "sql": " ".repeat(1_000_000)})), Some(5));
+    let mut first_rejected =
+        |request: fn(u32) -> Value| (1..2_000).find(|id| code(&socket.call(request(*id))) != "response_ok");
+    assert_eq!(first_rejected(|id| json!({"type": "open_stream", "stream_id": id})), Some(1_024));
+    assert_eq!(first_rejected(|id| json!({"type": "store_sql", "sql_id": id, "sql": " ".repeat(1_000_000)})), Some(5));
     assert_eq!(socket.value("SELECT 1"), "1");
-    // The server may close before it has read everything.
+    // The server may close the connection before reading the whole message.
     let _ = socket.0.send(" ".repeat(9 << 20).into());
     assert_eq!(socket.next(), Err(1009));
     assert_eq!(silent.next(), Err(1008));
 }
 
 #[test]
-fn a_slow_stream_holds_up_no_other_and_ends_with_its_client() {
+fn slow_stream_blocks_no_others_and_stops_on_disconnect() {
     let cluster = with_shop();
     let replica = cluster.replica(1);
     let running = || replica.get("/v1/requests").json::<RequestList>().requests;
     let mut socket = TestSocket::greeted(replica, "");
-    socket.ask(json!({"type": "open_stream", "stream_id": 1}));
+    socket.call(json!({"type": "open_stream", "stream_id": 1}));
     socket.send(execute(1, &format!("{ENDLESS} WHERE i < 0")));
     let slow = wait_for("the read runs", || running().pop());
     assert_eq!(socket.value("SELECT 7"), "7");
     replica.delete(&format!("/v1/requests/{}", slow.id)).expect(200);
     assert_eq!(code(&socket.next().unwrap()), "SQLITE_INTERRUPT");
 
-    // A cursor makes its rows when they are fetched.
-    socket.ask(json!({"type": "open_cursor", "stream_id": 1, "cursor_id": 5, "batch": {"steps": [{"stmt": {"sql": ENDLESS}}]}}));
-    let fetched = socket.ask(json!({"type": "fetch_cursor", "cursor_id": 5, "max_count": 3}))["response"].take();
+    // A cursor produces rows lazily.
+    socket.call(json!({"type": "open_cursor", "stream_id": 1, "cursor_id": 5, "batch": {"steps": [{"stmt": {"sql": ENDLESS}}]}}));
+    let fetched = socket.call(json!({"type": "fetch_cursor", "cursor_id": 5, "max_count": 3}))["response"].take();
     assert_eq!(
         (&fetched["entries"][2]["row"][0]["value"], &fetched["entries"][3], &fetched["done"]),
         (&json!("2"), &Value::Null, &json!(false))
@@ -180,23 +181,23 @@ fn a_slow_stream_holds_up_no_other_and_ends_with_its_client() {
     socket.value("BEGIN");
     socket.value("INSERT INTO t VALUES(1)");
     drop(socket);
-    wait_until("nothing runs", || running().is_empty());
+    wait_until("no request is running", || running().is_empty());
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 0);
 }
 
 #[test]
-fn a_replica_that_stops_answers_what_has_arrived() {
+fn shutdown_completes_received_requests() {
     let mut cluster = with_shop();
     let mut socket = TestSocket::greeted(cluster.replica(1), "");
     (0..50).for_each(|_| socket.send(execute(0, "INSERT INTO t VALUES(1)")));
     socket.send(json!({"type": "open_stream", "stream_id": 1}));
     for _ in 0..51 {
-        let answer = socket.next().unwrap();
-        assert_eq!(code(&answer), "response_ok");
-        if answer["response"]["type"] == "open_stream" {
-            cluster.replica(1).ask_to_stop();
+        let response = socket.next().unwrap();
+        assert_eq!(code(&response), "response_ok");
+        if response["response"]["type"] == "open_stream" {
+            cluster.replica(1).request_stop();
         }
     }
     assert_eq!(socket.next(), Err(1001));
-    assert!(cluster.replica_mut(1).wait_for_end().success());
+    assert!(cluster.replica_mut(1).wait_for_exit().success());
 }

@@ -1,4 +1,4 @@
-//! Runs the examples of `d3bctl --help`, of d3bctl(1) and of the pages in `docs/`, each in a shell.
+//! Runs the examples from `d3bctl --help`, d3bctl(1) and `docs/` in a shell.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,8 +8,8 @@ use d3b_tests::cluster::without_settings;
 use d3b_tests::sample::make_database;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 
-/// What the examples need. `sqlite3` and `jq` need not be installed; `timeout` ends commands that follow something, and no
-/// terminal answers questions.
+/// Shell setup for the examples. It stubs `sqlite3` and `jq` if they are missing, stops streaming commands with
+/// `timeout`, and passes `--yes` because there is no terminal.
 const PRELUDE: &str = r#"
 set -eu -o pipefail
 command -v sqlite3 >/dev/null || sqlite3() { cat >/dev/null; }
@@ -23,7 +23,8 @@ d3bctl() {
 name="O'Hara"
 "#;
 
-/// Examples that cannot run here: they name machines or ids that do not exist, or take long. Other tests run these commands.
+/// Examples that cannot run here because they are slow or refer to nonexistent hosts or IDs. Other tests cover these
+/// commands.
 const SKIPPED: &[&str] = &[
     "log void",
     "requests cancel",
@@ -43,19 +44,19 @@ const SKIPPED: &[&str] = &[
 
 struct ExampleShell {
     cluster: Cluster,
-    /// Stands for the bucket of the examples.
+    /// Replaces the S3 bucket used in the examples.
     store: tempfile::TempDir,
 }
 
 impl ExampleShell {
     fn new() -> ExampleShell {
-        let store = tempfile::tempdir().expect("a directory");
+        let store = tempfile::tempdir().expect("directory I/O failed");
         let key = store.path().join("backup.key");
-        std::fs::write(&key, "7".repeat(64)).expect("a file");
+        std::fs::write(&key, "7".repeat(64)).expect("file I/O failed");
         let options = ClusterOptions::replicas(3).flag("--backup-url", &format!("file://{}", store.path().display()));
         let cluster = Cluster::with(options.flag("--backup-key-file", &key.display().to_string()));
         let has_backup = || cluster.replica(1).cluster_info().backup.is_some_and(|backup| backup.slot.is_some());
-        wait_until("there is a backup", has_backup);
+        wait_until("a backup exists", has_backup);
         let directory = cluster.directory();
         make_database(
             &directory.join("shop.sqlite3"),
@@ -64,21 +65,21 @@ impl ExampleShell {
         let music = "CREATE TABLE tracks(id INTEGER PRIMARY KEY, name); CREATE TABLE genres(id INTEGER PRIMARY KEY, name); \
             CREATE TABLE albums(id INTEGER PRIMARY KEY, cover); INSERT INTO albums(id) VALUES(7)";
         make_database(&directory.join("music.sqlite3"), music);
-        let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("a file");
-        std::fs::create_dir(directory.join("migrations")).expect("a directory");
+        let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("file I/O failed");
+        std::fs::create_dir(directory.join("migrations")).expect("directory I/O failed");
         write("migrations/0001_orders.sql", "CREATE TABLE orders(id); CREATE TABLE customers(id);");
         write("changes.sql", "INSERT INTO users(name) VALUES('Ada');\n");
         write("order.sql", "INSERT INTO users(name) VALUES('Di')");
         write("ratings.csv", "track,stars\n1,5\n");
         write("cat.jpg", "a cat");
         write("cover.jpg", "a cover");
-        // The example of `context save` names a certificate.
+        // The `context save` example refers to a certificate.
         write("ca.crt", "");
         write("backup.key", &"7".repeat(64));
         ExampleShell { cluster, store }
     }
 
-    /// Runs a script, which may ask for a password.
+    /// Runs a script, with the password available on stdin.
     fn run(&self, script: &str) {
         let directory: &Path = self.cluster.directory();
         let url = format!("file://{}", self.store.path().display());
@@ -88,9 +89,9 @@ impl ExampleShell {
         command.env("D3B_ENDPOINTS", self.cluster.endpoints().join(","));
         command.env("D3B_ACCOUNT", "ann").env("D3B_PASSWORD", "correct horse");
         let input = directory.join("input");
-        std::fs::write(&input, "correct horse\n").expect("a file");
-        command.stdin(std::fs::File::open(input).expect("it was written"));
-        let output = command.output().expect("bash can be run");
+        std::fs::write(&input, "correct horse\n").expect("file I/O failed");
+        command.stdin(std::fs::File::open(input).expect("failed to open file"));
+        let output = command.output().expect("failed to run bash");
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{script}\n{}\n{errors}", output.status);
     }
@@ -101,7 +102,7 @@ fn is_skipped(example: &str) -> bool {
 }
 
 #[test]
-fn the_examples_of_every_command_work() {
+fn help_examples_work() {
     let shell = ExampleShell::new();
     for (_, examples) in d3bctl::cli::examples::EXAMPLES {
         for example in examples.iter().filter(|example| !is_skipped(example) && !example.contains("context")) {
@@ -111,22 +112,25 @@ fn the_examples_of_every_command_work() {
     }
 }
 
-/// The blocks of code in the section EXAMPLES of a manual page.
+/// Extracts the code blocks from a man page's EXAMPLES section.
 fn blocks(page: &str) -> Vec<String> {
-    let section =
-        page.split(".SH EXAMPLES\n").nth(1).and_then(|rest| rest.split("\n.SH ").next()).expect("it has examples");
+    let section = page
+        .split(".SH EXAMPLES\n")
+        .nth(1)
+        .and_then(|rest| rest.split("\n.SH ").next())
+        .expect("missing EXAMPLES section");
     let blocks = section.split(".nf\n").skip(1).filter_map(|rest| rest.split(".fi\n").next());
     blocks.map(|block| block.replace("\\(aq", "'").replace("\\-", "-").replace("\\e", "\\")).collect()
 }
 
 #[test]
-fn the_examples_of_the_manual_work() {
+fn man_page_examples_work() {
     let shell = ExampleShell::new();
     shell.run("d3bctl create bank; d3bctl query bank 'CREATE TABLE a(id, n)'; d3bctl query bank 'INSERT INTO a VALUES(1,1),(2,1)'");
     let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../man/d3bctl.1")).expect("the page exists");
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../man/d3bctl.1")).expect("failed to read page");
     for block in blocks(&page).into_iter().filter(|block| !is_skipped(block)) {
-        // The endpoints are those of this cluster, and the log is shorter than in the page.
+        // Adapt the examples to this cluster's endpoints and its shorter log.
         let lines = block.lines().filter(|line| !line.starts_with("export D3B_ENDPOINTS="));
         let block = lines.collect::<Vec<_>>().join("\n").replace("-e http://A:8055,http://B:8055 ", "");
         let block =
@@ -139,16 +143,16 @@ fn the_examples_of_the_manual_work() {
     }
 }
 
-/// The blocks that the pages in `docs/` mark as `sh`.
+/// Runs the `sh` code blocks in `docs/`.
 #[test]
-fn the_examples_of_the_book_work() {
+fn docs_examples_work() {
     let shell = ExampleShell::new();
     shell.run("d3bctl upload shop shop.sqlite3");
     for page in
         ["getting-started/quickstart", "reference/consistency", "guides/migrations", "operations/backup-and-restore"]
     {
         let path = format!("{}/../docs/{page}.md", env!("CARGO_MANIFEST_DIR"));
-        let text = std::fs::read_to_string(path).expect("the page exists");
+        let text = std::fs::read_to_string(path).expect("failed to read page");
         let blocks: Vec<&str> = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
         assert!(!blocks.is_empty(), "{page} has no examples");
         blocks.into_iter().for_each(|block| shell.run(block));

@@ -1,4 +1,4 @@
-//! Wall clocks that jump, also back, and are wrong by hours.
+//! Wall clocks that are hours off and jump in both directions.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,7 @@ use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
 const HOUR_MS: i64 = 3_600_000;
-/// Log time may be ten seconds ahead of the clocks of a majority. The rest is for a busy machine.
+/// Log time may be up to ten seconds ahead of a majority's clocks. The remainder is slack for a busy machine.
 const AHEAD_MS_MAX: u128 = 60_000;
 
 fn start() -> (Cluster, Vec<Faults>) {
@@ -27,8 +27,8 @@ fn log_times(cluster: &Cluster, id: u32) -> Vec<String> {
     loop {
         let page: serde_json::Value =
             cluster.replica(id).get(&format!("/v1/log?from={from}&limit=1000")).expect(200).json();
-        let entries = page["entries"].as_array().expect("a list");
-        // The time of a no-op does not matter.
+        let entries = page["entries"].as_array().expect("expected a list");
+        // No-op timestamps are irrelevant.
         let sql = entries.iter().filter(|entry| entry["kind"] != "noop");
         times.extend(sql.filter_map(|entry| Some(entry["time"].as_str()?.to_owned())));
         match entries.last().and_then(|last| last["slot"].as_u64()) {
@@ -39,7 +39,7 @@ fn log_times(cluster: &Cluster, id: u32) -> Vec<String> {
 }
 
 #[test]
-fn clocks_that_jump_by_hours_keep_histories_linearizable() {
+fn clock_jumps_preserve_linearizability() {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
@@ -54,31 +54,31 @@ fn clocks_that_jump_by_hours_keep_histories_linearizable() {
             }
         });
         let times = log_times(&cluster, 1);
-        assert!(times.len() > 100, "{} entries have a time", times.len());
-        assert!(times.is_sorted(), "log time goes back");
+        assert!(times.len() > 100, "only {} entries have a timestamp", times.len());
+        assert!(times.is_sorted(), "log time went backwards");
     });
 }
 
-/// Stores the time that it sees, in milliseconds since 1970.
+/// Stores and returns the statement's current time, in milliseconds since the Unix epoch.
 const INSERT: &str = "INSERT INTO times(at) VALUES(round(1000 * unixepoch('subsec'))) RETURNING at";
 
-/// The time that a statement sees.
+/// The current time as seen by a statement.
 fn log_time(cluster: &Cluster, id: u32) -> u64 {
-    cluster.replica(id).run("clock", INSERT)[0][0].as_u64().expect("a time")
+    cluster.replica(id).run("clock", INSERT)[0][0].as_u64().expect("expected a time")
 }
 
-/// The time that a transaction sees and stores.
+/// The current time as seen by an interactive transaction.
 fn log_time_in_transaction(cluster: &Cluster, id: u32) -> u64 {
     let replica = cluster.replica(id);
-    let begun: serde_json::Value = replica.post("/v1/db/clock/transactions", &json!({})).expect(201).json();
-    let id = begun["transaction"].as_str().expect("an id");
-    let answer = replica.post(&format!("/v1/db/clock/query?transaction={id}"), &json!({"sql": INSERT})).expect(200);
+    let started: serde_json::Value = replica.post("/v1/db/clock/transactions", &json!({})).expect(201).json();
+    let id = started["transaction"].as_str().expect("expected an ID");
+    let response = replica.post(&format!("/v1/db/clock/query?transaction={id}"), &json!({"sql": INSERT})).expect(200);
     replica.post(&format!("/v1/db/clock/transactions/{id}/commit"), &json!({})).expect(200);
-    answer.rows()[0][0].as_u64().expect("a time")
+    response.rows()[0][0].as_u64().expect("expected a time")
 }
 
 #[test]
-fn log_time_does_not_follow_one_wrong_clock() {
+fn log_time_ignores_one_wrong_clock() {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
@@ -93,9 +93,15 @@ fn log_time_does_not_follow_one_wrong_clock() {
         let times = cluster.ids().into_iter().flat_map(|id| [log_time, log_time_in_transaction].map(|seen| (seen, id)));
         for (seen, id) in times {
             let time = seen(&cluster, id);
-            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_millis();
-            assert!(time >= last, "log time goes back from {last} to {time}");
-            assert!(u128::from(time) <= now + AHEAD_MS_MAX, "log time is ahead: {time}, and it is {now}");
+            let now = SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .expect("clock is before the Unix epoch")
+                .as_millis();
+            assert!(time >= last, "log time went backwards from {last} to {time}");
+            assert!(
+                u128::from(time) <= now + AHEAD_MS_MAX,
+                "log time {time} is too far ahead of wall-clock time {now}"
+            );
             last = time;
         }
     }

@@ -1,9 +1,8 @@
-//! Clusters of real processes with faults: of networks, disks, power, memory, processes and clocks.
+//! Fault injection tests on real clusters: network, disk, power, memory, process and clock faults.
 //!
-//! In most tests the clients of `d3b_tests::recorder` work meanwhile, and their history must be linearizable. The tests
-//! print the seed that chose the faults. `D3B_FAULTS_SEED` sets the seed, and `D3B_FAULTS_MINUTES` repeats each test
-//! for some minutes with fresh seeds. If the machine lacks something for a test, a line on stderr begins with `skipped:
-//! `.
+//! Most tests run the `d3b_tests::recorder` clients and check that their history is linearizable. Each test prints its
+//! seed. `D3B_FAULTS_SEED` sets the seed, and `D3B_FAULTS_MINUTES` repeats each test with new seeds. A test whose
+//! prerequisites are missing prints a `skipped:` line to stderr.
 
 mod clock;
 mod disk;

@@ -1,4 +1,4 @@
-//! A replica that runs out of memory.
+//! Out-of-memory conditions.
 
 use std::process::ExitStatus;
 
@@ -7,41 +7,41 @@ use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::{Cluster, wait_until};
 use serde_json::{Value, json};
 
-/// A read for which SQLite needs much memory.
+/// A read that needs a lot of memory inside SQLite.
 fn hungry_statement() -> Value {
     json!({ "sql": "SELECT length(hex(randomblob(20000000)))" })
 }
 
-/// A read that needs much memory before it reaches SQLite.
+/// A read that needs a lot of memory before it reaches SQLite.
 fn hungry_request() -> Value {
     json!({ "sql": "SELECT length(?)", "args": ["x".repeat(8_000_000)] })
 }
 
 #[test]
-fn a_replica_out_of_memory_keeps_histories_linearizable() {
+fn out_of_memory_preserves_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
-            for leads in [true, false, true] {
+            for is_leader in [true, false, true] {
                 recorder.wait_for_more(50);
-                let victim = if leads { cluster.leader() } else { cluster.follower() };
+                let victim = if is_leader { cluster.leader() } else { cluster.follower() };
                 let more = *random.pick(&[0, 100_000, 1_000_000, 8_000_000]);
-                println!("replica {victim} may take {more} more bytes (it leads: {leads})");
-                let said_before = cluster.replica(victim).said().len();
+                println!("limiting replica {victim} to {more} more bytes (leader: {is_leader})");
+                let output_before = cluster.replica(victim).output().len();
                 cluster.replica(victim).process().limit_memory(more);
-                // It answers with an error, or ends.
-                wait_until("it reaches its limit", || refuses(cluster, victim, &hungry_statement()));
+                // The replica either returns an error or exits.
+                wait_until("the replica hits its memory limit", || fails(cluster, victim, &hungry_statement()));
                 recorder.wait_for_more(100);
                 if random.percent(50) {
-                    // Both outcomes are fine.
-                    println!("a long request is refused: {}", refuses(cluster, victim, &hungry_request()));
+                    // Either outcome is acceptable.
+                    println!("large request failed: {}", fails(cluster, victim, &hungry_request()));
                     recorder.wait_for_more(100);
                 }
-                if let Some(status) = cluster.replica_mut(victim).has_ended() {
-                    let said = cluster.replica(victim).said().split_off(said_before);
-                    println!("it has ended: {status}");
-                    assert!(says_why(status, &said), "{status}: {said}");
+                if let Some(status) = cluster.replica_mut(victim).exit_status() {
+                    let printed = cluster.replica(victim).output().split_off(output_before);
+                    println!("replica exited: {status}");
+                    assert!(logged_reason(status, &printed), "{status}: {printed}");
                 }
-                // A new process without the limit works.
+                // The replica recovers after a restart without the limit.
                 cluster.replica_mut(victim).kill();
                 cluster.replica_mut(victim).start_ready();
             }
@@ -49,19 +49,19 @@ fn a_replica_out_of_memory_keeps_histories_linearizable() {
     });
 }
 
-/// Whether a replica does not serve a request.
-fn refuses(cluster: &Cluster, id: u32, request: &Value) -> bool {
+/// Whether the request fails with a server or connection error.
+fn fails(cluster: &Cluster, id: u32, request: &Value) -> bool {
     let url = cluster.replica(id).url("/v1/db/record-0/query?level=stale");
-    let answer = cluster.http.try_post(&url, None, request);
-    answer.map_or(true, |answer| answer.status >= 500)
+    let response = cluster.http.try_post(&url, None, request);
+    response.map_or(true, |response| response.status >= 500)
 }
 
-/// Whether the end of a process is explained. If SQLite or the system has no memory, the replica stops with an error.
-/// If Rust has none, the process aborts with a line that says so.
-fn says_why(status: ExitStatus, said: &str) -> bool {
+/// Whether the process logged why it exited. An allocation failure in SQLite or the OS stops the replica with an error;
+/// one in Rust aborts the process with a message.
+fn logged_reason(status: ExitStatus, printed: &str) -> bool {
     match status.code() {
-        Some(code) => code != 0 && said.contains("ERROR") && said.contains("error: "),
+        Some(code) => code != 0 && printed.contains("ERROR") && printed.contains("error: "),
         // The second message comes from a thread that is starting (Rust 1.95).
-        None => said.contains("memory allocation of") || said.contains("failed to allocate an alternative stack"),
+        None => printed.contains("memory allocation of") || printed.contains("failed to allocate an alternative stack"),
     }
 }

@@ -1,4 +1,4 @@
-//! Random faults of all kinds, several at a time.
+//! Random, overlapping faults of all kinds.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
 use d3b_tests::{Cluster, ClusterOptions};
 
-/// How many faults happen in one run.
+/// Number of faults per run.
 const FAULTS: u64 = 12;
-/// How long a fault lasts if the cluster has no quorum meanwhile.
+/// How long to wait after a fault if the cluster has no quorum.
 const FAULT_MAX: Duration = Duration::from_secs(1);
 
-/// Replicas with all controls for faults.
+/// A cluster with every kind of fault injection enabled.
 struct FaultyCluster {
     cluster: Cluster,
     network: VirtualNetwork,
@@ -32,13 +32,13 @@ impl FaultyCluster {
         FaultyCluster { cluster, network, faults, paused: Vec::new() }
     }
 
-    /// Begins a random fault of a random replica.
-    fn break_something(&mut self, random: &mut Random) {
+    /// Injects a random fault into a random replica.
+    fn inject_fault(&mut self, random: &mut Random) {
         let victim = *random.pick(&self.cluster.ids());
         let other = *random.pick(&self.cluster.ids_except(victim));
         let faults = &self.faults[victim as usize - 1];
         let path = *random.pick(&["/log.sqlite3", "/databases/", "/blobs/"]);
-        let skip = u32::try_from(random.below(10)).expect("a small number");
+        let skip = u32::try_from(random.below(10)).expect("value fits in usize");
         match random.below(10) {
             0 => {
                 println!("kill {victim}");
@@ -93,7 +93,7 @@ impl FaultyCluster {
         }
     }
 
-    /// Ends all faults, and waits until every replica is ready.
+    /// Clears all faults and waits until every replica is ready.
     fn repair(&mut self) {
         println!("repair");
         self.network.heal();
@@ -103,7 +103,7 @@ impl FaultyCluster {
         }
         for id in self.cluster.ids() {
             if self.cluster.replica(id).is_running() {
-                let _ = self.cluster.replica_mut(id).has_ended();
+                let _ = self.cluster.replica_mut(id).exit_status();
             }
             if !self.cluster.replica(id).is_running() {
                 self.cluster.replica_mut(id).start();
@@ -114,7 +114,7 @@ impl FaultyCluster {
 }
 
 #[test]
-fn a_mixture_of_faults_keeps_histories_linearizable() {
+fn mixed_faults_preserve_linearizability() {
     if !are_met(&[needs::NETWORK, needs::PRELOAD]) {
         return;
     }
@@ -122,7 +122,7 @@ fn a_mixture_of_faults_keeps_histories_linearizable() {
         let mut world = FaultyCluster::new(random);
         let recorder = HistoryRecorder::start(&world.cluster, random, Keys::Undated);
         for _ in 0..FAULTS {
-            world.break_something(random);
+            world.inject_fault(random);
             recorder.wait_for_more_if_possible(20, FAULT_MAX);
             if random.percent(30) {
                 world.repair();

@@ -1,4 +1,4 @@
-//! Links between replicas that are bad, or cut in one or both directions.
+//! Lossy links and symmetric and asymmetric network partitions.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use d3b_tests::rng::Random;
 use d3b_tests::wait::wait_until_within;
 use d3b_tests::{Cluster, ClusterOptions};
 
-/// Three replicas, each on a host of its own.
+/// Starts three replicas, each on its own virtual host.
 fn start(random: &mut Random) -> (Cluster, VirtualNetwork) {
     let network = VirtualNetwork::new(3, random.word());
     (Cluster::with(ClusterOptions::default().on(network.replicas())), network)
 }
 
-/// Runs a test with such a cluster while clients work, and verifies what they were told.
-fn at_work(test: impl Fn(&mut Random, &Cluster, &VirtualNetwork, &HistoryRecorder)) {
+/// Runs a test under client load and verifies the recorded history.
+fn under_load(test: impl Fn(&mut Random, &Cluster, &VirtualNetwork, &HistoryRecorder)) {
     if !are_met(&[needs::NETWORK]) {
         return;
     }
@@ -30,17 +30,17 @@ fn at_work(test: impl Fn(&mut Random, &Cluster, &VirtualNetwork, &HistoryRecorde
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_nothing_and_the_others_go_on() {
-    at_work(|_, cluster, network, recorder| {
+fn isolated_leader_stops_serving_and_majority_continues() {
+    under_load(|_, cluster, network, recorder| {
         for _ in 0..3 {
             recorder.wait_for_more(50);
-            let alone = cluster.leader();
-            let others = cluster.others(alone);
-            others.iter().for_each(|id| network.cut(alone, *id));
+            let isolated = cluster.leader();
+            let others = cluster.others(isolated);
+            others.iter().for_each(|id| network.cut(isolated, *id));
             cluster.leader_among(&others);
             recorder.wait_for_more(100);
-            // The clients still reach it, but it must not answer them.
-            cluster.replica(alone).wait_no_quorum();
+            // Clients can still reach the old leader, but it must reject their requests.
+            cluster.replica(isolated).wait_no_quorum();
             network.heal();
             cluster.leader();
         }
@@ -48,8 +48,8 @@ fn a_leader_that_is_cut_off_answers_nothing_and_the_others_go_on() {
 }
 
 #[test]
-fn links_that_are_cut_one_way_do_not_stop_a_connected_majority() {
-    at_work(|random, cluster, network, recorder| {
+fn asymmetric_partitions_do_not_stop_connected_majority() {
+    under_load(|random, cluster, network, recorder| {
         for round in 0..6 {
             recorder.wait_for_more(50);
             let leader = cluster.leader();
@@ -61,14 +61,14 @@ fn links_that_are_cut_one_way_do_not_stop_a_connected_majority() {
                 1 => others.iter().for_each(|id| network.set(*id, leader, CUT)),
                 2 => network.set(leader, *random.pick(&others), CUT),
                 3 => network.set(*random.pick(&others), leader, CUT),
-                // Each replica reaches only the next one, in a ring.
+                // Break every link in one direction, leaving a one-way ring.
                 4 => [(leader, one), (one, two), (two, leader)]
                     .iter()
                     .for_each(|(from, to)| network.set(*from, *to, CUT)),
                 _ => network.cut(leader, one),
             }
             if round != 4 {
-                // Two replicas still reach each other, so there must be progress.
+                // Two replicas can still reach each other, so the cluster must make progress.
                 recorder.wait_for_more(100);
             }
             network.heal();
@@ -78,8 +78,8 @@ fn links_that_are_cut_one_way_do_not_stop_a_connected_majority() {
 }
 
 #[test]
-fn lost_late_and_duplicate_packets_keep_histories_linearizable() {
-    at_work(|random, cluster, network, recorder| {
+fn lossy_network_preserves_linearizability() {
+    under_load(|random, cluster, network, recorder| {
         for _ in 0..3 {
             let bad = LinkQuality {
                 cut: false,
@@ -101,30 +101,30 @@ fn lost_late_and_duplicate_packets_keep_histories_linearizable() {
     });
 }
 
-/// TCP doubles the time between its retries. So after a cut a connection could stay silent for as long as the cut has
-/// lasted.
+/// TCP backs off exponentially, so after a partition heals, an old connection could stay silent for as long as the
+/// partition lasted.
 #[test]
-fn connections_over_a_cut_link_are_closed_and_opened_again() {
-    /// Much longer than it takes, and shorter than the timeouts of the kernel.
-    const GIVEN_UP: Duration = Duration::from_secs(15);
+fn reconnects_after_partition() {
+    /// Much longer than expected, but shorter than the kernel's TCP timeouts.
+    const TIMEOUT: Duration = Duration::from_secs(15);
     if !are_met(&[needs::NETWORK]) {
         return;
     }
     with_seeds(|random| {
         let (cluster, network) = start(random);
-        for leads in [true, false, true] {
-            let alone = if leads { cluster.leader() } else { cluster.follower() };
-            let others = cluster.others(alone);
-            others.iter().for_each(|id| network.cut(alone, *id));
-            wait_until_within(GIVEN_UP, "the replica has closed its connections over the cut", || {
-                others.iter().all(|id| !cluster.replica(alone).speaks_to(cluster.replica(*id)))
+        for is_leader in [true, false, true] {
+            let isolated = if is_leader { cluster.leader() } else { cluster.follower() };
+            let others = cluster.others(isolated);
+            others.iter().for_each(|id| network.cut(isolated, *id));
+            wait_until_within(TIMEOUT, "the isolated replica closes its peer connections", || {
+                others.iter().all(|id| !cluster.replica(isolated).is_connected_to(cluster.replica(*id)))
             });
             let leader = cluster.leader_among(&others);
-            wait_until_within(GIVEN_UP, "the leader has closed its connection over the cut", || {
-                !cluster.replica(leader).speaks_to(cluster.replica(alone))
+            wait_until_within(TIMEOUT, "the leader closes its connection to the isolated replica", || {
+                !cluster.replica(leader).is_connected_to(cluster.replica(isolated))
             });
             network.heal();
-            wait_until_within(GIVEN_UP, "the replica takes part again", || cluster.replica(alone).is_ready());
+            wait_until_within(TIMEOUT, "the replica rejoins", || cluster.replica(isolated).is_ready());
         }
     });
 }

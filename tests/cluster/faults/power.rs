@@ -1,6 +1,6 @@
-//! Power cuts, which lose everything that was not synced.
+//! Power failures, which lose all unsynced data.
 
-use d3b_tests::faults::mounts::{LoopDisk, own_mounts};
+use d3b_tests::faults::mounts::{LoopDisk, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
@@ -8,7 +8,7 @@ use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::wait::wait_for;
 use d3b_tests::{Cluster, ClusterOptions};
 
-/// Three replicas with a disk each. They are not started yet.
+/// Sets up three replicas, each with its own disk, without starting them.
 fn prepare() -> (Cluster, Vec<LoopDisk>) {
     let cluster = Cluster::prepare(ClusterOptions::default());
     let disks = cluster.ids().into_iter().map(|id| {
@@ -19,10 +19,10 @@ fn prepare() -> (Cluster, Vec<LoopDisk>) {
     (cluster, disks)
 }
 
-/// Cuts the power of some replicas, and restores it.
+/// Cuts and restores the power of the given replicas.
 fn cut(cluster: &mut Cluster, disks: &[LoopDisk], ids: &[u32]) {
-    println!("the power of replicas {ids:?} is cut");
-    // The processes must stop before the power does: without its journal, a file system may report success for a sync.
+    println!("cutting power of replicas {ids:?}");
+    // Pause the processes first: a file system that has lost its journal may report success for a sync.
     ids.iter().for_each(|id| cluster.replica(*id).pause());
     ids.iter().for_each(|id| disks[*id as usize - 1].cut_power());
     ids.iter().for_each(|id| cluster.replica_mut(*id).kill());
@@ -30,11 +30,11 @@ fn cut(cluster: &mut Cluster, disks: &[LoopDisk], ids: &[u32]) {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_was_acknowledged() {
+fn power_failure_loses_no_acknowledged_writes() {
     if !are_met(&[needs::LOOP]) {
         return;
     }
-    own_mounts();
+    unshare_mounts();
     with_seeds(|random| {
         let (mut cluster, disks) = prepare();
         cluster.start_all();
@@ -54,14 +54,13 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     });
 }
 
-/// Shows that the test above can fail: if syncs only pretend to succeed, the replicas or the checks must notice the
-/// loss.
+/// Proves that the previous test can fail: if syncs are no-ops, the replicas or the checker must detect the loss.
 #[test]
-fn a_power_cut_after_false_syncs_is_noticed() {
+fn power_failure_after_ineffective_syncs_is_detected() {
     if !are_met(&[needs::LOOP, needs::PRELOAD]) {
         return;
     }
-    own_mounts();
+    unshare_mounts();
     with_seeds(|random| {
         let (mut cluster, disks) = prepare();
         let faults = Faults::of_all(&mut cluster);
@@ -76,21 +75,21 @@ fn a_power_cut_after_false_syncs_is_noticed() {
         let all = cluster.ids();
         cut(&mut cluster, &disks, &all);
         all.iter().for_each(|id| cluster.replica_mut(*id).start());
-        let refused = wait_for("each replica is ready or refuses", || {
+        let exited = wait_for("every replica is ready or has exited", || {
             let states = all.iter().map(|id| {
                 let replica = cluster.replica_mut(*id);
-                let running = replica.is_running() && replica.has_ended().is_none();
+                let running = replica.is_running() && replica.exit_status().is_none();
                 if running { replica.leader().map(|_| false) } else { Some(true) }
             });
             let states: Option<Vec<bool>> = states.collect();
-            states.map(|refused| refused.contains(&true))
+            states.map(|exited| exited.contains(&true))
         });
-        if refused {
-            println!("the replicas have noticed");
+        if exited {
+            println!("the replicas detected the loss");
         } else {
             cluster.wait_ready();
-            let violation = history.violation(&cluster).expect_err("acknowledged writes are lost");
-            println!("the checks have noticed: {violation}");
+            let violation = history.violation(&cluster).expect_err("acknowledged writes should have been lost");
+            println!("the checker detected the loss: {violation}");
         }
         drop(disks);
     });

@@ -1,8 +1,8 @@
-//! Replicas that are killed and paused.
+//! Killed and paused replicas.
 
 use d3b::Code;
 use d3b_tests::faults::with_seeds;
-use d3b_tests::process::{forget_peak, peak_memory};
+use d3b_tests::process::{peak_memory, reset_peak_memory};
 use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
 use d3b_tests::sample::Noise;
@@ -10,7 +10,7 @@ use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::json;
 
 #[test]
-fn concurrent_histories_without_any_fault_are_linearizable() {
+fn fault_free_history_is_linearizable() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |_, _, recorder| {
             recorder.wait_for_more(1_000)
@@ -19,7 +19,7 @@ fn concurrent_histories_without_any_fault_are_linearizable() {
 }
 
 #[test]
-fn kills_of_any_replica_keep_histories_linearizable() {
+fn kills_preserve_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
             for _ in 0..4 {
@@ -28,7 +28,7 @@ fn kills_of_any_replica_keep_histories_linearizable() {
                 println!("kill {victim}");
                 cluster.replica_mut(victim).kill();
                 if random.percent(40) {
-                    // Without a second replica there is no quorum.
+                    // Killing a second replica loses the quorum.
                     let second = *random.pick(&cluster.live());
                     println!("kill {second}");
                     cluster.replica_mut(second).kill();
@@ -43,28 +43,28 @@ fn kills_of_any_replica_keep_histories_linearizable() {
     });
 }
 
-/// A leader that sleeps through an election still has requests to answer. It must not answer them from its old state.
+/// A leader that is paused through an election still has pending requests, which it must not serve from stale state.
 #[test]
-fn pauses_longer_than_an_election_keep_histories_linearizable() {
+fn long_pauses_preserve_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
             for _ in 0..4 {
                 recorder.wait_for_more(60);
                 let paused = cluster.leader();
-                println!("pause the leader, {paused}");
+                println!("pause leader {paused}");
                 cluster.replica(paused).pause();
                 let others = cluster.others(paused);
                 let next = cluster.leader_among(&others);
                 recorder.wait_for_more(60);
                 if random.percent(50) {
-                    // When the old leader wakes, the others are paused.
+                    // Resume the old leader while the others are paused.
                     println!("pause {others:?}, resume {paused}");
                     others.iter().for_each(|id| cluster.replica(*id).pause());
                     cluster.replica(paused).resume();
                     cluster.replica(paused).wait_no_quorum();
                     others.iter().for_each(|id| cluster.replica(*id).resume());
                 } else {
-                    println!("resume {paused} while {next} leads");
+                    println!("resume {paused} while {next} is the leader");
                     cluster.replica(paused).resume();
                 }
             }
@@ -73,7 +73,7 @@ fn pauses_longer_than_an_election_keep_histories_linearizable() {
 }
 
 #[test]
-fn a_file_survives_when_its_first_replica_dies_after_the_answer() {
+fn file_survives_death_of_receiving_replica() {
     with_seeds(|random: &mut Random| {
         let mut cluster = Cluster::start();
         cluster.create("shop");
@@ -82,14 +82,17 @@ fn a_file_survives_when_its_first_replica_dies_after_the_answer() {
             let noise = Noise::new(random.word(), 2_000_000);
             let path = format!("/v1/db/shop/media/film-{round}.mp4");
             cluster.replica(origin).put(&path, &noise.clone().bytes()).expect(201);
-            println!("kill {origin}, which took the file");
+            println!("kill {origin}, which received the upload");
             cluster.replica_mut(origin).kill();
             for id in cluster.live() {
                 let replica = cluster.replica(id);
-                wait_until(&format!("replica {id} goes on"), || {
+                wait_until(&format!("replica {id} serves the file"), || {
                     replica.get(&format!("{path}?level=linearizable&timeout=2s")).status == 200
                 });
-                assert!(replica.get(&path).expect(200).body == noise.clone().bytes(), "replica {id} gives other bytes");
+                assert!(
+                    replica.get(&path).expect(200).body == noise.clone().bytes(),
+                    "replica {id} served wrong content"
+                );
                 replica.wait_for_blob(&noise.clone().digest());
             }
             cluster.replica_mut(origin).start_ready();
@@ -99,10 +102,10 @@ fn a_file_survives_when_its_first_replica_dies_after_the_answer() {
 }
 
 #[test]
-fn a_paused_or_dead_peer_does_not_fill_the_memory_of_the_leader() {
+fn unresponsive_peer_does_not_exhaust_leader_memory() {
     const WRITE: usize = 1_000_000;
     const WRITES: u64 = 100;
-    /// The limits of queued and in-flight bytes for a peer and some more, but less than all writes.
+    /// The per-peer limits on queued and in-flight bytes plus some slack, but less than the total written.
     const GROWTH_MAX: u64 = 190 << 20;
     let mut cluster = Cluster::start();
     cluster.create("shop");
@@ -110,7 +113,7 @@ fn a_paused_or_dead_peer_does_not_fill_the_memory_of_the_leader() {
     cluster.replica(leader).run("shop", "CREATE TABLE t(id INTEGER PRIMARY KEY, filling TEXT)");
     cluster.replica(leader).run("shop", "INSERT INTO t VALUES(1, '')");
     let write = |cluster: &Cluster| {
-        // Always the same row, so that only the log grows.
+        // Update a single row, so that only the log grows.
         let body = json!({"sql": "UPDATE t SET filling = ?", "args": ["x".repeat(WRITE)]}).to_string();
         let url = cluster.replica(leader).url("/v1/db/shop/query?timeout=30s");
         std::thread::scope(|scope| {
@@ -123,15 +126,15 @@ fn a_paused_or_dead_peer_does_not_fill_the_memory_of_the_leader() {
             }
         });
     };
-    // The first writes fill the leader's cache of the log.
+    // The first round fills the leader's log cache.
     write(&cluster);
     let pid = cluster.replica(leader).pid();
-    forget_peak(pid);
+    reset_peak_memory(pid);
     let before = peak_memory(pid);
     let check = |what: &str| {
         let growth = peak_memory(pid).saturating_sub(before);
-        println!("{what}: {} MiB more than {} MiB", growth >> 20, before >> 20);
-        assert!(growth < GROWTH_MAX, "{what}: the leader uses {} MiB more", growth >> 20);
+        println!("{what}: grew by {} MiB from {} MiB", growth >> 20, before >> 20);
+        assert!(growth < GROWTH_MAX, "{what}: leader memory grew by {} MiB", growth >> 20);
     };
     let follower = cluster.follower();
     cluster.replica(follower).pause();
@@ -146,10 +149,10 @@ fn a_paused_or_dead_peer_does_not_fill_the_memory_of_the_leader() {
     check("the peer is back");
 }
 
-/// Two replicas lose their disks. They are a majority, but must not form a new cluster without the data of the third
-/// one, in whatever order they start.
+/// Two replicas lose their disks. Although they are a majority, they must not bootstrap a new cluster without the third
+/// one's data, regardless of start order.
 #[test]
-fn a_majority_with_fresh_disks_does_not_form_a_new_cluster() {
+fn wiped_majority_does_not_form_new_cluster() {
     for survivor_first in [true, false] {
         let mut cluster = Cluster::start();
         cluster.create_with("shop", "t(n)");
@@ -158,9 +161,9 @@ fn a_majority_with_fresh_disks_does_not_form_a_new_cluster() {
             cluster.replica(id).value("shop", "SELECT n FROM t");
         }
         cluster.kill_all();
-        [2, 3]
-            .iter()
-            .for_each(|id| std::fs::remove_dir_all(&cluster.replica(*id).data_dir).expect("the data directory"));
+        [2, 3].iter().for_each(|id| {
+            std::fs::remove_dir_all(&cluster.replica(*id).data_dir).expect("failed to delete data directory")
+        });
         let order = if survivor_first { [1, 2, 3] } else { [2, 3, 1] };
         order.into_iter().for_each(|id| cluster.replica_mut(id).start());
         for id in [2, 3] {
@@ -175,9 +178,9 @@ fn a_majority_with_fresh_disks_does_not_form_a_new_cluster() {
     }
 }
 
-/// Replica 3 starts with the data directory of another cluster, as after a mix-up of disks.
+/// Replica 3 starts with another cluster's data directory, as if disks had been swapped.
 #[test]
-fn a_replica_with_the_data_of_another_cluster_takes_no_part_and_keeps_it() {
+fn replica_with_foreign_data_stays_out_and_keeps_it() {
     let mut one = Cluster::start();
     let mut other = Cluster::start();
     for (cluster, n) in [(&one, 1), (&other, 2)] {
@@ -185,27 +188,27 @@ fn a_replica_with_the_data_of_another_cluster_takes_no_part_and_keeps_it() {
         cluster.replica(1).sql("shop", "INSERT INTO t VALUES(?)", json!([n]));
         cluster.ids().into_iter().for_each(|id| assert_eq!(cluster.replica(id).value("shop", "SELECT n FROM t"), n));
     }
-    // The two replicas 3 exchange their data directories.
+    // Swap the data directories of both clusters' replica 3.
     one.replica_mut(3).kill();
     other.kill_all();
     let mine = one.replica(3).data_dir.clone();
     let foreign = other.replica(3).data_dir.clone();
     let aside = mine.with_extension("aside");
     let exchange = || {
-        std::fs::rename(&mine, &aside).expect("a directory of this test");
-        std::fs::rename(&foreign, &mine).expect("a directory of this test");
-        std::fs::rename(&aside, &foreign).expect("a directory of this test");
+        std::fs::rename(&mine, &aside).expect("failed to rename directory");
+        std::fs::rename(&foreign, &mine).expect("failed to rename directory");
+        std::fs::rename(&aside, &foreign).expect("failed to rename directory");
     };
     exchange();
     one.replica_mut(3).start();
     one.replica(3).wait_no_quorum();
-    // The other two replicas go on. The replica with foreign data does not vote for them.
+    // The other two replicas continue, and the replica with foreign data does not count toward their quorum.
     one.replica(1).run("shop", "INSERT INTO t VALUES(10)");
     one.replica_mut(2).kill();
     one.replica(1).wait_no_quorum();
     one.replica(3).wait_no_quorum();
     let stale = one.replica(3).post("/v1/db/shop/query?level=stale", &json!({"sql": "SELECT n FROM t"}));
-    assert_eq!(stale.expect(200).rows(), json!([[2]]), "it still has the data of its own cluster");
+    assert_eq!(stale.expect(200).rows(), json!([[2]]), "the foreign data must be untouched");
     one.replica_mut(3).kill();
     exchange();
     one.start_all();

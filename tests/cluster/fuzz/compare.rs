@@ -1,5 +1,5 @@
-//! The differential client. It is the only writer of its database, so plain SQLite predicts every outcome, the tables, the
-//! change feed and the shapes.
+//! The differential fuzzing client. It is the only writer of its database, so plain SQLite can predict every result,
+//! the tables, the change feed and the shapes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,34 +15,34 @@ use crate::oracle::{Oracle, Outcome};
 use crate::workload::{Request, TABLES, Workload};
 use crate::{FuzzFindings, TIMEOUT};
 
-/// How many requests each database gets.
+/// Number of requests per database.
 const REQUESTS: u64 = 400;
 
 /// A database is dropped early after this many consecutive `disk-full` rejections.
 const DISK_FULL_MAX: u32 = 10;
 
-/// The timeout of one attempt, as the replica gets it.
+/// The per-attempt timeout sent to the replica.
 const ATTEMPT: Duration = Duration::from_secs(20);
 
-/// Why a database gets no further requests.
+/// Why testing of a database stopped early.
 enum End {
-    /// d3b is wrong.
+    /// d3b behaved incorrectly.
     Failure(String),
-    /// Nothing is wrong, but the oracle cannot follow any more.
+    /// No bug was found, but the oracle can no longer track the state.
     Abandoned(&'static str),
 }
 
 /// A client's copy of a shape.
 struct ShapeCopy {
     table: &'static str,
-    /// The shape has the rows with `v` below this.
+    /// The shape contains the rows whose `v` is below this value.
     below: u64,
     /// The `offset` and `handle` parameters.
     position: String,
     rows: BTreeMap<String, Value>,
 }
 
-/// The tables as the change feed reports them.
+/// The tables as reconstructed from the change feed.
 struct FeedCopy {
     next: u64,
     rows: BTreeMap<&'static str, Vec<Value>>,
@@ -56,7 +56,7 @@ struct Episode<'a> {
     http: Http,
     random: Random,
     oracle: Oracle,
-    /// How many idempotency keys were used.
+    /// Number of idempotency keys used so far.
     keys: u64,
     /// Consecutive `disk-full` rejections.
     disk_full: u32,
@@ -71,12 +71,12 @@ pub fn run(seed: u64, endpoints: &[String], findings: &FuzzFindings) {
     let mut episode = Episode { name, endpoints, findings, http, random, oracle: Oracle::new(), keys: 0, disk_full: 0 };
     let ended = match episode.play(workload) {
         Err(End::Abandoned(cause)) => Ok(cause),
-        Err(End::Failure(problem)) => Err(problem),
+        Err(End::Failure(error)) => Err(error),
         Ok(()) => Ok("completed"),
     };
     match ended.and_then(|cause| episode.drop_database().map(|()| cause)) {
         Ok(cause) => findings.count(&format!("databases: {cause}")),
-        Err(problem) => findings.fail(format!("{problem}\nreproduce with --seed {seed} --clients 1")),
+        Err(error) => findings.fail(format!("{error}\nreproduce with --seed {seed} --clients 1")),
     }
 }
 
@@ -158,7 +158,7 @@ impl Episode<'_> {
         }
     }
 
-    /// Repeats a request until it has a definite response.
+    /// Retries a request until it gets a definite response.
     fn send(
         &self,
         replica: usize,
@@ -167,7 +167,7 @@ impl Episode<'_> {
         key: Option<&str>,
         body: &str,
     ) -> Result<TestResponse, End> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut is_retry = false;
         let is_read = key.is_none() && !path.ends_with("/commit");
         loop {
@@ -180,9 +180,11 @@ impl Episode<'_> {
                 }
                 Some(response) if !is_transient(&response) => return Ok(response),
                 _ if self.findings.has_failed() => return Err(End::Abandoned("interrupted")),
-                // A database that has filled the disk waits for free space, which only dropping it makes.
-                _ if self.findings.was_disk_full_since(began) => return Err(End::Abandoned("dropped on a full disk")),
-                _ if began.elapsed() > TIMEOUT => {
+                // A database that has filled the disk waits for free space, which only dropping it can release.
+                _ if self.findings.was_disk_full_since(started) => {
+                    return Err(End::Abandoned("dropped on a full disk"));
+                }
+                _ if started.elapsed() > TIMEOUT => {
                     return Err(End::Failure(format!("{method} {path} has failed for {TIMEOUT:?}: {cause}")));
                 }
                 _ => self.findings.count(&format!("retries: {cause}")),
@@ -231,7 +233,7 @@ impl Episode<'_> {
                 self.oracle.batch(statements, *deferred_foreign_keys)
             }
             Request::Script(script) => self.oracle.script(script),
-            Request::Transaction { .. } => unreachable!("it was compared above"),
+            Request::Transaction { .. } => unreachable!("transactions are handled above"),
         };
         self.check_outcome(kind, &response, &expected)
     }
@@ -245,7 +247,7 @@ impl Episode<'_> {
         is_full
     }
 
-    /// Compares the error code, or the rows of as many statements as `expected` has.
+    /// Compares the error code, or the rows of each statement in `expected`.
     fn check_outcome(&self, kind: &str, response: &TestResponse, expected: &Outcome) -> Result<bool, End> {
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let (is_same, label) = match expected {
@@ -270,9 +272,10 @@ impl Episode<'_> {
     fn transaction(&mut self, statements: &[String], foreign_keys: bool) -> Result<bool, End> {
         let replica = self.replica();
         let body = json!({ "foreign_keys": foreign_keys }).to_string();
-        let begun = self.send(replica, "POST", "/transactions", None, &body)?;
-        let id = begun.json::<Value>()["transaction"].as_str().map(str::to_owned).ok_or_else(|| unexpected(&begun))?;
-        self.oracle.run("BEGIN").expect("no transaction is open");
+        let opened = self.send(replica, "POST", "/transactions", None, &body)?;
+        let id =
+            opened.json::<Value>()["transaction"].as_str().map(str::to_owned).ok_or_else(|| unexpected(&opened))?;
+        self.oracle.run("BEGIN").expect("failed to begin transaction");
         let committed = self.run_and_commit(replica, &id, statements);
         if !matches!(committed, Ok(true)) {
             self.attempt(replica, "DELETE", &format!("/transactions/{id}"), None, "");
@@ -312,7 +315,7 @@ impl Episode<'_> {
     }
 
     fn expected_rows(&self, query: &str) -> Vec<Value> {
-        let Ok(Value::Array(rows)) = self.oracle.run(query) else { panic!("the oracle cannot run {query}") };
+        let Ok(Value::Array(rows)) = self.oracle.run(query) else { panic!("the oracle failed to run {query}") };
         sorted(rows)
     }
 
@@ -333,7 +336,7 @@ impl Episode<'_> {
             let Value::Array(rows) = body(&response)?["rows"].take() else { return Err(unexpected(&response)) };
             check_rows(&format!("replica {}", replica + 1), rows, &expected)?;
             let mut info = body(&self.send(replica, "GET", "?level=linearizable", None, "")?)?;
-            let slot = info["slot"].as_u64().expect("a slot");
+            let slot = info["slot"].as_u64().expect("expected a slot");
             let fingerprint = info["fingerprint"].take();
             if *fingerprints.entry(slot).or_insert_with(|| fingerprint.clone()) != fingerprint {
                 return Err(End::Failure(format!("the replicas have different fingerprints at slot {slot}")));
@@ -343,7 +346,7 @@ impl Episode<'_> {
         if !self.expected_rows("PRAGMA foreign_key_check").is_empty() {
             self.findings.count("checks: tables with orphans");
         }
-        Ok(*fingerprints.keys().next_back().expect("there are replicas"))
+        Ok(*fingerprints.keys().next_back().expect("expected at least one replica"))
     }
 
     fn check_feed(&mut self, feed: &mut FeedCopy, slot: u64) -> Result<(), End> {
@@ -394,7 +397,7 @@ impl Episode<'_> {
                 let Some(key) = message["key"].as_str() else { continue };
                 let operation = &message["headers"]["operation"];
                 if shape.rows.contains_key(key) == (operation == "insert") {
-                    return Err(End::Failure(format!("a shape message does not fit the copy: {message}")));
+                    return Err(End::Failure(format!("shape message is inconsistent with the local copy: {message}")));
                 }
                 let row = shape.rows.entry(key.to_owned()).or_default();
                 message["value"].as_object().into_iter().flatten().for_each(|(name, value)| row[name] = value.clone());
@@ -415,18 +418,18 @@ impl Episode<'_> {
             self.findings.count("checks: shape and subset");
             return Ok(());
         }
-        Err(End::Failure("the shape never gets up to date".to_owned()))
+        Err(End::Failure("the shape never became up to date".to_owned()))
     }
 }
 
 /// The error code of a response; empty if it succeeded.
 pub fn code(response: &TestResponse) -> String {
-    let problem = serde_json::from_slice::<Value>(&response.body).ok().filter(|_| response.status >= 400);
-    let urn = problem.as_ref().and_then(|problem| problem["type"].as_str());
+    let error = serde_json::from_slice::<Value>(&response.body).ok().filter(|_| response.status >= 400);
+    let urn = error.as_ref().and_then(|error| error["type"].as_str());
     urn.and_then(|urn| urn.rsplit(':').next()).unwrap_or_default().to_owned()
 }
 
-/// Whether a response only says that the cluster is slow or unavailable. [`crate::health`] judges the cause.
+/// Whether a response only indicates that the cluster is slow or unavailable. [`crate::health`] checks why.
 fn is_transient(response: &TestResponse) -> bool {
     matches!(response.status, 408 | 429 | 503 | 504)
 }
@@ -435,7 +438,7 @@ fn unexpected(response: &TestResponse) -> End {
     End::Failure(format!("unexpected response to {}: {} {}", response.what, response.status, response.text()))
 }
 
-/// The body of a response that must succeed.
+/// Parses the body of a response that must be successful.
 fn body(response: &TestResponse) -> Result<Value, End> {
     serde_json::from_slice(&response.body).ok().filter(|_| response.status == 200).ok_or_else(|| unexpected(response))
 }

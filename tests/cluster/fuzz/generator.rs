@@ -1,4 +1,4 @@
-//! Writes random SQL with the generators of the engine's tests, and calls of functions with unusual arguments.
+//! Generates random SQL, reusing the engine tests' generators, and function calls with unusual arguments.
 
 #[path = "../../../d3bd/engine/src/tests/generated/definitions.rs"]
 mod definitions;
@@ -18,16 +18,16 @@ use rng::Rng;
 use rusqlite::Connection;
 pub(crate) use schema::Schema;
 
-/// The generators expect these fields. The engine's tests have a generator of the same name.
+/// The included generator modules expect these fields, mirroring the type of the same name in the engine tests.
 pub(crate) struct Generator {
     rng: Rng,
     pure: bool,
     binds: bool,
-    /// The functions of SQLite with their numbers of arguments. A negative number stands for any.
+    /// SQLite's functions and their arities. A negative arity means variadic.
     functions: Vec<(String, i64)>,
 }
 
-/// Values that functions seldom get. `{s}` stands for a size.
+/// Unusual function arguments. `{s}` is replaced with a size.
 const UNUSUAL: &[&str] = &[
     "NULL",
     "{s}",
@@ -55,15 +55,15 @@ const UNUSUAL: &[&str] = &[
 
 impl Generator {
     pub fn new(seed: u64) -> Generator {
-        let connection = Connection::open_in_memory().expect("SQLite needs no file");
+        let connection = Connection::open_in_memory().expect("failed to open in-memory database");
         let sql = "SELECT DISTINCT name, narg FROM pragma_function_list ORDER BY name, narg";
-        let mut list = connection.prepare(sql).expect("SQLite lists its functions");
-        let functions = list.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).expect("it has no arguments");
-        let functions = functions.collect::<rusqlite::Result<_>>().expect("names and numbers");
+        let mut list = connection.prepare(sql).expect("failed to prepare statement");
+        let functions = list.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).expect("query failed");
+        let functions = functions.collect::<rusqlite::Result<_>>().expect("failed to read rows");
         Generator { rng: Rng::new(seed), pure: false, binds: false, functions }
     }
 
-    /// The text for a value that the engine's tests bind as an argument.
+    /// Returns a literal in place of a value that the engine tests would bind as a parameter.
     fn bind(&mut self, _value: Value) -> String {
         "5".to_owned()
     }
@@ -72,7 +72,7 @@ impl Generator {
         self.rng.below(bound)
     }
 
-    /// A statement for a database with this schema.
+    /// Generates a statement for the given schema.
     pub fn statement(&mut self, schema: &Schema) -> String {
         match self.rng.below(20) {
             _ if schema.tables.is_empty() => self.create_table(schema),
@@ -83,7 +83,7 @@ impl Generator {
         }
     }
 
-    /// A statement that calls a function with unusual arguments.
+    /// Generates a function call with unusual arguments.
     fn unusual(&mut self) -> String {
         let index = self.rng.below(self.functions.len() as u64) as usize;
         let (name, count) = self.functions[index].clone();

@@ -1,15 +1,15 @@
-//! Makes broken requests: takes correct ones apart, and puts the parts together in other ways.
+//! Generates malformed HTTP requests by mutating valid ones.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use d3b_tests::raw::{RawAnswer, exchange};
+use d3b_tests::raw::{RawResponse, exchange};
 use d3b_tests::rng::Random;
 
-/// How long to wait for an answer. Most broken requests get none, because the server waits for the rest.
-const PATIENCE: Duration = Duration::from_millis(150);
+/// Response timeout. Most malformed requests get no response because the server is waiting for more input.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Texts that mean something to parsers of HTTP, forms, JSON, SQL and Hrana.
+/// Strings that are significant to HTTP, multipart, JSON, SQL or Hrana parsers.
 const TOKENS: &[&str] = &[
     "\r\n",
     "\r\n\r\n",
@@ -58,8 +58,8 @@ const TOKENS: &[&str] = &[
     "HEAD",
 ];
 
-/// The head and body of correct requests for a database.
-fn correct(db: &str) -> Vec<String> {
+/// Valid requests for a database.
+fn valid(db: &str) -> Vec<String> {
     let request = |line: &str, headers: &str, body: &str| {
         format!(
             "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}Content-Length: {}\r\n\r\n{body}",
@@ -128,10 +128,10 @@ fn correct(db: &str) -> Vec<String> {
     ]
 }
 
-/// Makes the next request: some correct ones after each other, with up to five changes.
-pub fn broken(random: &mut Random, db: &str) -> Vec<u8> {
-    let correct = correct(db);
-    let pick = |random: &mut Random| random.pick(&correct).clone().into_bytes();
+/// Concatenates one or two valid requests and applies up to five mutations.
+pub fn malformed(random: &mut Random, db: &str) -> Vec<u8> {
+    let valid = valid(db);
+    let pick = |random: &mut Random| random.pick(&valid).clone().into_bytes();
     let mut bytes = pick(random);
     if random.below(4) == 0 {
         bytes.extend(pick(random));
@@ -157,12 +157,12 @@ pub fn broken(random: &mut Random, db: &str) -> Vec<u8> {
     bytes
 }
 
-/// Sends a request. Returns the status of the first answer, or what else happened.
+/// Sends a request. Returns the first response's status code, or a description of what happened instead.
 pub fn send(address: SocketAddr, request: &[u8], random: &mut Random) -> String {
-    let answer: RawAnswer = exchange(address, request, random.below(3) == 0, PATIENCE);
-    match (answer.status(), answer.closed) {
+    let response: RawResponse = exchange(address, request, random.below(3) == 0, RESPONSE_TIMEOUT);
+    match (response.status(), response.closed) {
         (Some(status), _) => status.to_string(),
         (None, true) => "closed".to_owned(),
-        (None, false) => "waits for more".to_owned(),
+        (None, false) => "waiting for more input".to_owned(),
     }
 }

@@ -21,7 +21,7 @@ use std::thread::{self, ScopedJoinHandle, ThreadId};
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Parser;
-use d3b_tests::faults::mounts::{Mount, own_mounts};
+use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{MOUNTS, are_met};
 use d3b_tests::process::last_lines;
 use d3b_tests::rng::Random;
@@ -32,10 +32,10 @@ use health::Health;
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
 
-/// The database with normal requests, which must always be answered.
+/// A database that receives normal requests and must always stay responsive.
 const QUIET: &str = "quiet";
 
-/// How long a client waits for a statement.
+/// Client timeout for a statement.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Address space for thread stacks and allocator arenas, in bytes. The kernel counts it although little of it is resident.
@@ -45,54 +45,54 @@ const RESERVED_BYTES: u64 = 1 << 30;
 #[derive(Debug, Parser)]
 #[command(name = "fuzz")]
 struct FuzzCli {
-    /// How many minutes it runs
+    /// How long to run, in minutes
     #[arg(long, value_name = "N", default_value_t = 10)]
     minutes: u64,
-    /// What the clients send
-    #[arg(long, value_enum, default_value_t = What::Compare)]
-    what: What,
-    /// The seed of the statements [default: the current time]
+    /// The kind of workload
+    #[arg(long, value_enum, default_value_t = Mode::Compare)]
+    what: Mode,
+    /// Random seed [default: the current time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// How many clients send statements, each to its own database
+    /// Number of clients, each with its own database
     #[arg(long, value_name = "N", default_value_t = 2)]
     clients: u64,
-    /// For how many seconds another database may get no answer
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    patience: u64,
-    /// The memory cap of each replica, in MiB
+    /// Maximum time an unrelated database may be unresponsive, in seconds
+    #[arg(long = "patience", value_name = "N", default_value_t = 30)]
+    stall_max: u64,
+    /// Memory limit per replica, in MiB
     #[arg(long, value_name = "N", default_value_t = 512)]
     memory: u64,
-    /// The disk size of each replica, in MiB. It needs root; 0 uses the ordinary disk
+    /// Disk size per replica, in MiB (requires root); 0 uses the regular file system
     #[arg(long, value_name = "N", default_value_t = 64)]
     disk: u64,
-    /// A directory with d3bd and d3bctl [default: build them]
+    /// Directory that contains d3bd and d3bctl [default: build them]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum What {
+enum Mode {
     /// Writes with deferred foreign keys, orphans and triggers, compared with plain SQLite, also in the change feed and shapes
     Compare,
-    /// Correct requests with any statements
+    /// Valid requests with arbitrary statements
     Sql,
-    /// Broken requests to all parts of the API
+    /// Malformed requests to all API endpoints
     Http,
 }
 
-/// What the clients report.
+/// Results collected from the clients.
 #[derive(Default)]
 struct FuzzFindings {
     stop: AtomicBool,
     sent: AtomicU64,
     /// The first failure.
-    problem: OnceLock<String>,
+    failure: OnceLock<String>,
     /// How often each kind of outcome or check occurred.
     counts: Mutex<BTreeMap<String, u64>>,
     /// The last request of each client thread.
     last: Mutex<HashMap<ThreadId, String>>,
-    /// The longest time without an answer from the quiet database, in milliseconds.
+    /// The longest time the quiet database was unresponsive, in milliseconds.
     longest_ms: AtomicU64,
     /// When a replica last reported a full disk.
     disk_full_at: Mutex<Option<Instant>>,
@@ -100,32 +100,32 @@ struct FuzzFindings {
 
 impl FuzzFindings {
     fn count(&self, what: &str) {
-        *self.counts.lock().expect("no panic while held").entry(what.to_owned()).or_default() += 1;
+        *self.counts.lock().expect("mutex poisoned").entry(what.to_owned()).or_default() += 1;
     }
 
     fn note_last(&self, database: &str, request: String) {
-        self.last.lock().expect("no panic while held").insert(thread::current().id(), format!("{database}: {request}"));
+        self.last.lock().expect("mutex poisoned").insert(thread::current().id(), format!("{database}: {request}"));
     }
 
     fn note_disk_full(&self) {
-        *self.disk_full_at.lock().expect("no panic while held") = Some(Instant::now());
+        *self.disk_full_at.lock().expect("mutex poisoned") = Some(Instant::now());
     }
 
     fn was_disk_full_since(&self, since: Instant) -> bool {
-        self.disk_full_at.lock().expect("no panic while held").is_some_and(|at| at >= since)
+        self.disk_full_at.lock().expect("mutex poisoned").is_some_and(|at| at >= since)
     }
 
     /// Stops all clients. The first failure is printed with the last requests.
-    fn fail(&self, problem: String) {
-        self.problem.get_or_init(|| {
-            let last: Vec<String> = self.last.lock().expect("no panic while held").values().cloned().collect();
-            format!("{problem}\nlast requests:\n{}", last.join("\n"))
+    fn fail(&self, failure: String) {
+        self.failure.get_or_init(|| {
+            let last: Vec<String> = self.last.lock().expect("mutex poisoned").values().cloned().collect();
+            format!("{failure}\nlast requests:\n{}", last.join("\n"))
         });
         self.stop.store(true, Ordering::Relaxed);
     }
 
     fn has_failed(&self) -> bool {
-        self.problem.get().is_some()
+        self.failure.get().is_some()
     }
 }
 
@@ -143,15 +143,15 @@ fn main() -> ExitCode {
     let findings = FuzzFindings::default();
     let seeds = AtomicU64::new(seed);
     let mut health = Health::new(&cluster, cli.memory << 20);
-    let began = Instant::now();
-    let until = began + Duration::from_secs(60 * cli.minutes);
+    let started = Instant::now();
+    let until = started + Duration::from_secs(60 * cli.minutes);
     while Instant::now() < until && !findings.has_failed() {
         let until = until.min(Instant::now() + Duration::from_secs(120));
         run_round(&cli, &mut cluster, &mut health, &findings, &seeds, until);
-        println!("{} s: {} requests", began.elapsed().as_secs(), findings.sent.load(Ordering::Relaxed));
+        println!("{} s: {} requests", started.elapsed().as_secs(), findings.sent.load(Ordering::Relaxed));
     }
 
-    for (what, count) in &*findings.counts.lock().expect("no panic while held") {
+    for (what, count) in &*findings.counts.lock().expect("mutex poisoned") {
         println!("{count:>9} {what}");
     }
     println!(
@@ -160,14 +160,14 @@ fn main() -> ExitCode {
         cli.memory,
         findings.longest_ms.load(Ordering::Relaxed),
     );
-    let Some(problem) = findings.problem.get() else {
+    let Some(failure) = findings.failure.get() else {
         println!("no failures");
         return ExitCode::SUCCESS;
     };
     for id in cluster.ids() {
-        println!("---- the end of the log of replica {id}:\n{}", last_lines(&cluster.replica(id).log, 10));
+        println!("---- log tail of replica {id}:\n{}", last_lines(&cluster.replica(id).log, 10));
     }
-    println!("FAILED: {problem}");
+    println!("FAILED: {failure}");
     ExitCode::FAILURE
 }
 
@@ -176,7 +176,7 @@ fn start(cli: &FuzzCli) -> (Cluster, Vec<Mount>) {
     let mut cluster = Cluster::prepare(ClusterOptions::default());
     let mut disks = Vec::new();
     if cli.disk > 0 {
-        own_mounts();
+        unshare_mounts();
         disks.extend(cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, cli.disk)));
     }
     cluster.start_all();
@@ -201,33 +201,33 @@ fn run_round(
     let addresses: Vec<SocketAddr> = cluster.ids().into_iter().map(|id| cluster.replica(id).address()).collect();
     let directory = cluster.replica(1).data_dir.join("databases");
     let next_seed = || seeds.fetch_add(1, Ordering::Relaxed);
-    // The clients that compare create their own databases.
+    // Differential clients create their own databases.
     let mut databases = Vec::new();
-    if cli.what != What::Compare {
+    if cli.what != Mode::Compare {
         databases.extend((0..cli.clients).map(|_| format!("fuzz-{}", next_seed())));
         databases.iter().for_each(|database| cluster.create(database));
     }
     let client = |client: usize| match cli.what {
-        What::Compare => {
+        Mode::Compare => {
             while !findings.stop.load(Ordering::Relaxed) {
                 compare::run(next_seed(), &endpoints, findings);
             }
         }
-        What::Sql => send(Generator::new(next_seed()), &databases[client], &directory, findings, &url),
-        What::Http => send_broken(Random::new(next_seed()), &databases[client], findings, &addresses),
+        Mode::Sql => send(Generator::new(next_seed()), &databases[client], &directory, findings, &url),
+        Mode::Http => send_malformed(Random::new(next_seed()), &databases[client], findings, &addresses),
     };
     findings.stop.store(false, Ordering::Relaxed);
-    findings.last.lock().expect("no panic while held").clear();
+    findings.last.lock().expect("mutex poisoned").clear();
     thread::scope(|scope| {
         let clients: Vec<_> = (0..cli.clients as usize).map(|at| scope.spawn(move || client(at))).collect();
-        scope.spawn(|| use_quietly(findings, &url));
+        scope.spawn(|| probe_quiet_database(findings, &url));
         while !findings.has_failed() && !clients.iter().all(ScopedJoinHandle::is_finished) {
             thread::park_timeout(Duration::from_millis(500));
-            if let Err(problem) = health.check(cluster, findings) {
-                findings.fail(problem);
+            if let Err(failure) = health.check(cluster, findings) {
+                findings.fail(failure);
             }
-            if findings.longest_ms.load(Ordering::Relaxed) > 1_000 * cli.patience {
-                findings.fail(format!("another database did not respond for {} s", cli.patience));
+            if findings.longest_ms.load(Ordering::Relaxed) > 1_000 * cli.stall_max {
+                findings.fail(format!("another database did not respond for {} s", cli.stall_max));
             }
             findings.stop.fetch_or(Instant::now() >= until, Ordering::Relaxed);
         }
@@ -236,12 +236,12 @@ fn run_round(
     if findings.has_failed() || databases.is_empty() {
         return;
     }
-    // Statements whose clients have given up may still run.
-    wait_until_within(TIMEOUT, "no statement runs any more", || {
+    // Statements may still be running after their clients timed out.
+    wait_until_within(TIMEOUT, "all statements have finished", || {
         databases.iter().all(|database| {
             let url = url(0, &format!("{database}/query?level=linearizable"));
-            let answer = cluster.http.try_post(&url, None, &json!({ "sql": "SELECT 1" }));
-            answer.is_ok_and(|answer| answer.status == 200)
+            let response = cluster.http.try_post(&url, None, &json!({ "sql": "SELECT 1" }));
+            response.is_ok_and(|response| response.status == 200)
         })
     });
     cluster.assert_same_everywhere();
@@ -250,7 +250,7 @@ fn run_round(
     }
 }
 
-/// Sends one statement after the other to random replicas.
+/// Sends statements sequentially to random replicas.
 fn send(
     mut generator: Generator,
     database: &str,
@@ -261,14 +261,14 @@ fn send(
     let http = Http::persistent(TIMEOUT);
     let path = format!("{database}/query");
     let found: Value = http.get(&url(0, database)).json();
-    let file = directory.join(format!("{}.sqlite3", found["id"].as_str().expect("a database has an id")));
+    let file = directory.join(format!("{}.sqlite3", found["id"].as_str().expect("missing database ID")));
     let mut next = "CREATE TABLE found(x)".to_owned();
     while !shared.stop.load(Ordering::Relaxed) {
         shared.note_last(database, next.clone());
         let replica = generator.below(3) as usize;
         let status = match http.try_post(&url(replica, &path), None, &json!({ "sql": next })) {
-            Ok(answer) => format!("{} {}", answer.status, compare::code(&answer)),
-            Err(_) => "no answer".to_owned(),
+            Ok(response) => format!("{} {}", response.status, compare::code(&response)),
+            Err(_) => "no response".to_owned(),
         };
         shared.count(&status);
         shared.sent.fetch_add(1, Ordering::Relaxed);
@@ -280,16 +280,16 @@ fn send(
     }
 }
 
-/// Sends one broken request after the other to random replicas.
-fn send_broken(mut random: Random, database: &str, shared: &FuzzFindings, addresses: &[SocketAddr]) {
+/// Sends malformed requests sequentially to random replicas.
+fn send_malformed(mut random: Random, database: &str, shared: &FuzzFindings, addresses: &[SocketAddr]) {
     while !shared.stop.load(Ordering::Relaxed) {
-        let request = http::broken(&mut random, database);
+        let request = http::malformed(&mut random, database);
         let text = String::from_utf8_lossy(&request).chars().take(4_000).collect();
         shared.note_last(database, text);
         let address = *random.pick(addresses);
         let status = http::send(address, &request, &mut random);
         if status == "500" {
-            shared.fail("a replica has returned an internal error".to_owned());
+            shared.fail("a replica returned an internal error".to_owned());
             return;
         }
         shared.count(&status);
@@ -297,20 +297,20 @@ fn send_broken(mut random: Random, database: &str, shared: &FuzzFindings, addres
     }
 }
 
-/// Uses the quiet database, and notes the longest time without an answer.
-fn use_quietly(shared: &FuzzFindings, url: &(impl Fn(usize, &str) -> String + Sync)) {
+/// Queries the quiet database and records its longest unresponsive period.
+fn probe_quiet_database(shared: &FuzzFindings, url: &(impl Fn(usize, &str) -> String + Sync)) {
     let http = Http::persistent(Duration::from_secs(5));
     let path = format!("{QUIET}/query");
     let mut replica = 0;
-    let mut answered = Instant::now();
+    let mut last_success = Instant::now();
     while !shared.stop.load(Ordering::Relaxed) {
         for sql in ["INSERT INTO t VALUES(1)", "SELECT x FROM t LIMIT 1"] {
             replica += 1;
-            let answer = http.try_post(&url(replica, &path), None, &json!({ "sql": sql }));
-            let waited = u64::try_from(answered.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let response = http.try_post(&url(replica, &path), None, &json!({ "sql": sql }));
+            let waited = u64::try_from(last_success.elapsed().as_millis()).unwrap_or(u64::MAX);
             shared.longest_ms.fetch_max(waited, Ordering::Relaxed);
-            if answer.is_ok_and(|answer| answer.status == 200) {
-                answered = Instant::now();
+            if response.is_ok_and(|response| response.status == 200) {
+                last_success = Instant::now();
             }
         }
         thread::park_timeout(Duration::from_millis(50));

@@ -8,7 +8,7 @@ use d3b_tests::rng::Random;
 /// The tables with foreign keys and triggers. Each has the columns `id`, `r` and `v`.
 pub const TABLES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// How many empty columns the table `wide` has.
+/// Number of empty columns in the `wide` table.
 const WIDE_COLUMNS: usize = 300;
 
 const DEFER: &str = "PRAGMA defer_foreign_keys = ON";
@@ -36,7 +36,7 @@ impl Workload {
         choices[self.random.below(choices.len() as u64) as usize]
     }
 
-    /// Creates all tables. `ballast` fills the disk, and `wide` needs much memory in the change feed.
+    /// Creates all tables. `ballast` is for filling the disk; `wide` makes the change feed use a lot of memory.
     pub fn schema(&mut self) -> Request {
         let mut statements: Vec<String> = TABLES.iter().map(|table| self.create_table(table)).collect();
         let columns: Vec<String> = (0..WIDE_COLUMNS).map(|at| format!("c{at} DEFAULT ''")).collect();
@@ -90,7 +90,7 @@ impl Workload {
         format!("CREATE TRIGGER IF NOT EXISTS trigger{name} {time} {event} ON {table} BEGIN {body}; END")
     }
 
-    /// A key. Some are equal to others only under some affinities.
+    /// Returns a key. Some keys compare equal only under certain column affinities.
     fn key(&mut self) -> String {
         let key = self.random.between(1, 6);
         match self.random.below(12) {
@@ -124,7 +124,7 @@ impl Workload {
         }
     }
 
-    /// What deferred foreign keys are for: a child row, and then its parent.
+    /// Inserts a child row before its parent, the typical use of deferred foreign keys.
     fn child_then_parent(&mut self) -> [String; 2] {
         let child = self.pick(&TABLES);
         let id = self.key();
@@ -191,7 +191,7 @@ impl Workload {
         }
     }
 
-    /// A statement that needs much disk space or memory, or frees it.
+    /// A statement that consumes or frees a lot of disk space or memory.
     fn heavy_statement(&mut self) -> String {
         match self.random.below(8) {
             0..=2 => format!("INSERT INTO ballast(bytes) VALUES(zeroblob({}))", 64_000 << self.random.below(9)),

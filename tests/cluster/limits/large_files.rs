@@ -1,42 +1,42 @@
-//! Large files, which must not take much memory.
+//! Large files are streamed with bounded memory.
 
 use std::fs::File;
 
 use d3b::{Digest, Hasher};
-use d3b_tests::process::{forget_peak, peak_memory};
+use d3b_tests::process::{peak_memory, reset_peak_memory};
 use d3b_tests::sample::Noise;
 use d3b_tests::{Cluster, Http};
 
 const LARGE: u64 = 300 << 20;
-/// How much more memory a replica may use for a file of any size.
+/// Maximum memory growth per replica, regardless of file size.
 const GROWTH_MAX: u64 = 64 << 20;
 
-/// The memory that every replica uses now.
+/// Resets and returns each replica's peak memory.
 fn used_memory(cluster: &Cluster) -> Vec<u64> {
     let pids = cluster.ids().into_iter().map(|id| cluster.replica(id).pid());
     pids.map(|pid| {
-        forget_peak(pid);
+        reset_peak_memory(pid);
         peak_memory(pid)
     })
     .collect()
 }
 
-/// Demands that no replica has used much more since.
+/// Asserts that no replica's peak memory has grown by [`GROWTH_MAX`] or more.
 #[track_caller]
 fn check_growth(cluster: &Cluster, before: &[u64], what: &str) {
     for (id, before) in cluster.ids().into_iter().zip(before) {
         let growth = peak_memory(cluster.replica(id).pid()).saturating_sub(*before);
-        println!("{what}: replica {id} used {} MiB more than {} MiB", growth >> 20, before >> 20);
-        assert!(growth < GROWTH_MAX, "{what}: replica {id} used {} MiB more", growth >> 20);
+        println!("{what}: replica {id} grew by {} MiB from {} MiB", growth >> 20, before >> 20);
+        assert!(growth < GROWTH_MAX, "{what}: replica {id} grew by {} MiB", growth >> 20);
     }
 }
 
 fn digest_of(path: &std::path::Path) -> Digest {
     let mut hasher = Hasher::new();
-    let mut file = File::open(path).expect("the file");
+    let mut file = File::open(path).expect("file I/O failed");
     let mut buffer = vec![0; 1 << 20];
     loop {
-        match std::io::Read::read(&mut file, &mut buffer).expect("the file can be read") {
+        match std::io::Read::read(&mut file, &mut buffer).expect("failed to read file") {
             0 => return hasher.finish(),
             length => hasher.update(&buffer[..length]),
         }
@@ -44,7 +44,7 @@ fn digest_of(path: &std::path::Path) -> Digest {
 }
 
 #[test]
-fn a_media_file_and_a_database_of_300_mb_take_little_memory() {
+fn large_media_and_database_use_bounded_memory() {
     let cluster = Cluster::start();
     let http = Http::new();
     cluster.create("films");
@@ -57,7 +57,7 @@ fn a_media_file_and_a_database_of_300_mb_take_little_memory() {
     http.put_reader(&url(1), LARGE, film).expect(201);
     check_growth(&cluster, &before, "storing media");
     for id in cluster.ids() {
-        // After a linearizable read the replica knows the file, whether it has the bytes or not.
+        // The linearizable read catches the replica up, whether or not it has the blob yet.
         let _ = cluster.replica(id).databases();
         let (status, body) = http.get_digest(&url(id));
         assert_eq!((status, body.length(), body.finish()), (200, LARGE, digest), "replica {id}");
@@ -65,7 +65,7 @@ fn a_media_file_and_a_database_of_300_mb_take_little_memory() {
     check_growth(&cluster, &before, "fetching media");
 
     let path = cluster.directory().join("large.sqlite3");
-    let connection = rusqlite::Connection::open(&path).expect("a database file");
+    let connection = rusqlite::Connection::open(&path).expect("failed to open database");
     connection
         .execute_batch(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;
@@ -74,15 +74,15 @@ fn a_media_file_and_a_database_of_300_mb_take_little_memory() {
              INSERT INTO pages SELECT i, randomblob(4000), 'page ' || i FROM n;
              CREATE INDEX pages_by_note ON pages(note);",
         )
-        .expect("room for a large file");
+        .expect("failed to create large database");
     let sum = "SELECT count(*) || ' ' || sum(length(body)) || ' ' || max(note) FROM pages";
-    let expected: String = connection.query_row(sum, [], |row| row.get(0)).expect("an answer");
+    let expected: String = connection.query_row(sum, [], |row| row.get(0)).expect("no response");
     drop(connection);
-    let size = std::fs::metadata(&path).expect("the file").len();
+    let size = std::fs::metadata(&path).expect("file I/O failed").len();
     assert!(size >= LARGE, "{size}");
 
     let before = used_memory(&cluster);
-    let file = File::open(&path).expect("the file");
+    let file = File::open(&path).expect("file I/O failed");
     http.put_reader(&cluster.replica(2).url("/v1/db/large/file?timeout=60s"), size, file).expect(201);
     check_growth(&cluster, &before, "uploading a database");
     for id in cluster.ids() {
@@ -106,17 +106,17 @@ fn a_media_file_and_a_database_of_300_mb_take_little_memory() {
 }
 
 #[test]
-fn a_backup_and_a_restore_of_200_mb_take_little_memory() {
-    let place = tempfile::tempdir().expect("a temporary directory");
-    let archive = place.path().join("all.d3b");
+fn large_backup_and_restore_use_bounded_memory() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
+    let archive = directory.path().join("all.d3b");
     let run = |cluster: &Cluster, words: &[&str]| {
         let output = cluster.d3bctl().args(["--timeout", "600s"]).args(words).arg(&archive).output();
-        let output = output.expect("d3bctl can be run");
+        let output = output.expect("failed to run d3bctl");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     let cluster = Cluster::start();
-    let path = place.path().join("large.sqlite3");
-    let connection = rusqlite::Connection::open(&path).expect("a database file");
+    let path = directory.path().join("large.sqlite3");
+    let connection = rusqlite::Connection::open(&path).expect("failed to open database");
     connection
         .execute_batch(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;
@@ -124,13 +124,13 @@ fn a_backup_and_a_restore_of_200_mb_take_little_memory() {
              WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000)
              INSERT INTO pages SELECT i, randomblob(4000) FROM n;",
         )
-        .expect("room for a large file");
+        .expect("failed to create large database");
     drop(connection);
-    let size = std::fs::metadata(&path).expect("the file").len();
+    let size = std::fs::metadata(&path).expect("file I/O failed").len();
     assert!(size >= 200_000_000, "{size}");
-    let file = File::open(&path).expect("the file");
+    let file = File::open(&path).expect("file I/O failed");
     Http::new().put_reader(&cluster.replica(1).url("/v1/db/large/file?timeout=60s"), size, file).expect(201);
-    std::fs::remove_file(&path).expect("a file of this test");
+    std::fs::remove_file(&path).expect("failed to delete file");
     cluster.assert_same_everywhere();
     let before = used_memory(&cluster);
     run(&cluster, &["backup"]);

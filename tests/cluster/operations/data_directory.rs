@@ -1,7 +1,7 @@
-//! The data directory of each release, which every later version reads.
+//! On-disk compatibility: every version must read the data directories of all earlier releases.
 //!
-//! `D3B_WRITE_DATA=1 cargo test --test cluster data_directory` writes that of this version anew. After the release its file never
-//! changes.
+//! `D3B_WRITE_DATA=1 cargo test --test cluster data_directory` regenerates the current version's fixture. A fixture
+//! must never change after its release.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use ureq::SendBody;
 /// `root:correct horse battery`, the only account.
 const ROOT: (&str, &str) = ("authorization", "Basic cm9vdDpjb3JyZWN0IGhvcnNlIGJhdHRlcnk=");
 
-/// Writes something of every kind. The account comes last, because the cluster asks for it from then on.
+/// Writes one of every kind of entry. The account is created last because it enables authentication.
 fn fill(cluster: &Cluster) {
     let replica = cluster.replica(1);
     cluster.create_with("gone", "t(x)");
@@ -27,8 +27,8 @@ fn fill(cluster: &Cluster) {
     cluster.http.post_keyed(&query, "once", &json!({"sql": "INSERT INTO t(x) VALUES('once') RETURNING *"})).expect(200);
     replica.sql("shop", "INSERT INTO t(x) VALUES(?), (?), (?), (x'00ff')", json!([1.5, "text", null]));
     assert_ne!(replica.try_sql("shop", "INSERT INTO t(id) VALUES(1)", json!([])).status, 200);
-    let begun: Value = replica.post("/v1/db/shop/transactions", &json!({})).expect(201).json();
-    let id = begun["transaction"].as_str().expect("its id");
+    let started: Value = replica.post("/v1/db/shop/transactions", &json!({})).expect(201).json();
+    let id = started["transaction"].as_str().expect("missing ID");
     let update = json!({"sql": "UPDATE t SET x = x + 1 WHERE id = 2"});
     replica.post(&format!("/v1/db/shop/query?transaction={id}"), &update).expect(200);
     replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
@@ -37,20 +37,20 @@ fn fill(cluster: &Cluster) {
     replica.post("/v1/accounts", &account).expect(201);
 }
 
-/// What clients see of the data. It must never change.
-fn seen(cluster: &Cluster) -> Value {
+/// The client-visible data, which must be identical in every version.
+fn visible_data(cluster: &Cluster) -> Value {
     let get =
         |path: &str| cluster.http.send("GET", &cluster.replica(1).url(path), &[ROOT], SendBody::none()).expect(200);
     let fields = |list: &Value, fields: &[&str]| -> Vec<Vec<Value>> {
-        let list = list.as_array().expect("a list");
+        let list = list.as_array().expect("expected a list");
         list.iter().map(|one| fields.iter().map(|field| one[field].clone()).collect()).collect()
     };
     let databases: Value = get("/v1/db?level=linearizable").json();
     let log: Value = get("/v1/log?from=1&limit=1000&args=true&full=true").json();
     let mut log = fields(&log["entries"], &["kind", "slot", "db", "sql", "args", "change", "time", "account", "key"]);
-    // Each start adds a noop, and a newer build raises the execution version.
+    // Every start appends a no-op, and newer builds raise the execution version.
     log.retain(|entry| entry[0] != "noop" && entry[0] != "configuration");
-    let slot = |entry: Option<&Vec<Value>>| entry.and_then(|entry| entry[1].as_u64()).expect("an entry of the log");
+    let slot = |entry: Option<&Vec<Value>>| entry.and_then(|entry| entry[1].as_u64()).expect("missing log entry");
     let first = slot(log.iter().find(|entry| entry[0] == "changes")) + 1;
     let last = slot(log.last());
     let changes = get(&format!("/v1/db/shop/changes?from={first}&to={last}")).text();
@@ -67,61 +67,67 @@ fn seen(cluster: &Cluster) -> Value {
 
 /// The definitions of all tables and indexes.
 fn schemas(data: &Path) -> BTreeSet<String> {
-    let databases = fs::read_dir(data.join("databases")).expect("a folder").map(|file| file.expect("a file").path());
+    let databases = fs::read_dir(data.join("databases"))
+        .expect("directory I/O failed")
+        .map(|file| file.expect("file I/O failed").path());
     let files = databases.chain([data.join("log.sqlite3")]);
     let mut all = BTreeSet::new();
     for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "sqlite3")) {
-        let connection =
-            Connection::open_with_flags(&file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY).expect("a database");
+        let connection = Connection::open_with_flags(&file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY)
+            .expect("database operation failed");
         let mut select =
-            connection.prepare("SELECT name || ': ' || coalesce(sql, '') FROM sqlite_schema").expect("SQL");
-        all.extend(select.query_map([], |row| row.get(0)).expect("rows").map(|text| text.expect("a text")));
+            connection.prepare("SELECT name || ': ' || coalesce(sql, '') FROM sqlite_schema").expect("SQL failed");
+        all.extend(
+            select.query_map([], |row| row.get(0)).expect("expected rows").map(|text| text.expect("expected a string")),
+        );
     }
     all
 }
 
-/// The fixtures, the oldest first.
+/// The fixtures, oldest first.
 fn releases() -> Vec<PathBuf> {
-    let files = fs::read_dir(fixture("")).expect("a folder").map(|file| file.expect("a file").path());
+    let files =
+        fs::read_dir(fixture("")).expect("directory I/O failed").map(|file| file.expect("file I/O failed").path());
     let mut all: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().ends_with(".tar.zst")).collect();
     all.sort();
     all
 }
 
 #[test]
-fn every_release_has_a_data_directory_that_this_version_reads() {
+fn reads_data_directory_of_every_release() {
     let mut new = Cluster::with(ClusterOptions::replicas(1));
     fill(&new);
-    let told = seen(&new);
+    let current = visible_data(&new);
     new.replica_mut(1).stop();
     let data = new.replica(1).data_dir.clone();
     if std::env::var_os("D3B_WRITE_DATA").is_some() {
-        fs::write(data.join("seen.json"), told.to_string()).expect("room for a file");
+        fs::write(data.join("seen.json"), current.to_string()).expect("failed to write file");
         let path = fixture(concat!("data-", env!("CARGO_PKG_VERSION"), ".tar.zst"));
-        let to = zstd::Encoder::new(File::create(path).expect("a file"), 3).expect("zstd");
+        let to = zstd::Encoder::new(File::create(path).expect("file I/O failed"), 3).expect("zstd failed");
         let mut archive = tar::Builder::new(to);
-        archive.append_dir_all("", &data).expect("room for an archive");
-        archive.into_inner().and_then(zstd::Encoder::finish).expect("room for an archive");
+        archive.append_dir_all("", &data).expect("failed to write archive");
+        archive.into_inner().and_then(zstd::Encoder::finish).expect("failed to write archive");
     }
     let releases = releases();
     for release in &releases {
         let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
         let old = cluster.replica(1).data_dir.clone();
-        let from = zstd::Decoder::new(File::open(release).expect("a fixture")).expect("zstd");
-        tar::Archive::new(from).unpack(&old).expect("an archive");
-        let expected: Value = serde_json::from_slice(&fs::read(old.join("seen.json")).expect("a file")).expect("JSON");
+        let from = zstd::Decoder::new(File::open(release).expect("failed to open fixture")).expect("zstd failed");
+        tar::Archive::new(from).unpack(&old).expect("failed to unpack archive");
+        let expected: Value =
+            serde_json::from_slice(&fs::read(old.join("seen.json")).expect("file I/O failed")).expect("invalid JSON");
         if Some(release) == releases.last() {
-            let changed = "a format has changed: give it a new version, and go on to read the old one";
+            let changed = "an on-disk format changed: bump its version and keep reading the old one";
             assert_eq!(schemas(&old), schemas(&data), "{changed}");
         }
         cluster.replica_mut(1).start_ready();
-        assert_eq!(seen(&cluster), expected, "{}", release.display());
-        // The whole log gives the same databases.
+        assert_eq!(visible_data(&cluster), expected, "{}", release.display());
+        // Replaying the whole log produces the same databases.
         cluster.replica_mut(1).stop();
-        fs::remove_dir_all(old.join("databases")).expect("a folder");
-        fs::remove_file(old.join("applying")).expect("a file");
+        fs::remove_dir_all(old.join("databases")).expect("directory I/O failed");
+        fs::remove_file(old.join("applying")).expect("file I/O failed");
         cluster.replica_mut(1).start_ready();
-        assert_eq!(seen(&cluster), expected, "{} from the log", release.display());
+        assert_eq!(visible_data(&cluster), expected, "{} after log replay", release.display());
     }
     assert!(!releases.is_empty());
 }

@@ -1,4 +1,4 @@
-//! What operators use to find out what happens: the log of the process, running requests, and the file for bug reports.
+//! Diagnostics: the process log, the list of running requests, and debug bundles.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -8,36 +8,36 @@ use d3b::api::RequestList;
 use d3b_tests::{Cluster, ClusterOptions, wait_for};
 use serde_json::{Value, json};
 
-/// Waits for a line of the log about a request.
+/// Waits for a log line about the given request.
 #[track_caller]
 fn line(cluster: &Cluster, message: &str, request: &str) -> Value {
-    wait_for(&format!("the log says {message}"), || {
-        let said = cluster.replica(1).said();
-        let mut lines = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    wait_for(&format!("the log contains {message}"), || {
+        let printed = cluster.replica(1).output();
+        let mut lines = printed.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         lines.find(|line| line["message"] == message && line["request_id"] == request)
     })
 }
 
 #[test]
-fn the_id_of_a_request_leads_to_its_slot_and_slow_statements_are_named() {
+fn logs_request_id_with_slot_and_slow_statements() {
     let options = ClusterOptions::replicas(1).flag("--log-format", "json").flag("--log-level", "info,write=debug");
     let cluster = Cluster::with(options.flag("--log-slow", "1ns"));
     cluster.create_with("shop", "t(x, y)");
     let insert = json!({"sql": "INSERT INTO t VALUES('a secret', ?), (2, 3)", "args": ["another"]});
-    let answer = cluster.replica(1).post("/v1/db/shop/query", &insert).expect(200);
-    let id = answer.header("d3b-request-id").expect("an id");
+    let response = cluster.replica(1).post("/v1/db/shop/query", &insert).expect(200);
+    let id = response.header("d3b-request-id").expect("expected an ID");
     let written = line(&cluster, "write", id);
-    assert_eq!((&written["slot"], &written["db"]), (&json!(answer.slot()), &json!("shop")), "{written}");
+    assert_eq!((&written["slot"], &written["db"]), (&json!(response.slot()), &json!("shop")), "{written}");
     assert!(written["microseconds"].as_u64() > Some(0), "{written}");
     let slow = line(&cluster, "slow statement", id);
     assert_eq!(slow["statement"], "INSERT INTO t VALUES(?, ?), (?, ?)", "{slow}");
     assert_eq!((&slow["rows"], &slow["level"]), (&json!(2), &json!("WARN")), "{slow}");
-    let said = cluster.replica(1).said();
-    assert!(!said.contains("a secret") && !said.contains("another"), "{said}");
+    let printed = cluster.replica(1).output();
+    assert!(!printed.contains("a secret") && !printed.contains("another"), "{printed}");
 }
 
 #[test]
-fn a_proposed_write_is_listed_and_cannot_be_cancelled() {
+fn proposed_write_is_listed_but_not_cancellable() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     let leader = cluster.leader();
@@ -53,29 +53,29 @@ fn a_proposed_write_is_listed_and_cannot_be_cancelled() {
         });
         assert_eq!((request.kind.as_str(), request.statement.as_str()), ("write", "INSERT INTO t VALUES(1)"));
         replica.delete(&format!("/v1/requests/{}", request.id)).expect_error(Code::Precondition);
-        assert_ne!(write.join().expect("no panic").problem().code, Code::Cancelled);
+        assert_ne!(write.join().expect("a thread panicked").error().code, Code::Cancelled);
     });
 }
 
 #[test]
-fn a_bundle_for_a_bug_report_has_all_replicas_and_no_values() {
+fn debug_bundle_covers_all_replicas_and_omits_values() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     cluster.replica(1).run("shop", "INSERT INTO t VALUES('a secret')");
     let stopped = cluster.follower();
     cluster.replica_mut(stopped).stop();
     let path = cluster.directory().join("d3b.tar.zst");
-    let output = cluster.d3bctl().args(["debug", "bundle"]).arg(&path).output().expect("d3bctl can be run");
+    let output = cluster.d3bctl().args(["debug", "bundle"]).arg(&path).output().expect("failed to run d3bctl");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let file = std::fs::File::open(&path).expect("a file");
-    let mut archive = tar::Archive::new(zstd::Decoder::new(file).expect("zstd"));
+    let file = std::fs::File::open(&path).expect("file I/O failed");
+    let mut archive = tar::Archive::new(zstd::Decoder::new(file).expect("zstd failed"));
     let mut files = BTreeMap::new();
-    for entry in archive.entries().expect("a tar file") {
-        let mut entry = entry.expect("an entry");
+    for entry in archive.entries().expect("invalid tar archive") {
+        let mut entry = entry.expect("expected an entry");
         let mut text = String::new();
-        entry.read_to_string(&mut text).expect("text");
+        entry.read_to_string(&mut text).expect("expected UTF-8 text");
         assert!(!text.contains("a secret"), "{text}");
-        files.insert(entry.path().expect("a path").display().to_string(), text);
+        files.insert(entry.path().expect("expected a path").display().to_string(), text);
     }
     for (file, expected) in [
         ("cluster.json", "\"commit\""),

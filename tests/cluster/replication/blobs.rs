@@ -1,4 +1,4 @@
-//! Files that replicas fetch from each other, and when they may be deleted.
+//! Blob replication between replicas, and blob garbage collection.
 
 use std::io::{self, Read};
 
@@ -9,41 +9,42 @@ use serde_json::json;
 use ureq::SendBody;
 
 #[test]
-fn a_replica_that_was_down_finds_the_files_of_new_databases() {
+fn database_image_is_retained_for_offline_replica() {
     let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     cluster.create("other");
-    let away = cluster.follower();
-    cluster.replica_mut(away).kill();
+    let offline = cluster.follower();
+    cluster.replica_mut(offline).kill();
     let here = cluster.leader();
     let replica = cluster.replica(here);
     let image = database_bytes(SHOP);
     replica.put("/v1/db/shop/file", &image).expect(201);
-    // A media file that is uploaded later and deleted goes after its grace period. The file of the database stays.
-    let passing = b"a picture that goes again";
-    replica.put("/v1/db/other/media/passing.jpg", passing).expect(201);
+    // A deleted media file is collected after the grace period, but the database image is retained.
+    let temporary = b"a picture that goes again";
+    replica.put("/v1/db/other/media/passing.jpg", temporary).expect(201);
     for id in cluster.live() {
-        cluster.replica(id).wait_for_blob(&Digest::of(passing));
+        cluster.replica(id).wait_for_blob(&Digest::of(temporary));
     }
     replica.delete("/v1/db/other/media/passing.jpg").expect(200);
     for id in cluster.live() {
         let replica = cluster.replica(id);
-        wait_until(&format!("replica {id} drops a deleted file"), || !replica.blob(&Digest::of(passing)).exists());
-        assert!(replica.blob(&Digest::of(&image)).exists(), "replica {id} has deleted a file that another one needs");
+        wait_until(&format!("replica {id} collects the deleted file"), || {
+            !replica.blob(&Digest::of(temporary)).exists()
+        });
+        assert!(replica.blob(&Digest::of(&image)).exists(), "replica {id} deleted a file that a peer still needs");
     }
-    cluster.replica_mut(away).start_ready();
-    cluster.replica(away).run("shop", "SELECT count(*) FROM sqlite_schema");
+    cluster.replica_mut(offline).start_ready();
+    cluster.replica(offline).run("shop", "SELECT count(*) FROM sqlite_schema");
     cluster.assert_same_everywhere();
-    // All replicas have the database now, so none needs the file any more.
+    // Every replica has the database now, so the image is no longer needed.
     for id in cluster.ids() {
         let replica = cluster.replica(id);
-        wait_until(&format!("replica {id} drops the file"), || !replica.blob(&Digest::of(&image)).exists());
+        wait_until(&format!("replica {id} collects the image"), || !replica.blob(&Digest::of(&image)).exists());
     }
 }
 
-/// The number of databases is so large that the search for unused files takes several parts, between which the replicas
-/// apply entries.
+/// With this many databases, a garbage collection sweep runs in several steps, and entries are applied in between.
 #[test]
-fn databases_that_change_during_a_sweep_keep_their_files() {
+fn databases_changed_during_sweep_keep_their_files() {
     const DATABASES: usize = 120;
     let cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let here = cluster.replica(cluster.leader());
@@ -51,7 +52,7 @@ fn databases_that_change_during_a_sweep_keep_their_files() {
     let store = |n: usize| here.put(&format!("/v1/db/many-{n}/media/a.jpg"), &picture(n)).expect(201);
     for n in 0..DATABASES {
         here.put(&format!("/v1/db/many-{n}/file"), b"").expect(201);
-        // Half of the databases get their files while replicas look for unused ones.
+        // The other half get their files during the sweep.
         if n % 2 == 0 {
             store(n);
         }
@@ -63,7 +64,7 @@ fn databases_that_change_during_a_sweep_keep_their_files() {
     here.delete("/v1/db/many-0/media/a.jpg").expect(200);
     let is_gone = || cluster.ids().into_iter().all(|id| !cluster.replica(id).blob(&gone).exists());
     let mut next = 1;
-    wait_until("every replica drops the deleted file", || {
+    wait_until("every replica collects the deleted file", || {
         if next < DATABASES {
             store(next);
             next += 2;
@@ -78,20 +79,20 @@ fn databases_that_change_during_a_sweep_keep_their_files() {
 }
 
 #[test]
-fn a_replica_that_was_down_fetches_new_media() {
+fn offline_replica_fetches_new_media() {
     let mut cluster = Cluster::start();
     cluster.create("shop");
-    let away = cluster.follower();
-    cluster.replica_mut(away).kill();
+    let offline = cluster.follower();
+    cluster.replica_mut(offline).kill();
     let bytes = Noise::new(3, 700_000).bytes();
     let here = cluster.leader();
     cluster.replica(here).put("/v1/db/shop/media/film.mp4", &bytes).expect(201);
-    cluster.replica_mut(away).start_ready();
-    cluster.replica(away).wait_for_blob(&Digest::of(&bytes));
-    assert!(cluster.replica(away).get("/v1/db/shop/media/film.mp4").expect(200).body == bytes);
+    cluster.replica_mut(offline).start_ready();
+    cluster.replica(offline).wait_for_blob(&Digest::of(&bytes));
+    assert!(cluster.replica(offline).get("/v1/db/shop/media/film.mp4").expect(200).body == bytes);
 }
 
-/// A part of a body without bytes. Its function is called when the client has sent everything before it.
+/// An empty body segment that calls a function once everything before it has been sent.
 struct Between<F: FnMut() -> io::Result<()>>(F);
 
 impl<F: FnMut() -> io::Result<()>> Read for Between<F> {
@@ -101,7 +102,7 @@ impl<F: FnMut() -> io::Result<()>> Read for Between<F> {
 }
 
 #[test]
-fn a_large_upload_reaches_the_others_while_it_is_received() {
+fn large_upload_is_forwarded_while_streaming() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let here = cluster.follower();
@@ -111,20 +112,20 @@ fn a_large_upload_reaches_the_others_while_it_is_received() {
         files.iter().any(|path| path.to_string_lossy().contains("/forwarded-"))
     };
     let film = Noise::new(5, 12 << 20).bytes();
-    let (beginning, end) = film.split_at(9 << 20);
+    let (first_part, end) = film.split_at(9 << 20);
     let url = cluster.replica(here).url("/v1/db/shop/media/film.mp4");
     let length = film.len().to_string();
-    for breaks_off in [true, false] {
-        let mut body = beginning
+    for aborts in [true, false] {
+        let mut body = first_part
             .chain(Between(|| {
-                wait_until("the others have the beginning", || others.iter().all(is_forwarded));
-                if breaks_off { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
+                wait_until("the peers have received the first part", || others.iter().all(is_forwarded));
+                if aborts { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
             }))
             .chain(end);
         let body = SendBody::from_reader(&mut body);
-        let answer = cluster.http.try_send("PUT", &url, &[("content-length", &length)], body);
-        assert_eq!(answer.ok().map(|answer| answer.status), (!breaks_off).then_some(201));
-        wait_until("nothing is left of the transfer", || !others.iter().any(is_forwarded));
+        let response = cluster.http.try_send("PUT", &url, &[("content-length", &length)], body);
+        assert_eq!(response.ok().map(|response| response.status), (!aborts).then_some(201));
+        wait_until("the partial files are removed", || !others.iter().any(is_forwarded));
     }
     for id in &others {
         cluster.replica(*id).wait_for_blob(&Digest::of(&film));
@@ -132,7 +133,7 @@ fn a_large_upload_reaches_the_others_while_it_is_received() {
 }
 
 #[test]
-fn a_file_without_a_quorum_is_refused_and_deleted() {
+fn upload_without_quorum_is_rejected_and_collected() {
     let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     cluster.create("shop");
     let alone = cluster.leader();
@@ -141,23 +142,23 @@ fn a_file_without_a_quorum_is_refused_and_deleted() {
         cluster.replica_mut(*id).kill();
     }
     let bytes = b"only one replica has this";
-    let answer = cluster.replica(alone).put("/v1/db/shop/media/film.mp4?timeout=2s", bytes);
-    answer.expect_error(Code::NoQuorum);
+    let response = cluster.replica(alone).put("/v1/db/shop/media/film.mp4?timeout=2s", bytes);
+    response.expect_error(Code::NoQuorum);
     let blob = cluster.replica(alone).blob(&Digest::of(bytes));
-    // Without the others it cannot know whether the file will be needed.
+    // Without a quorum, the replica cannot tell whether the file will be needed.
     cluster.replica_mut(others[0]).start_ready();
-    wait_until("the file is dropped", || !blob.exists());
+    wait_until("the file is collected", || !blob.exists());
 }
 
 #[test]
-fn an_uploaded_database_can_be_downloaded_by_its_file_id() {
+fn downloads_database_by_file_id() {
     let cluster = Cluster::start();
     let file = database_bytes(SHOP);
     cluster.replica(1).put("/v1/db/shop/file", &file).expect(201);
     let get = |name: &str| json!({"table": "schemas", "query": "", "args": [], "media_op": "get", "file_id": name});
     for id in cluster.ids() {
         let replica = cluster.replica(id);
-        // After a linearizable read the replica knows the file, so that a plain GET finds it.
+        // This linearizable read catches the replica up, so that a plain GET finds the file.
         assert_eq!(replica.value("schemas", "SELECT fileid FROM tables"), "shop.sqlite3");
         assert_eq!(dump(&replica.post("/", &get("shop.sqlite3")).expect(200).body), dump(&file));
         replica.post("/", &get("other.sqlite3")).expect_error(Code::MediaNotFound);

@@ -1,4 +1,4 @@
-//! Linearizable reads, and writes that are done exactly once.
+//! Linearizable reads and exactly-once writes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -10,7 +10,7 @@ use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::{Value, json};
 
-/// Creates a database with one number.
+/// Creates a database that holds a single number.
 fn make_register(cluster: &Cluster) {
     cluster.create_with("register", "register(n INTEGER)");
     cluster.replica(1).run("register", "INSERT INTO register VALUES(0)");
@@ -18,16 +18,16 @@ fn make_register(cluster: &Cluster) {
 
 fn read(http: &Http, url: &str) -> Option<i64> {
     let url = format!("{url}/v1/db/register/query?timeout=5s");
-    let answer = http.try_post(&url, None, &json!({"sql": "SELECT n FROM register"})).ok()?;
-    match answer.status {
-        200 => answer.rows()[0][0].as_i64(),
+    let response = http.try_post(&url, None, &json!({"sql": "SELECT n FROM register"})).ok()?;
+    match response.status {
+        200 => response.rows()[0][0].as_i64(),
         503 | 504 => None,
-        other => panic!("a read was answered with {other}: {}", answer.text()),
+        other => panic!("read failed with {other}: {}", response.text()),
     }
 }
 
 #[test]
-fn a_paused_leader_gives_no_stale_answer() {
+fn paused_leader_serves_no_stale_reads() {
     let cluster = Cluster::start();
     make_register(&cluster);
     for round in 1..=4 {
@@ -36,13 +36,13 @@ fn a_paused_leader_gives_no_stale_answer() {
         let replica = cluster.replica(paused);
         assert_eq!(read(&cluster.http, &replica.url("")), Some(round - 1));
         replica.pause();
-        wait_until("the others have another leader", || {
+        wait_until("the others have elected a new leader", || {
             cluster.replica(other).leader().is_some_and(|leader| leader != paused)
         });
         cluster.replica(other).sql("register", "UPDATE register SET n = ?", json!([round]));
         std::thread::scope(|scope| {
-            // These reads begin after the write was acknowledged. The paused replica handles them when it wakes, and
-            // does not know yet that another one leads.
+            // These reads start after the write was acknowledged. The old leader handles them on resuming, before it
+            // learns that it was replaced.
             let (connected, connections) = std::sync::mpsc::channel();
             let reads: Vec<_> = (0..8)
                 .map(|_| {
@@ -50,44 +50,44 @@ fn a_paused_leader_gives_no_stale_answer() {
                     let http = Http::new();
                     let url = replica.url("");
                     scope.spawn(move || {
-                        connected.send(()).expect("the test waits");
+                        connected.send(()).expect("channel closed");
                         read(&http, &url)
                     })
                 })
                 .collect();
-            (0..8).for_each(|_| connections.recv().expect("every reader begins"));
+            (0..8).for_each(|_| connections.recv().expect("reader thread exited early"));
             replica.resume();
             for read in reads {
-                let value = read.join().expect("no reader gets a wrong answer");
-                assert!(value.is_none_or(|value| value == round), "round {round}: a stale {value:?}");
+                let value = read.join().expect("reader thread panicked");
+                assert!(value.is_none_or(|value| value == round), "round {round}: stale read returned {value:?}");
             }
         });
-        wait_until("the paused replica follows", || read(&cluster.http, &replica.url("")) == Some(round));
+        wait_until("the old leader has caught up", || read(&cluster.http, &replica.url("")) == Some(round));
     }
     cluster.assert_same_everywhere();
 }
 
-/// Increments the number once, with as many requests as it takes. Returns the new number.
+/// Increments the number exactly once, retrying as needed, and returns the new value.
 fn increment(http: &Http, endpoints: &[String], first: usize) -> i64 {
     let key = uuid::Uuid::now_v7().to_string();
     let body = json!({"sql": "UPDATE register SET n = n + 1 RETURNING n"});
     for attempt in 0..10_000 {
         let url = format!("{}/v1/db/register/query?timeout=3s", endpoints[(first + attempt) % endpoints.len()]);
         match http.try_post(&url, Some(&key), &body) {
-            Ok(answer) if answer.status == 200 => {
-                return answer.rows()[0][0].as_i64().expect("a number");
+            Ok(response) if response.status == 200 => {
+                return response.rows()[0][0].as_i64().expect("expected a number");
             }
-            Ok(answer) if matches!(answer.status, 429 | 503 | 504) => {}
-            Ok(answer) => panic!("an increment was answered with {}: {}", answer.status, answer.text()),
+            Ok(response) if matches!(response.status, 429 | 503 | 504) => {}
+            Ok(response) => panic!("increment failed with {}: {}", response.status, response.text()),
             Err(_) => {}
         }
     }
-    panic!("an increment was never answered");
+    panic!("increment never completed");
 }
 
-/// Once a client has seen a number, no later read returns a smaller one.
+/// Once a client has seen a value, no later read returns a smaller one.
 #[test]
-fn reads_never_go_back_while_leaders_come_and_go() {
+fn reads_are_monotonic_across_leader_changes() {
     let mut cluster = Cluster::start();
     make_register(&cluster);
     let endpoints = cluster.endpoints();
@@ -108,10 +108,10 @@ fn reads_never_go_back_while_leaders_come_and_go() {
                 while !stop.load(Ordering::Acquire) {
                     let before = floor.load(Ordering::Acquire);
                     let value = increment(&http, endpoints, worker);
-                    assert!(made.lock().expect("no panic while held").insert(value), "{value} was made twice");
-                    // A repeated request may return a number that is older than the repetition.
+                    assert!(made.lock().expect("mutex poisoned").insert(value), "two increments returned {value}");
+                    // A retry may return a value that is older than the retry itself.
                     floor.fetch_max(value, Ordering::AcqRel);
-                    assert!(value > before || before == 0, "an increment made {value} after {before} had been seen");
+                    assert!(value > before || before == 0, "an increment returned {value} after {before} was observed");
                 }
             });
             scope.spawn(move || {
@@ -119,7 +119,7 @@ fn reads_never_go_back_while_leaders_come_and_go() {
                 while !stop.load(Ordering::Acquire) {
                     let before = floor.load(Ordering::Acquire);
                     let Some(value) = read(&http, &endpoints[worker]) else { continue };
-                    assert!(value >= before, "replica {} gave {value} after {before} had been seen", worker + 1);
+                    assert!(value >= before, "replica {} returned {value} after {before} was observed", worker + 1);
                     floor.fetch_max(value, Ordering::AcqRel);
                     reads.fetch_add(1, Ordering::AcqRel);
                 }
@@ -128,7 +128,7 @@ fn reads_never_go_back_while_leaders_come_and_go() {
         let wait_for_more = |count: i64| {
             let made_now = floor.load(Ordering::Acquire);
             let read_now = reads.load(Ordering::Acquire);
-            wait_until("reads and increments go on", || {
+            wait_until("reads and increments make progress", || {
                 floor.load(Ordering::Acquire) >= made_now + count && reads.load(Ordering::Acquire) >= read_now + count
             });
         };
@@ -146,16 +146,16 @@ fn reads_never_go_back_while_leaders_come_and_go() {
         }
         drop(stopping);
     });
-    let made = made.into_inner().expect("no panic while held");
+    let made = made.into_inner().expect("mutex poisoned");
     for id in cluster.ids() {
         let n = cluster.replica(id).value("register", "SELECT n FROM register");
-        assert_eq!(n, made.len(), "every acknowledged increment was done once");
+        assert_eq!(n, made.len(), "every acknowledged increment must be applied exactly once");
     }
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn requests_with_one_key_are_executed_once() {
+fn requests_with_same_key_execute_once() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "orders(id INTEGER PRIMARY KEY, what TEXT)");
     let key = uuid::Uuid::now_v7().to_string();
@@ -165,8 +165,8 @@ fn requests_with_one_key_are_executed_once() {
     };
     let url = |cluster: &Cluster, id: u32| cluster.replica(id).url("/v1/db/shop/query");
 
-    // At the same time through every replica.
-    let answers: Vec<Value> = std::thread::scope(|scope| {
+    // Concurrently, through every replica.
+    let responses: Vec<Value> = std::thread::scope(|scope| {
         let requests: Vec<_> = (0..12)
             .map(|n| {
                 let send = &send;
@@ -174,12 +174,12 @@ fn requests_with_one_key_are_executed_once() {
                 scope.spawn(move || send(url, "tea").expect(200).json::<Value>())
             })
             .collect();
-        requests.into_iter().map(|request| request.join().expect("an answer")).collect()
+        requests.into_iter().map(|request| request.join().expect("no response")).collect()
     });
-    let first = &answers[0];
-    assert!(answers.iter().all(|answer| answer == first), "{answers:?}");
+    let first = &responses[0];
+    assert!(responses.iter().all(|response| response == first), "{responses:?}");
 
-    // After the leader was killed, and after all were.
+    // After killing the leader, and after killing all replicas.
     let leader = cluster.leader();
     cluster.replica_mut(leader).kill();
     for id in cluster.live() {
@@ -203,7 +203,7 @@ fn requests_with_one_key_are_executed_once() {
 }
 
 #[test]
-fn time_and_random_numbers_are_the_same_on_every_replica() {
+fn time_and_random_values_match_on_all_replicas() {
     let cluster = Cluster::start();
     cluster.create("dice");
     let replica = cluster.replica(2);

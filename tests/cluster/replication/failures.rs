@@ -1,4 +1,4 @@
-//! Replicas that are killed, one at a time or all together.
+//! Replica crashes, one at a time or all at once.
 
 use d3b::{Code, Digest};
 use d3b_tests::load::WriteLoad;
@@ -6,26 +6,26 @@ use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::json;
 
-/// Makes a replica the leader. The others are killed, so it is the first to campaign when they are back.
-fn make_lead(cluster: &mut Cluster, target: u32) {
-    wait_until(&format!("replica {target} leads"), || {
+/// Makes `target` the leader by restarting the others, so that it campaigns first.
+fn make_leader(cluster: &mut Cluster, target: u32) {
+    wait_until(&format!("replica {target} is the leader"), || {
         let others = cluster.ids_except(target);
         others.iter().for_each(|id| cluster.replica_mut(*id).kill());
-        wait_until("it has no leader any more", || cluster.replica(target).leader().is_none());
+        wait_until("the replica has no leader", || cluster.replica(target).leader().is_none());
         cluster.start_all();
         cluster.leader() == target
     });
 }
 
 #[test]
-fn every_replica_answers_reads_and_writes_whichever_leads() {
+fn every_replica_serves_reads_and_writes_under_any_leader() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "seen(leader INTEGER, replica INTEGER)");
     for (round, leader) in cluster.ids().into_iter().enumerate() {
-        make_lead(&mut cluster, leader);
+        make_leader(&mut cluster, leader);
         for (step, id) in cluster.ids().into_iter().enumerate() {
             cluster.replica(id).sql("shop", "INSERT INTO seen VALUES(?, ?)", json!([leader, id]));
-            // Every replica sees the write at once.
+            // The write is immediately visible on every replica.
             for reader in cluster.ids() {
                 let count = cluster.replica(reader).value("shop", "SELECT count(*) FROM seen");
                 assert_eq!(count, round * 3 + step + 1, "leader {leader}, written by {id}, read by {reader}");
@@ -36,7 +36,7 @@ fn every_replica_answers_reads_and_writes_whichever_leads() {
 }
 
 #[test]
-fn killing_the_leader_under_load_loses_and_repeats_no_write() {
+fn leader_kill_under_load_loses_and_duplicates_nothing() {
     let mut cluster = Cluster::start();
     let load = WriteLoad::start(&cluster, 8);
     for _ in 0..3 {
@@ -52,28 +52,28 @@ fn killing_the_leader_under_load_loses_and_repeats_no_write() {
     cluster.assert_same_everywhere();
 }
 
-/// A client without an idempotency key cannot repeat its request, so the replica that took it must.
+/// A client without an idempotency key cannot retry safely, so the replica that received the request must.
 #[test]
-fn a_write_without_a_key_outlives_the_leader() {
+fn write_without_key_survives_leader_failure() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "orders(id INTEGER PRIMARY KEY)");
-    let mut answered = 0;
+    let mut acknowledged = 0;
     for _ in 0..4 {
         let leader = cluster.leader();
         let urls: Vec<String> =
             cluster.others(leader).iter().map(|id| cluster.replica(*id).url("/v1/db/shop/query?timeout=20s")).collect();
-        answered += std::thread::scope(|scope| {
-            let (begun, begins) = std::sync::mpsc::channel();
+        acknowledged += std::thread::scope(|scope| {
+            let (started, starts) = std::sync::mpsc::channel();
             let writers: Vec<_> = (0..8)
                 .map(|writer| {
-                    let begun = begun.clone();
+                    let started = started.clone();
                     let url = &urls[writer % urls.len()];
                     scope.spawn(move || {
                         let http = Http::new();
                         let insert = json!({"sql": "INSERT INTO orders DEFAULT VALUES"});
                         for round in 0..40 {
                             if round == 10 {
-                                begun.send(()).expect("the test waits");
+                                started.send(()).expect("channel closed");
                             }
                             http.post(url, &insert).expect(200);
                         }
@@ -81,19 +81,19 @@ fn a_write_without_a_key_outlives_the_leader() {
                     })
                 })
                 .collect();
-            // By now all writers are at work.
-            (0..8).for_each(|_| begins.recv().expect("every writer begins"));
+            // Wait until all writers are active.
+            (0..8).for_each(|_| starts.recv().expect("writer thread exited early"));
             cluster.replica_mut(leader).kill();
-            writers.into_iter().map(|writer| writer.join().expect("a writer has all its answers")).sum::<u64>()
+            writers.into_iter().map(|writer| writer.join().expect("writer thread panicked")).sum::<u64>()
         });
         cluster.replica_mut(leader).start_ready();
-        assert_eq!(cluster.replica(leader).value("shop", "SELECT count(*) FROM orders"), answered);
+        assert_eq!(cluster.replica(leader).value("shop", "SELECT count(*) FROM orders"), acknowledged);
     }
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn all_killed_and_restarted_keep_everything() {
+fn full_cluster_crash_loses_nothing() {
     let mut cluster = Cluster::start();
     let load = WriteLoad::start(&cluster, 8);
     for _ in 0..2 {
@@ -110,7 +110,7 @@ fn all_killed_and_restarted_keep_everything() {
 }
 
 #[test]
-fn a_replica_that_was_down_catches_up() {
+fn restarted_replica_catches_up() {
     let mut cluster = Cluster::start();
     let down = cluster.follower();
     let up = cluster.leader();
@@ -118,7 +118,7 @@ fn a_replica_that_was_down_catches_up() {
     load.wait_for_more(50);
     cluster.replica_mut(down).kill();
     load.wait_for_more(300);
-    // A database and a media file that the replica does not know.
+    // Add a database and a media file while the replica is down.
     cluster.replica(up).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
     let picture = b"a picture from the time when it was down";
     cluster.replica(up).put("/v1/db/shop/media/cat.jpg", picture).expect(201);
@@ -133,7 +133,7 @@ fn a_replica_that_was_down_catches_up() {
 }
 
 #[test]
-fn without_a_quorum_only_stale_reads_are_served() {
+fn only_stale_reads_are_served_without_quorum() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(n)");
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(42)");
@@ -145,9 +145,9 @@ fn without_a_quorum_only_stale_reads_are_served() {
     replica.wait_no_quorum();
 
     let write = json!({"sql": "INSERT INTO t VALUES(43)"});
-    let refused = replica.post("/v1/db/shop/query?timeout=1s", &write);
-    refused.expect_error(Code::NoQuorum);
-    assert!(refused.header("retry-after").is_some(), "a 503 says when to try again");
+    let rejected = replica.post("/v1/db/shop/query?timeout=1s", &write);
+    rejected.expect_error(Code::NoQuorum);
+    assert!(rejected.header("retry-after").is_some(), "a 503 must include Retry-After");
     let read = json!({"sql": "SELECT n FROM t"});
     replica.post("/v1/db/shop/query?timeout=1s", &read).expect_error(Code::NoQuorum);
     replica.post("/?timeout=1s", &json!({"table": "shop", "query": "SELECT n FROM t", "args": []}));
@@ -155,7 +155,7 @@ fn without_a_quorum_only_stale_reads_are_served() {
     assert_eq!(stale.rows(), json!([[42]]));
     let slot = stale.slot();
     replica.post(&format!("/v1/db/shop/query?level=at-least&slot={slot}"), &read).expect(200);
-    // The database `later` does not exist, but it may at that slot.
+    // The database `later` does not exist yet, but it might at that slot.
     for db in ["shop", "later"] {
         replica
             .post(&format!("/v1/db/{db}/query?level=at-least&slot={}&timeout=500ms", slot + 100), &read)
@@ -164,5 +164,9 @@ fn without_a_quorum_only_stale_reads_are_served() {
     replica.post("/v1/db/shop/query?level=stale&max_staleness=1ms", &read).expect_error(Code::NotReady);
 
     cluster.start_all();
-    assert_eq!(cluster.replica(alone).run("shop", "SELECT n FROM t"), json!([[42]]), "the refused write was not done");
+    assert_eq!(
+        cluster.replica(alone).run("shop", "SELECT n FROM t"),
+        json!([[42]]),
+        "the rejected write must not be applied"
+    );
 }

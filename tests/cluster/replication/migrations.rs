@@ -1,4 +1,4 @@
-//! Schema changes that reach the replicas in turn, as migrations behind a load balancer do.
+//! Schema changes sent round-robin to all replicas, as with migrations behind a load balancer.
 
 use d3b::ApiError;
 use d3b_tests::rng::Random;
@@ -7,39 +7,41 @@ use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
 
-/// How many statements run for each seed.
+/// Number of statements per seed.
 const STATEMENTS: usize = 150;
 
-/// The rows of a statement and how many it changed, or the error of SQLite.
-type SqlAnswer = Result<(Value, u64), String>;
+/// A statement's rows and affected row count, or SQLite's error message.
+type SqlResult = Result<(Value, u64), String>;
 
 #[test]
-fn schema_changes_through_all_replicas_give_the_answers_of_a_local_sqlite() {
+fn round_robin_schema_changes_match_local_sqlite() {
     let cluster = Cluster::start();
     for seed in 1..=6 {
         let db = format!("seed-{seed}");
         cluster.create(&db);
-        let plain = Connection::open_in_memory().expect("a database in memory");
+        let plain = Connection::open_in_memory().expect("failed to open in-memory database");
         let mut random = Random::new(seed);
-        let mut played = Vec::new();
+        let mut history = Vec::new();
         for (statement, replica) in (0..STATEMENTS).zip(cluster.ids().into_iter().cycle()) {
-            let sql = statement_of(&mut random);
-            let answer = answer_of(&cluster.replica(replica).try_sql(&db, &sql, json!([])));
-            let expected = plain_answer(&plain, &sql);
-            played.push(format!("{replica}: {sql}"));
-            let last = &played[played.len().saturating_sub(12)..];
-            assert_eq!(answer, expected, "seed {seed}, statement {statement}, after\n{}", last.join("\n"));
+            let sql = random_statement(&mut random);
+            let result = result_of(&cluster.replica(replica).try_sql(&db, &sql, json!([])));
+            let expected = local_result(&plain, &sql);
+            history.push(format!("{replica}: {sql}"));
+            let last = &history[history.len().saturating_sub(12)..];
+            assert_eq!(result, expected, "seed {seed}, statement {statement}, after\n{}", last.join("\n"));
         }
     }
     cluster.assert_same_everywhere();
 }
 
-/// A random statement. There are only a few names, so that statements use what others have created, changed or dropped.
-fn statement_of(random: &mut Random) -> String {
+/// Generates a random statement. The set of names is small, so statements often refer to objects that others created,
+/// altered or dropped.
+fn random_statement(random: &mut Random) -> String {
     let mut one_of = |texts: &[&'static str]| texts[random.below(texts.len() as u64) as usize];
     let table = one_of(&["t", "u"]);
     let other = one_of(&["t", "u", "v"]);
-    let (column, second) = one_of(&["a b", "b c", "c a", "a d", "d b"]).split_once(' ').expect("two columns");
+    let (column, second) =
+        one_of(&["a b", "b c", "c a", "a d", "d b"]).split_once(' ').expect("expected two column names");
     let index = one_of(&["i", "j"]);
     let trigger = one_of(&["g", "h"]);
     let view = one_of(&["w", "x"]);
@@ -72,16 +74,16 @@ fn statement_of(random: &mut Random) -> String {
     }
 }
 
-fn answer_of(response: &TestResponse) -> SqlAnswer {
+fn result_of(response: &TestResponse) -> SqlResult {
     if response.status != 200 {
-        let ApiError { detail, .. } = response.problem();
+        let ApiError { detail, .. } = response.error();
         return Err(detail);
     }
     let mut body: Value = response.json();
-    Ok((body["rows"].take(), body["rows_affected"].as_u64().expect("a number of rows")))
+    Ok((body["rows"].take(), body["rows_affected"].as_u64().expect("missing row count")))
 }
 
-fn plain_answer(connection: &Connection, sql: &str) -> SqlAnswer {
+fn local_result(connection: &Connection, sql: &str) -> SqlResult {
     let run = || -> rusqlite::Result<(Value, u64)> {
         let mut statement = connection.prepare(sql)?;
         let width = statement.column_count();
@@ -108,6 +110,6 @@ fn json_of(value: ValueRef<'_>) -> Value {
         ValueRef::Integer(integer) => json!(integer),
         ValueRef::Real(real) => json!(real),
         ValueRef::Text(text) => json!(String::from_utf8_lossy(text)),
-        ValueRef::Blob(_) => unreachable!("no statement of this test makes a blob"),
+        ValueRef::Blob(_) => unreachable!("this test generates no blobs"),
     }
 }

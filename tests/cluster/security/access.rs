@@ -110,7 +110,7 @@ fn permissions_match_documented_table() {
         callers.each_ref().map(|(who, _)| format!(" {who} |")).concat(),
         "---|".repeat(callers.len())
     );
-    for (path, operations) in document["paths"].as_object().expect("an object") {
+    for (path, operations) in document["paths"].as_object().expect("expected an object") {
         let concrete: Vec<&str> = path
             .split('/')
             .map(|segment| match segment {
@@ -121,7 +121,7 @@ fn permissions_match_documented_table() {
             .collect();
         // No operation accepts this parameter, so an authorized caller gets an error instead of changing anything.
         let concrete = format!("{}?nothing=1", concrete.join("/"));
-        for (method, operation) in operations.as_object().expect("an object") {
+        for (method, operation) in operations.as_object().expect("expected an object") {
             let method = method.to_ascii_uppercase();
             let is_for_owners = operation["x-needs"].as_str().is_some_and(|needs| needs.starts_with("owner"));
             table += &format!("| `{method} {path}` |");
@@ -165,11 +165,11 @@ fn reader_cannot_write_through_any_endpoint() {
     let pipeline = json!({"requests": [execute("SELECT 1"), execute(insert), execute("BEGIN"), execute(insert), execute("COMMIT")]});
     let response: Value = auth.send(1, &reader, "POST", "/v1/db/shop/v3/pipeline", &pipeline).expect(200).json();
     let types: Vec<&str> =
-        response["results"].as_array().expect("results").iter().filter_map(|it| it["type"].as_str()).collect();
+        response["results"].as_array().expect("expected results").iter().filter_map(|it| it["type"].as_str()).collect();
     assert_eq!((types[0], types[1], types[4]), ("ok", "error", "error"), "{response}");
 
     let started: Value = auth.send(1, &reader, "POST", "/v1/db/shop/transactions", &json!({})).expect(201).json();
-    let id = started["transaction"].as_str().expect("an id");
+    let id = started["transaction"].as_str().expect("expected an ID");
     auth.send(1, &reader, "POST", &format!("/v1/db/shop/query?transaction={id}"), &json!({ "sql": insert }))
         .expect(200);
     let commit = format!("/v1/db/shop/transactions/{id}/commit");
@@ -226,7 +226,7 @@ fn listings_show_only_readable_databases() {
 
     // The log records the account and the client address.
     let log: LogPage = auth.get(&auth.root, "/v1/log?db=shop").expect(200).json();
-    let last = log.entries.last().expect("an entry");
+    let last = log.entries.last().expect("expected an entry");
     assert_eq!((last.account.as_deref(), last.address.as_deref()), (Some("ann"), Some("127.0.0.1")));
 
     // Neither the replicated log nor the process log contains secrets.
@@ -356,9 +356,9 @@ fn cookie_login_and_password_throttling() {
     let url = replica.url("/v1/session");
     let login = |password: &str| replica.post("/v1/session", &json!({"account": "root", "password": password}));
     let response = login(PASSWORD).expect(200);
-    let cookie = response.header("set-cookie").expect("a cookie").to_owned();
+    let cookie = response.header("set-cookie").expect("expected a cookie").to_owned();
     assert!(cookie.contains("HttpOnly; SameSite=Strict") && !cookie.contains("Secure"), "{cookie}");
-    let cookie = cookie.split(';').next().expect("a part").to_owned();
+    let cookie = cookie.split(';').next().expect("expected a part").to_owned();
     let session: SessionInfo = http.send("GET", &url, &[("cookie", &cookie)], SendBody::none()).expect(200).json();
     assert_eq!(session.account.as_deref(), Some("root"));
     // Another origin cannot use the cookie, even if the browser sends it.
@@ -386,8 +386,8 @@ fn status_of(mut connection: impl std::io::Read + std::io::Write, request: &str)
 
 fn status_from(mut connection: impl std::io::Read) -> u16 {
     let mut response = String::new();
-    connection.read_to_string(&mut response).expect("an answer");
-    response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+    connection.read_to_string(&mut response).expect("no response");
+    response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("expected a status")
 }
 
 #[test]
@@ -411,19 +411,19 @@ fn forwarded_request_is_not_treated_as_local() {
     }
     // By default, nginx adds no forwarding headers and uses HTTP/1.0.
     let short = |path: &str| format!("GET {path} HTTP/1.0\r\nHost: {}\r\nConnection: close\r\n\r\n", replica.address());
-    assert_eq!(status_of(TcpStream::connect(replica.address()).expect("it listens"), &short("/v1/db")), 403);
-    assert_eq!(status_of(TcpStream::connect(replica.address()).expect("it listens"), &short("/livez")), 200);
+    assert_eq!(status_of(TcpStream::connect(replica.address()).expect("failed to connect"), &short("/v1/db")), 403);
+    assert_eq!(status_of(TcpStream::connect(replica.address()).expect("failed to connect"), &short("/livez")), 200);
 
     // The tests run as root or as the daemon's user, which has full access through the Unix socket.
     replica.post("/v1/accounts", &json!({"account": "root", "password": PASSWORD, "role": "admin"})).expect(201);
     let status_with = |header: &str| {
         let request = format!("GET /v1/db HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{header}\r\n");
-        status_of(UnixStream::connect(&socket).expect("it listens"), &request)
+        status_of(UnixStream::connect(&socket).expect("failed to connect"), &request)
     };
     assert_eq!((status_with(""), status_with("X-Forwarded-For: 203.0.113.9\r\n")), (200, 401));
     // DNS rebinding: a web page whose host name resolves to the proxy.
     let foreign = "GET /v1/db HTTP/1.1\r\nHost: evil.example\r\nVia: 1.1 proxy\r\nConnection: close\r\n\r\n";
-    assert_eq!(status_of(UnixStream::connect(&socket).expect("it listens"), foreign), 421);
+    assert_eq!(status_of(UnixStream::connect(&socket).expect("failed to connect"), foreign), 421);
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn accounts_list_and_cancel_only_their_own_requests() {
     let bob = auth.account("bob", "writer", &[]);
     let list = |token: &str| auth.get(token, "/v1/requests").expect(200).json::<RequestList>().requests;
     let started: Value = auth.send(1, &ann, "POST", "/v1/db/shop/transactions", &json!({})).expect(201).json();
-    let transaction = format!("&transaction={}", started["transaction"].as_str().expect("an id"));
+    let transaction = format!("&transaction={}", started["transaction"].as_str().expect("expected an ID"));
     for parameter in ["", &transaction] {
         let path = format!("/v1/db/shop/query?timeout=600s{parameter}");
         std::thread::scope(|scope| {
@@ -469,7 +469,7 @@ fn accounts_list_and_cancel_only_their_own_requests() {
             cancel(&bob).expect_error(Code::NotFound);
             assert!(!read.is_finished());
             cancel(&ann).expect(200);
-            read.join().expect("no panic").expect_error(Code::Cancelled);
+            read.join().expect("a thread panicked").expect_error(Code::Cancelled);
         });
         assert!(list(&auth.root).is_empty());
     }
@@ -479,10 +479,14 @@ fn accounts_list_and_cancel_only_their_own_requests() {
 fn with_input(auth: &AuthCluster, environment: &[(&str, &str)], arguments: &[&str], input: &str) -> Output {
     let mut command = auth.cluster.d3bctl();
     command.args(arguments).envs(environment.iter().copied());
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("d3bctl");
-    child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("failed to write to stdin");
-    child.wait_with_output().expect("it ends")
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to run d3bctl");
+    child.stdin.take().expect("missing pipe").write_all(input.as_bytes()).expect("failed to write to stdin");
+    child.wait_with_output().expect("failed to wait for process")
 }
 
 #[test]

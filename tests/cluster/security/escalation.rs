@@ -9,101 +9,101 @@ use d3b_tests::{Cluster, ClusterOptions, TestResponse};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::{Value, json};
 
-use crate::security::access::{Guarded, PASSWORD};
+use crate::security::access::{AuthCluster, PASSWORD};
 
-fn start() -> Guarded {
-    Guarded::with(ClusterOptions::replicas(1))
+fn start() -> AuthCluster {
+    AuthCluster::with(ClusterOptions::replicas(1))
 }
 
 #[track_caller]
-fn mint(guarded: &Guarded, creator: &str, request: &Value) -> CreatedToken {
-    guarded.send(1, creator, "POST", "/v1/tokens", request).expect(201).json()
+fn mint(auth: &AuthCluster, creator: &str, request: &Value) -> CreatedToken {
+    auth.send(1, creator, "POST", "/v1/tokens", request).expect(201).json()
 }
 
-fn is_valid(guarded: &Guarded, token: &CreatedToken) -> bool {
+fn is_valid(auth: &AuthCluster, token: &CreatedToken) -> bool {
     // A valid shape token gets 403 here.
-    guarded.get(&token.token, "/v1/session").status != 401
+    auth.get(&token.token, "/v1/session").status != 401
 }
 
 #[track_caller]
-fn delete(guarded: &Guarded, path: &str) -> Value {
-    guarded.send(1, &guarded.root, "DELETE", path, &Value::Null).expect(200).json()
+fn delete(auth: &AuthCluster, path: &str) -> Value {
+    auth.send(1, &auth.root, "DELETE", path, &Value::Null).expect(200).json()
 }
 
-fn with_password(guarded: &Guarded, account: &str, method: &str, path: &str, body: &Value) -> TestResponse {
+fn with_password(auth: &AuthCluster, account: &str, method: &str, path: &str, body: &Value) -> TestResponse {
     let basic = format!("Basic {}", STANDARD.encode(format!("{account}:{PASSWORD}")));
-    let url = guarded.cluster.replica(1).url(path);
-    guarded.cluster.http.send(method, &url, &[("authorization", &basic)], body.to_string().as_bytes())
+    let url = auth.cluster.replica(1).url(path);
+    auth.cluster.http.send(method, &url, &[("authorization", &basic)], body.to_string().as_bytes())
 }
 
 #[test]
-fn descendants_expire_and_are_deleted_with_their_creator() {
-    let guarded = start();
-    guarded.account("web", "reader", &["shop"]);
-    let lent = mint(&guarded, &guarded.root, &json!({"days": 1}));
-    let child = mint(&guarded, &lent.token, &json!({"account": "web"}));
+fn derived_tokens_expire_and_are_deleted_with_creator() {
+    let auth = start();
+    auth.account("web", "reader", &["shop"]);
+    let expiring = mint(&auth, &auth.root, &json!({"days": 1}));
+    let child = mint(&auth, &expiring.token, &json!({"account": "web"}));
     let descendants = [
-        mint(&guarded, &lent.token, &json!({"shapes": [{"db": "shop", "table": "orders"}]})),
-        mint(&guarded, &child.token, &json!({"days": 3650})),
-        mint(&guarded, &child.token, &json!({"signing_key": true})),
+        mint(&auth, &expiring.token, &json!({"shapes": [{"db": "shop", "table": "orders"}]})),
+        mint(&auth, &child.token, &json!({"days": 3650})),
+        mint(&auth, &child.token, &json!({"signing_key": true})),
         child,
     ];
-    let list = || guarded.get(&guarded.root, "/v1/tokens").expect(200).json::<TokenList>().tokens;
+    let list = || auth.get(&auth.root, "/v1/tokens").expect(200).json::<TokenList>().tokens;
     let expiry = |id: &str| list().into_iter().find(|token| token.id == id).map(|token| token.expires);
-    assert!(lent.expires.is_some());
+    assert!(expiring.expires.is_some());
     for token in &descendants {
-        assert_eq!((&token.expires, expiry(&token.id)), (&lent.expires, Some(lent.expires.clone())));
+        assert_eq!((&token.expires, expiry(&token.id)), (&expiring.expires, Some(expiring.expires.clone())));
     }
-    assert_eq!(delete(&guarded, &format!("/v1/tokens/{}", lent.id))["tokens_ended"], 5);
-    assert!(descendants.iter().all(|token| !is_valid(&guarded, token) && expiry(&token.id).is_none()));
+    assert_eq!(delete(&auth, &format!("/v1/tokens/{}", expiring.id))["tokens_ended"], 5);
+    assert!(descendants.iter().all(|token| !is_valid(&auth, token) && expiry(&token.id).is_none()));
 }
 
 #[test]
-fn tokens_for_other_accounts_end_with_their_creators_authority() {
-    let guarded = start();
+fn tokens_for_other_accounts_are_revoked_with_creator() {
+    let auth = start();
     for (method, change) in [
         ("PATCH", json!({"role": "writer"})),
         ("PATCH", json!({"databases": ["shop"]})),
         ("PATCH", json!({"password": "another password"})),
         ("DELETE", Value::Null),
     ] {
-        let ann = guarded.account("ann", "admin", &[]);
-        let backdoor = mint(&guarded, &ann, &json!({"account": "root"}));
-        guarded.send(1, &guarded.root, method, "/v1/accounts/ann", &change).expect(200);
-        assert!(!is_valid(&guarded, &backdoor), "{method} {change}");
-        guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/ann", &Value::Null);
+        let ann = auth.account("ann", "admin", &[]);
+        let backdoor = mint(&auth, &ann, &json!({"account": "root"}));
+        auth.send(1, &auth.root, method, "/v1/accounts/ann", &change).expect(200);
+        assert!(!is_valid(&auth, &backdoor), "{method} {change}");
+        auth.send(1, &auth.root, "DELETE", "/v1/accounts/ann", &Value::Null);
     }
 }
 
 #[test]
-fn an_expiring_token_grants_no_lasting_access() {
-    let guarded = start();
-    guarded.account("ann", "writer", &["shop"]);
-    let lent = mint(&guarded, &guarded.root, &json!({"days": 1})).token;
+fn expiring_token_cannot_grant_permanent_access() {
+    let auth = start();
+    auth.account("ann", "writer", &["shop"]);
+    let expiring = mint(&auth, &auth.root, &json!({"days": 1})).token;
     for (method, path, body) in [
         ("POST", "/v1/accounts", json!({"account": "eve", "password": PASSWORD, "role": "reader"})),
         ("PATCH", "/v1/accounts/ann", json!({"password": "chosen by eve"})),
         ("PATCH", "/v1/accounts/ann", json!({"role": "admin"})),
         ("PATCH", "/v1/accounts/ann", json!({"databases": []})),
     ] {
-        guarded.send(1, &lent, method, path, &body).expect_error(Code::Forbidden);
+        auth.send(1, &expiring, method, path, &body).expect_error(Code::Forbidden);
     }
-    guarded.send(1, &lent, "PATCH", "/v1/accounts/ann", &json!({"role": "reader"})).expect(200);
+    auth.send(1, &expiring, "PATCH", "/v1/accounts/ann", &json!({"role": "reader"})).expect(200);
 }
 
 #[test]
-fn changing_a_password_needs_the_old_one() {
-    let guarded = start();
-    let ann = guarded.account("ann", "reader", &["shop"]);
+fn password_change_requires_old_password() {
+    let auth = start();
+    let ann = auth.account("ann", "reader", &["shop"]);
     let change = json!({"password": "another password"});
-    guarded.send(1, &ann, "PATCH", "/v1/accounts/ann", &change).expect_error(Code::Forbidden);
-    guarded.send(1, &guarded.root, "PATCH", "/v1/accounts/root", &change).expect_error(Code::Forbidden);
+    auth.send(1, &ann, "PATCH", "/v1/accounts/ann", &change).expect_error(Code::Forbidden);
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/root", &change).expect_error(Code::Forbidden);
 
-    let child = mint(&guarded, &ann, &json!({}));
+    let child = mint(&auth, &ann, &json!({}));
     let keep_only_child = json!({"password": "another password", "keep_tokens": [child.id]});
-    with_password(&guarded, "ann", "PATCH", "/v1/accounts/ann", &keep_only_child).expect_error(Code::Precondition);
-    with_password(&guarded, "ann", "PATCH", "/v1/accounts/ann", &change).expect(200);
-    assert!(!is_valid(&guarded, &child));
+    with_password(&auth, "ann", "PATCH", "/v1/accounts/ann", &keep_only_child).expect_error(Code::Precondition);
+    with_password(&auth, "ann", "PATCH", "/v1/accounts/ann", &change).expect(200);
+    assert!(!is_valid(&auth, &child));
 }
 
 fn ids(list: &CredentialList) -> Vec<&str> {
@@ -112,7 +112,7 @@ fn ids(list: &CredentialList) -> Vec<&str> {
 }
 
 #[test]
-fn a_restore_raises_no_rights_and_lists_what_it_revives() {
+fn restore_raises_no_privileges_and_lists_revived_credentials() {
     let old = start();
     let for_account = |name: &str, role: &str| {
         old.send(1, &old.root, "POST", "/v1/accounts", &json!({"account": name, "password": PASSWORD, "role": role}))
@@ -125,13 +125,13 @@ fn a_restore_raises_no_rights_and_lists_what_it_revives() {
     let archive = old.get(&old.root, "/v1/backup").expect(200).body;
     drop(old);
 
-    // Here ann is another person, and an admin.
+    // In this cluster, ann is a different person and an admin.
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster
         .replica(1)
         .post("/v1/accounts", &json!({"account": "ann", "password": PASSWORD, "role": "admin"}))
         .expect(201);
-    let mut new = Guarded { cluster, root: String::new() };
+    let mut new = AuthCluster { cluster, root: String::new() };
     new.root = new.login("ann");
     new.account("root", "admin", &[]);
     let restore = |token: &str, query: &str| {
@@ -151,50 +151,52 @@ fn a_restore_raises_no_rights_and_lists_what_it_revives() {
 }
 
 #[test]
-fn d3bctl_lists_a_deleted_token_that_a_bucket_restore_revives() {
-    let store = tempfile::tempdir().expect("a temporary directory");
+fn bucket_restore_reports_revived_token() {
+    let store = tempfile::tempdir().expect("failed to create temp directory");
     let url = format!("file://{}", store.path().display());
-    let mut old = Guarded::with(ClusterOptions::replicas(1).flag("--backup-url", &url));
-    let backed_up = |old: &Guarded| old.get(&old.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
-    d3b_tests::wait_until("the backup has begun", || backed_up(&old).is_some());
+    let mut old = AuthCluster::with(ClusterOptions::replicas(1).flag("--backup-url", &url));
+    let backed_up = |old: &AuthCluster| old.get(&old.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
+    d3b_tests::wait_until("the first backup exists", || backed_up(&old).is_some());
     let leaked = mint(&old, &old.root, &json!({"note": "leaked"}));
-    let deleted_at = delete(&old, &format!("/v1/tokens/{}", leaked.id))["slot"].as_u64().expect("a slot");
+    let deleted_at = delete(&old, &format!("/v1/tokens/{}", leaked.id))["slot"].as_u64().expect("expected a slot");
     d3b_tests::wait_until("the deletion is backed up", || backed_up(&old) >= Some(deleted_at));
     old.cluster.replica_mut(1).stop();
     drop(old);
 
     let new = Cluster::with(ClusterOptions::replicas(1));
     let slot = (deleted_at - 1).to_string();
-    let output = new.d3bctl().args(["restore", &url, "--to-slot", &slot]).output().expect("d3bctl can be run");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.contains("revived account root"), "{said}");
-    assert!(said.contains(&format!("revived token {} of root", leaked.id)), "{said}");
+    let output = new.d3bctl().args(["restore", &url, "--to-slot", &slot]).output().expect("failed to run d3bctl");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && printed.contains("revived account root"), "{printed}");
+    assert!(printed.contains(&format!("revived token {} of root", leaked.id)), "{printed}");
 }
 
-/// Signs a shape token as an application does.
+/// Signs a shape token as an application would.
 fn sign(key: &CreatedToken, claims: &Value) -> String {
     let parts = [&json!({"alg": "HS256", "kid": key.id}), claims];
     let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    let mac = Hmac::<sha2::Sha256>::new_from_slice(key.token.as_bytes()).expect("any key").chain_update(&signed);
+    let mac = Hmac::<sha2::Sha256>::new_from_slice(key.token.as_bytes())
+        .expect("HMAC accepts any key length")
+        .chain_update(&signed);
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
 }
 
 #[test]
-fn a_shape_token_reads_nothing_from_before_it_existed() {
-    let guarded = start();
-    let write = |sql: &str| guarded.sql(&guarded.root, "shop", sql).expect(200).json::<Value>()["slot"].as_u64();
+fn shape_token_cannot_read_history_before_its_creation() {
+    let auth = start();
+    let write = |sql: &str| auth.sql(&auth.root, "shop", sql).expect(200).json::<Value>()["slot"].as_u64();
     write("CREATE TABLE t(id INTEGER PRIMARY KEY, note)");
-    guarded.send(1, &guarded.root, "PUT", "/v1/db/shop/changes", &Value::Null).expect(200);
-    let key = mint(&guarded, &guarded.root, &json!({"signing_key": true}));
-    let inserted = write("INSERT INTO t VALUES(1, 'card number')").expect("a slot");
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &Value::Null).expect(200);
+    let key = mint(&auth, &auth.root, &json!({"signing_key": true}));
+    let inserted = write("INSERT INTO t VALUES(1, 'card number')").expect("expected a slot");
     write("UPDATE t SET note = 'redacted'");
 
     let shapes = json!([{"db": "shop", "table": "t"}]);
-    let stored = mint(&guarded, &guarded.root, &json!({"shapes": shapes})).token;
+    let stored = mint(&auth, &auth.root, &json!({"shapes": shapes})).token;
     let signed = sign(&key, &json!({"shapes": shapes}));
     let renewed = sign(&key, &json!({"shapes": shapes, "exp": u32::MAX}));
     let get =
-        |token: &str, position: &str| guarded.get(token, &format!("/v1/db/shop/shape?table=t&replica=full&{position}"));
+        |token: &str, position: &str| auth.get(token, &format!("/v1/db/shop/shape?table=t&replica=full&{position}"));
     for (token, successor) in [(&stored, &stored), (&signed, &renewed)] {
         let first = get(token, "offset=-1").expect(200);
         let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| first.header(name).expect(name));
@@ -202,7 +204,7 @@ fn a_shape_token_reads_nothing_from_before_it_existed() {
         let unbounded = parts[..3].join("-");
         let lowered = format!("{unbounded}-0-{}", parts[parts.len() - 1]);
         let before_any_row =
-            URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&vec![d3b::Value::Integer(0)]).expect("plain data"));
+            URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&vec![d3b::Value::Integer(0)]).expect("failed to serialize"));
         for handle in [handle, &unbounded, &lowered] {
             for past in [
                 format!("{}_0", inserted - 1),

@@ -1,4 +1,4 @@
-//! Files that are not databases, and invalid names.
+//! Invalid database files and invalid names.
 
 use d3b::Code::{self, *};
 use d3b_tests::sample::{Noise, SHOP, database_bytes};
@@ -14,7 +14,7 @@ fn named(path: &str, expected: Code) -> Case {
     Case::new(format!("a database named {path}"), "PUT", format!("/v1/db/{path}/file"), expected)
 }
 
-/// An upload by the original request.
+/// An upload through the raw request API (`POST /`).
 fn raw(name: &str, table: &str, sql: &str, file_id: &str, expected: Code) -> Case {
     let request = json!({"table": table, "query": sql, "args": [], "media_op": "upload", "file_id": file_id});
     let file = database_bytes("CREATE TABLE t(n)");
@@ -31,35 +31,35 @@ pub fn cases() -> Vec<Case> {
         file
     };
     let mut cases = vec![
-        upload("is noise", Noise::new(1, 100_000).bytes(), NotADatabase),
+        upload("is random bytes", Noise::new(1, 100_000).bytes(), NotADatabase),
         upload("is one byte", vec![b'S'], NotADatabase),
         upload("is text", b"id,name\n1,Ann\n".to_vec(), NotADatabase),
-        upload("is a header and nothing else", shop[..100].to_vec(), NotADatabase),
+        upload("has only a header", shop[..100].to_vec(), NotADatabase),
         upload("ends within the header", shop[..50].to_vec(), NotADatabase),
         upload("is truncated to half", shop[..shop.len() / 2].to_vec(), NotADatabase),
         upload("is truncated within a page", shop[..shop.len() - 100].to_vec(), NotADatabase),
         upload("has a wrong page size", with(&|file| file[16..18].copy_from_slice(&[0, 3])), NotADatabase),
         upload(
-            "has a page of noise inside",
+            "contains a page of random bytes",
             with(&|file| {
                 let noise = Noise::new(2, page_size).bytes();
                 file[page_size as usize..2 * page_size as usize].copy_from_slice(&noise);
             }),
             NotADatabase,
         ),
-        upload("has a schema of noise", with(&|file| file[200..4000].fill(0xa5)), NotADatabase),
+        upload("has a corrupt schema", with(&|file| file[200..4000].fill(0xa5)), NotADatabase),
         upload(
-            "holds tables of d3b",
+            "contains a reserved d3b table",
             database_bytes("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(n)"),
             NotADatabase,
         ),
         upload(
-            "holds a view of d3b",
+            "contains a reserved d3b view",
             database_bytes("PRAGMA writable_schema=ON; CREATE VIEW SQLITE_D3B_v AS SELECT 1"),
             NotADatabase,
         ),
         upload(
-            "holds the last rowid there is",
+            "contains the maximum rowid",
             database_bytes("CREATE TABLE t(n); INSERT INTO t(rowid, n) VALUES(9223372036854775807, 1)"),
             NotADatabase,
         ),
@@ -77,13 +77,13 @@ pub fn cases() -> Vec<Case> {
         Case::new("creation of a database that exists", "PUT", "/v1/db/shop/file", Exists)
             .header("if-none-match", "*")
             .body(shop.clone()),
-        Case::new("creation with an odd precondition", "PUT", "/v1/db/shop/file", BadRequest)
+        Case::new("creation with an unsupported precondition", "PUT", "/v1/db/shop/file", BadRequest)
             .header("if-none-match", "\"x\"")
             .body(shop.clone()),
         Case::new("replacement by a file that is not a database", "PUT", "/v1/db/shop/file", NotADatabase)
             .body("nonsense"),
         Case::new(
-            "upload with an owner of 1,000 letters",
+            "upload with a 1,000-character owner",
             "PUT",
             format!("/v1/db/fresh/file?owner={}", "a".repeat(1000)),
             BadRequest,
@@ -92,7 +92,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("media with a wrong digest", "PUT", "/v1/db/shop/media/cat.jpg", DigestMismatch)
             .header("content-digest", &d3b::Digest::of(b"another").to_repr_digest())
             .body("a dog"),
-        Case::new("media with an odd type", "PUT", "/v1/db/shop/media/cat.jpg", BadRequest)
+        Case::new("media with an invalid content type", "PUT", "/v1/db/shop/media/cat.jpg", BadRequest)
             .header("content-type", "picture")
             .body("a dog"),
         Case::new("media of a database that does not exist", "PUT", "/v1/db/nowhere/media/cat.jpg", DatabaseNotFound)
@@ -123,7 +123,7 @@ pub fn cases() -> Vec<Case> {
         raw("a name that is too long", "schemas", &insert(&"x".repeat(300)), "f", BadRequest),
         raw("the catalogue's name", "schemas", &insert("schemas"), "f", StatementDenied),
         raw("a name that exists", "schemas", &insert("shop"), "f", Constraint),
-        raw("another fileid", "schemas", &insert("fresh"), "g", BadRequest),
+        raw("mismatched fileid", "schemas", &insert("fresh"), "g", BadRequest),
         raw(
             "no row",
             "schemas",
@@ -140,16 +140,16 @@ pub fn cases() -> Vec<Case> {
         ),
         raw("a deletion", "schemas", "DELETE FROM tables WHERE name = 'shop'", "f", BadRequest),
         raw("an update", "schemas", "UPDATE tables SET name = 'fresh' WHERE name = 'shop'", "f", StatementDenied),
-        raw("of users", "schemas", "INSERT INTO users(name) VALUES('me')", "f", StatementDenied),
+        raw("an insert into users", "schemas", "INSERT INTO users(name) VALUES('me')", "f", StatementDenied),
         raw("no query", "schemas", "", "f", BadRequest),
-        raw("into what does not exist", "nowhere", "", "f", DatabaseNotFound),
+        raw("a missing database", "nowhere", "", "f", DatabaseNotFound),
     ]);
     let delete = |name: &str, sql: &str, file_id: &str, expected| {
         let body = json!({"table": "schemas", "query": sql, "args": [], "media_op": "delete", "file_id": file_id});
         Case::new(format!("raw deletion: {name}"), "POST", "/", expected).json(&body)
     };
     cases.extend([
-        delete("another fileid", "DELETE FROM tables WHERE name = 'shop'", "f", BadRequest),
+        delete("mismatched fileid", "DELETE FROM tables WHERE name = 'shop'", "f", BadRequest),
         delete("no row", "DELETE FROM tables WHERE name = 'nowhere'", "f", BadRequest),
         delete("all rows", "DELETE FROM tables", "shop.sqlite3", BadRequest),
     ]);

@@ -1,7 +1,7 @@
-//! Bad input gets a clear error and changes nothing.
+//! Bad input must produce a clear error and have no side effects.
 //!
-//! `files`, `sql` and `wire` list requests with the errors that they must get. Afterwards the test compares all that
-//! clients can see, and the blobs on the disks, with the state before.
+//! `files`, `sql` and `wire` list requests with their expected errors. The test then checks that all client-visible
+//! state and the blobs on disk are unchanged.
 
 mod files;
 mod sql;
@@ -16,7 +16,7 @@ use d3b_tests::sample::{SHOP, database_bytes, dump};
 use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica, wait_until};
 use serde_json::{Value, json};
 
-/// A request and the error that it must get.
+/// A request and its expected error.
 struct Case {
     name: String,
     method: &'static str,
@@ -50,28 +50,28 @@ impl Case {
         self.header("content-type", &content_type).body(body)
     }
 
-    /// What is wrong with the answer, if anything.
-    fn complaint(&self, replica: &TestReplica) -> Option<String> {
+    /// Sends the request and describes how the response differs from the expected one, if it does.
+    fn failure(&self, replica: &TestReplica) -> Option<String> {
         let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let url = replica.url(&self.path);
-        let answer = match Http::new().try_send(self.method, &url, &headers, self.body.as_slice()) {
-            Ok(answer) => answer,
-            Err(error) => return Some(format!("{}: no answer: {error}", self.name)),
+        let response = match Http::new().try_send(self.method, &url, &headers, self.body.as_slice()) {
+            Ok(response) => response,
+            Err(error) => return Some(format!("{}: no response: {error}", self.name)),
         };
-        let found = ApiError::from_json(&answer.body);
-        let wrong = |what: &str| Some(format!("{}: {what}: {} {}", self.name, answer.status, answer.text().trim()));
+        let found = ApiError::from_json(&response.body);
+        let wrong = |what: &str| Some(format!("{}: {what}: {} {}", self.name, response.status, response.text().trim()));
         match found {
-            None => wrong(&format!("{} was expected, and this is not an error", self.expected)),
-            Some(problem) if problem.code != self.expected => wrong(&format!("{} was expected", self.expected)),
-            Some(problem) if answer.status != problem.code.status() => wrong("the status is not the code's"),
-            Some(problem) if problem.detail.len() < 8 => wrong("the detail says nothing"),
-            Some(problem) if problem.request_id.is_none() => wrong("there is no request_id"),
+            None => wrong(&format!("expected {}, got a non-error response", self.expected)),
+            Some(error) if error.code != self.expected => wrong(&format!("expected {}", self.expected)),
+            Some(error) if response.status != error.code.status() => wrong("status does not match the error code"),
+            Some(error) if error.detail.len() < 8 => wrong("detail is too short"),
+            Some(error) if error.request_id.is_none() => wrong("request_id is missing"),
             Some(_) => None,
         }
     }
 }
 
-/// Everything that a client can see at one replica.
+/// All client-visible state of one replica.
 #[derive(Debug, PartialEq)]
 struct VisibleState {
     databases: Vec<(String, String, String, u64)>,
@@ -79,7 +79,7 @@ struct VisibleState {
     media: BTreeMap<String, MediaList>,
 }
 
-fn see(replica: &TestReplica) -> VisibleState {
+fn visible_state(replica: &TestReplica) -> VisibleState {
     let databases = replica.databases();
     let mut seen = VisibleState { databases: Vec::new(), contents: BTreeMap::new(), media: BTreeMap::new() };
     for DatabaseInfo { name, id, owner, media, .. } in databases {
@@ -94,7 +94,7 @@ fn see(replica: &TestReplica) -> VisibleState {
 fn blobs(replica: &TestReplica) -> Vec<String> {
     let root = replica.data_dir.join("blobs");
     let files = replica.files().into_iter().filter(|path| path.starts_with(&root));
-    files.map(|path| path.strip_prefix(&root).expect("below it").to_string_lossy().into_owned()).collect()
+    files.map(|path| path.strip_prefix(&root).expect("path is under the root").to_string_lossy().into_owned()).collect()
 }
 
 #[test]
@@ -103,46 +103,46 @@ fn bad_input_changes_nothing() {
     cluster.replica(1).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
     cluster.replica(2).put("/v1/db/shop/media/cat.jpg", b"a cat").expect(201);
     cluster.create("empty");
-    // A used idempotency key, for a request that tries to use it again.
+    // Use up an idempotency key for the key reuse case.
     let update = json!({"sql": "UPDATE users SET name = 'Ann' WHERE id = 1"});
     cluster.http.post_keyed(&cluster.replica(1).url("/v1/db/shop/query"), "taken", &update).expect(200);
-    // After the grace period the uploaded databases are gone, and only the media file is left.
+    // After the grace period, the uploaded database images are deleted and only the media file remains.
     let cat = d3b::Digest::of(b"a cat").to_string();
-    let only_the_cat = |what: &str| {
+    let wait_for_single_blob = |what: &str| {
         for id in cluster.ids() {
             wait_until(
-                &format!("replica {id} keeps one blob, {what}"),
+                &format!("replica {id} has exactly one blob ({what})"),
                 || matches!(blobs(cluster.replica(id)).as_slice(), [one] if one.ends_with(&cat)),
             );
         }
     };
-    only_the_cat("before");
-    let before: Vec<VisibleState> = cluster.ids().iter().map(|id| see(cluster.replica(*id))).collect();
+    wait_for_single_blob("before");
+    let before: Vec<VisibleState> = cluster.ids().iter().map(|id| visible_state(cluster.replica(*id))).collect();
     assert!(before.iter().all(|seen| *seen == before[0]));
     let pids: Vec<u32> = cluster.ids().iter().map(|id| cluster.replica(*id).pid()).collect();
 
     let cases: Vec<Case> = [files::cases(), sql::cases(), wire::cases()].into_iter().flatten().collect();
-    let mut complaints = Vec::new();
+    let mut failures = Vec::new();
     for (number, case) in cases.iter().enumerate() {
-        let replica = cluster.replica(u32::try_from(number % 3).expect("below 3") + 1);
-        complaints.extend(case.complaint(replica));
+        let replica = cluster.replica(u32::try_from(number % 3).expect("value out of range") + 1);
+        failures.extend(case.failure(replica));
     }
-    complaints.extend(wire::check_raw_connections(cluster.replica(1)));
-    assert!(complaints.is_empty(), "{} of {} cases:\n{}", complaints.len(), cases.len(), complaints.join("\n"));
+    failures.extend(wire::check_raw_connections(cluster.replica(1)));
+    assert!(failures.is_empty(), "{} of {} cases failed:\n{}", failures.len(), cases.len(), failures.join("\n"));
 
     for id in cluster.ids() {
         let replica = cluster.replica(id);
-        assert_eq!(see(replica), before[0], "replica {id}");
+        assert_eq!(visible_state(replica), before[0], "replica {id}");
         assert_eq!(pids[id as usize - 1], replica.pid());
         let log = last_lines(&replica.log, usize::MAX);
         assert!(!log.contains("panicked"), "replica {id} panicked");
     }
-    only_the_cat("after");
+    wait_for_single_blob("after");
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn unusual_but_valid_input_is_accepted() {
+fn accepts_unusual_but_valid_input() {
     let cluster = Cluster::start();
     let replica = cluster.replica(1);
     replica.put("/v1/db/shop/file", b"").expect(201);
@@ -161,7 +161,7 @@ fn unusual_but_valid_input_is_accepted() {
     assert_eq!(replica.run(&name, "SELECT 1 AS n, 2 AS n"), json!([[1, 2]]));
     let raw = json!({"table": name, "query": "SELECT 1 AS n, 2 AS n, x'0001' AS b", "args": []});
     assert_eq!(replica.post("/", &raw).expect(200).json::<Value>(), json!([{"n": 2, "b": "AAE="}]));
-    // A file id is only a key, and never used as a path.
+    // A file ID is an opaque key and is never used as a path.
     let tricks = ["..%2F..%2Fetc%2Fpasswd", "%2Fetc%2Fpasswd", "..", "a%5Cb", "%F0%9F%98%80", "con", &"x".repeat(255)];
     for trick in tricks.iter().filter(|trick| **trick != "..") {
         replica.put(&format!("/v1/db/shop/media/{trick}"), trick.as_bytes()).expect(201);
@@ -171,7 +171,7 @@ fn unusual_but_valid_input_is_accepted() {
     let url = replica.url("/v1/db/shop/media");
     cluster.http.send("POST", &url, &[("content-type", &content_type)], body.as_slice()).expect(201);
     assert_eq!(replica.get("/v1/db/shop/media").expect(200).json::<MediaList>().media.len(), tricks.len());
-    // A file may be empty.
+    // Empty files are allowed.
     replica.put("/v1/db/shop/media/nothing", b"").expect(201);
     assert_eq!(cluster.replica(2).get("/v1/db/shop/media/nothing?level=linearizable").expect(200).body, b"");
 }

@@ -1,4 +1,4 @@
-//! Statements that are wrong or forbidden, and statements with wrong arguments.
+//! Invalid or forbidden statements, and invalid arguments.
 
 use d3b::Code::{self, *};
 use serde_json::json;
@@ -10,7 +10,7 @@ fn sql(text: &str, expected: Code) -> Case {
     Case::new(name, "POST", "/v1/db/shop/query", expected).json(&json!({ "sql": text }))
 }
 
-/// A body as text, for JSON that `json!` cannot express.
+/// A raw body, for JSON that `json!` cannot express.
 fn body(name: &str, text: impl Into<Vec<u8>>, expected: Code) -> Case {
     Case::new(name, "POST", "/v1/db/shop/query", expected).header("content-type", "application/json").body(text)
 }
@@ -83,7 +83,7 @@ pub fn cases() -> Vec<Case> {
         .map(|text| sql(text, StatementDenied)),
     );
     cases.push(sql("SELECT load_extension('x')", StatementDenied));
-    // SQLite itself refuses this one, and its error is passed on.
+    // SQLite rejects this one itself, and its error is passed through.
     cases.push(sql("UPDATE sqlite_schema SET sql = ''", SqlError));
     cases.push(sql("CREATE TABLE t AS SELECT 1 AS n, 2 AS n", StatementDenied));
     cases.push(sql("CREATE VIEW v AS SELECT 1 AS n, 2 AS n", StatementDenied));
@@ -133,55 +133,60 @@ pub fn cases() -> Vec<Case> {
         arguments("SELECT ?", &format!("[{}1{}]", "{\"a\":".repeat(1_000), "}".repeat(1_000)), BadRequest),
     ]);
     cases.extend([
-        body("a body that is empty", "", BadRequest),
-        body("a body that is not JSON", "SELECT 1", BadRequest),
-        body("a body that ends early", r#"{"sql":"SELECT 1""#, BadRequest),
-        body("a body with more after it", r#"{"sql":"SELECT 1"} {}"#, BadRequest),
-        body("a body that is a list", r#"["SELECT 1"]"#, BadRequest),
-        body("a body without sql", r#"{"args":[]}"#, BadRequest),
-        body("a body with an unknown member", r#"{"sql":"SELECT 1","arg":[]}"#, BadRequest),
-        body("a body with a member twice", r#"{"sql":"SELECT 1","sql":"SELECT 2"}"#, BadRequest),
-        body("a body with sql that is a number", r#"{"sql":1}"#, BadRequest),
-        body("a body that is not UTF-8", b"{\"sql\":\"SELECT '\xff'\"}".to_vec(), BadRequest),
-        body("an argument that is not UTF-8", b"{\"sql\":\"SELECT ?\",\"args\":[\"\xc3\"]}".to_vec(), BadRequest),
+        body("empty body", "", BadRequest),
+        body("body is not JSON", "SELECT 1", BadRequest),
+        body("truncated body", r#"{"sql":"SELECT 1""#, BadRequest),
+        body("trailing data after the body", r#"{"sql":"SELECT 1"} {}"#, BadRequest),
+        body("body is an array", r#"["SELECT 1"]"#, BadRequest),
+        body("missing sql field", r#"{"args":[]}"#, BadRequest),
+        body("unknown field", r#"{"sql":"SELECT 1","arg":[]}"#, BadRequest),
+        body("duplicate field", r#"{"sql":"SELECT 1","sql":"SELECT 2"}"#, BadRequest),
+        body("sql is a number", r#"{"sql":1}"#, BadRequest),
+        body("body is not UTF-8", b"{\"sql\":\"SELECT '\xff'\"}".to_vec(), BadRequest),
+        body("argument is not UTF-8", b"{\"sql\":\"SELECT ?\",\"args\":[\"\xc3\"]}".to_vec(), BadRequest),
         body("SQL with a NUL", r#"{"sql":"SELECT 1\u0000; DELETE FROM users"}"#, BadRequest),
-        body("a body that is too large", vec![b' '; (8 << 20) + 1], TooLarge),
-        body("a body that is deep", "[".repeat(1_000), BadRequest),
+        body("body too large", vec![b' '; (8 << 20) + 1], TooLarge),
+        body("deeply nested body", "[".repeat(1_000), BadRequest),
     ]);
     cases.extend([
         batch("no statements", json!([]), BadRequest),
-        batch("the second is wrong", json!([{"sql": "DELETE FROM orders"}, {"sql": "DELETE FROM nowhere"}]), SqlError),
         batch(
-            "the second violates",
+            "second statement is invalid",
+            json!([{"sql": "DELETE FROM orders"}, {"sql": "DELETE FROM nowhere"}]),
+            SqlError,
+        ),
+        batch(
+            "second statement violates a constraint",
             json!([{"sql": "DELETE FROM orders"}, {"sql": "INSERT INTO users(name) VALUES('Ann')"}]),
             Constraint,
         ),
         batch(
-            "the second rolls back",
+            "second statement rolls back",
             json!([{"sql": "DELETE FROM orders"}, {"sql": "INSERT OR ROLLBACK INTO users(name) VALUES('Ann')"}]),
             Constraint,
         ),
-        batch("the second commits", json!([{"sql": "DELETE FROM orders"}, {"sql": "COMMIT"}]), StatementDenied),
+        batch("second statement commits", json!([{"sql": "DELETE FROM orders"}, {"sql": "COMMIT"}]), StatementDenied),
         batch(
             "unmet expectation",
             json!([{"sql": "DELETE FROM orders", "expect": {"rows_affected": 1}}]),
             ExpectationFailed,
         ),
         batch(
-            "unmet rows",
+            "unmet row count expectation",
             json!([{"sql": "DELETE FROM orders"}, {"sql": "SELECT * FROM users", "expect": {"rows_returned": 4}}]),
             ExpectationFailed,
         ),
-        batch("odd expectation", json!([{"sql": "SELECT 1", "expect": {"rows": 1}}]), BadRequest),
+        batch("unknown expectation", json!([{"sql": "SELECT 1", "expect": {"rows": 1}}]), BadRequest),
         batch(
             "two expectations",
             json!([{"sql": "SELECT 1", "expect": {"rows_affected": 0, "rows_returned": 1}}]),
             BadRequest,
         ),
         batch("wrong arguments", json!([{"sql": "DELETE FROM orders"}, {"sql": "SELECT ?", "args": []}]), BadRequest),
-        batch("two in one", json!([{"sql": "DELETE FROM orders; DELETE FROM users"}]), BadRequest),
+        batch("two statements in one string", json!([{"sql": "DELETE FROM orders; DELETE FROM users"}]), BadRequest),
         batch("10,001 statements", json!(vec![json!({"sql": "DELETE FROM orders"}); 10_001]), TooLarge),
-        Case::new("batch: no list", "POST", "/v1/db/shop/batch", BadRequest).json(&json!({"statements": {}})),
+        Case::new("batch: statements is not an array", "POST", "/v1/db/shop/batch", BadRequest)
+            .json(&json!({"statements": {}})),
         Case::new("batch in a database that does not exist", "POST", "/v1/db/nowhere/batch", DatabaseNotFound)
             .json(&json!({"statements": [{"sql": "SELECT 1"}]})),
         Case::new("query of a database that does not exist", "POST", "/v1/db/nowhere/query", DatabaseNotFound)

@@ -1,4 +1,4 @@
-//! Wrong routes, methods, parameters, headers and forms, and bytes that are not HTTP.
+//! Invalid routes, methods, parameters, headers and forms, and malformed HTTP.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn root(name: &str, body: serde_json::Value, expected: Code) -> Case {
 }
 
 fn query() -> Case {
-    // If it were accepted, the test would notice.
+    // A destructive statement, so that the test notices if it is executed.
     Case::new("", "POST", "/v1/db/shop/query", BadRequest).json(&json!({"sql": "DELETE FROM orders"}))
 }
 
@@ -78,14 +78,14 @@ pub fn cases() -> Vec<Case> {
         with_header("idempotency-key", &"k".repeat(129), BadRequest),
         with_header("idempotency-key", "", BadRequest),
         with_header("idempotency-key", "taken", KeyReused),
-        // A UUIDv7 key of the year 10889.
+        // A UUIDv7 dated in the year 10889.
         with_header("idempotency-key", "ffffffff-ffff-7000-8000-000000000001", KeyExpired),
         with_header("content-encoding", "gzip", UnsupportedMediaType),
     ]);
     let full = json!({"table": "shop", "query": "DELETE FROM orders", "args": []});
     let without = |member: &str| {
         let mut body = full.clone();
-        body.as_object_mut().expect("an object").remove(member);
+        body.as_object_mut().expect("expected a JSON object").remove(member);
         body
     };
     let with = |member: &str, value: serde_json::Value| {
@@ -99,7 +99,7 @@ pub fn cases() -> Vec<Case> {
         root("a table that is not a name", with("table", json!("../shop")), BadRequest),
         root("a table that does not exist", with("table", json!("nowhere")), DatabaseNotFound),
         root("an empty query", with("query", json!("")), BadRequest),
-        root("args that are a text", with("args", json!("7")), BadRequest),
+        root("args is a string", with("args", json!("7")), BadRequest),
         root("too many args", with("args", json!([1])), BadRequest),
         root("an unknown media_op", with("media_op", json!("steal")), BadRequest),
         root("media_op without file_id", with("media_op", json!("delete")), BadRequest),
@@ -127,17 +127,17 @@ pub fn cases() -> Vec<Case> {
         form("invalid json, first", &[("json", b"{"), file], BadRequest),
         form("invalid json, last", &[file, ("json", b"{")], BadRequest),
         form("json that is not UTF-8", &[file, ("json", b"\xff")], BadRequest),
-        form("json that gets", &[("json", br#"{"table":"shop","query":"","args":[],"media_op":"get","file_id":"cat.jpg"}"#), file], BadRequest),
+        form("json with media_op get", &[("json", br#"{"table":"shop","query":"","args":[],"media_op":"get","file_id":"cat.jpg"}"#), file], BadRequest),
         form("json without media_op", &[("json", br#"{"table":"shop","query":"DELETE FROM orders","args":[]}"#), file], BadRequest),
         form("json with a file_id of 256 bytes", &[("json", format!(r#"{{"table":"shop","query":"","args":[],"media_op":"upload","file_id":"{}"}}"#, "x".repeat(256)).as_bytes()), file], BadRequest),
         form("SQL that fails", &[("json", br#"{"table":"shop","query":"DELETE FROM users","args":[],"media_op":"upload","file_id":"dog.jpg"}"#), file], Constraint),
-        form("SQL that is wrong", &[file, ("json", br#"{"table":"shop","query":"DELETE FROM nowhere","args":[],"media_op":"upload","file_id":"dog.jpg"}"#)], SqlError),
+        form("invalid SQL", &[file, ("json", br#"{"table":"shop","query":"DELETE FROM nowhere","args":[],"media_op":"upload","file_id":"dog.jpg"}"#)], SqlError),
         form("a file that is too large", &[json, ("file", &vec![0; (4 << 20) + 1])], TooLarge),
         Case::new("form: no boundary", "POST", "/", BadRequest).header("content-type", "multipart/form-data").body("--x"),
-        Case::new("form: another boundary", "POST", "/", BadRequest)
+        Case::new("form: mismatched boundary", "POST", "/", BadRequest)
             .header("content-type", "multipart/form-data; boundary=other")
             .body(d3b_tests::http::form(&[json, file]).1),
-        Case::new("form: cut short", "POST", "/", BadRequest)
+        Case::new("form: truncated", "POST", "/", BadRequest)
             .header("content-type", &d3b_tests::http::form(&[]).0)
             .body({
                 let (_, mut body) = d3b_tests::http::form(&[json, file]);
@@ -148,11 +148,11 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// A name, the bytes of a request, whether the sending side is closed after it, and the allowed statuses. 0 means no
-/// answer.
+/// The fields are: name, request bytes, whether to shut down the write half afterwards, and the allowed status codes (0
+/// means no response).
 struct WireCase<'a>(&'a str, Vec<u8>, bool, &'a [u16]);
 
-/// Requests that no HTTP client sends. Each must soon get an answer or a closed connection.
+/// Sends malformed HTTP requests. Each must promptly receive a response or a closed connection.
 pub fn check_raw_connections(replica: &TestReplica) -> Vec<String> {
     let post = |headers: &str, body: &[u8]| {
         let mut bytes =
@@ -172,36 +172,21 @@ pub fn check_raw_connections(replica: &TestReplica) -> Vec<String> {
     let cases = [
         WireCase("no length at all", post("Connection: close\r\n", b""), false, &[400]),
         WireCase("a body without a length", post("", delete), true, &[400]),
-        WireCase("a body that is cut short", post("Content-Length: 100\r\n", delete), true, &[0, 400]),
-        WireCase(
-            "a chunked body that is cut short",
-            post("Transfer-Encoding: chunked\r\n", &chunk(delete)),
-            true,
-            &[0, 400],
-        ),
+        WireCase("truncated body", post("Content-Length: 100\r\n", delete), true, &[0, 400]),
+        WireCase("truncated chunked body", post("Transfer-Encoding: chunked\r\n", &chunk(delete)), true, &[0, 400]),
         WireCase("a chunk without a length", post("Transfer-Encoding: chunked\r\n", b"zz\r\n"), true, &[0, 400]),
-        WireCase(
-            "an upload that is cut short",
-            put(&format!("Content-Length: {}\r\n", image.len() + 1), &image),
-            true,
-            &[0, 400],
-        ),
-        WireCase(
-            "a chunked upload that is cut short",
-            put("Transfer-Encoding: chunked\r\n", &chunk(&image)),
-            true,
-            &[0, 400],
-        ),
+        WireCase("truncated upload", put(&format!("Content-Length: {}\r\n", image.len() + 1), &image), true, &[0, 400]),
+        WireCase("truncated chunked upload", put("Transfer-Encoding: chunked\r\n", &chunk(&image)), true, &[0, 400]),
         WireCase("a length that is not a number", post("Content-Length: ten\r\n", delete), true, &[0, 400]),
         WireCase("two lengths", post("Content-Length: 28\r\nContent-Length: 29\r\n", delete), true, &[0, 400]),
         WireCase("a length above the limit", put("Content-Length: 99999999999999\r\n", b"x"), true, &[413]),
         WireCase(
-            "a length of more than 64 bit",
+            "length overflows 64 bits",
             put("Content-Length: 99999999999999999999\r\n", b"x"),
             true,
             &[0, 400, 413],
         ),
-        WireCase("a body that is too large, by its length", post("Content-Length: 8388609\r\n", b"x"), true, &[413]),
+        WireCase("declared body length too large", post("Content-Length: 8388609\r\n", b"x"), true, &[413]),
         WireCase(
             "an unknown expectation",
             post("Expect: a miracle\r\nContent-Length: 100\r\n", b""),
@@ -222,17 +207,18 @@ pub fn check_raw_connections(replica: &TestReplica) -> Vec<String> {
         ),
         WireCase("nothing", Vec::new(), true, &[0]),
     ];
-    cases.into_iter().filter_map(|case| complaint(replica, &case)).collect()
+    cases.into_iter().filter_map(|case| failure(replica, &case)).collect()
 }
 
-fn complaint(replica: &TestReplica, WireCase(name, request, end, allowed): &WireCase<'_>) -> Option<String> {
-    let answer = exchange(replica.address(), request, *end, Duration::from_secs(30));
-    let status = answer.status().unwrap_or(0);
-    let text = String::from_utf8_lossy(&answer.bytes[..answer.bytes.len().min(300)]).into_owned();
-    if !answer.closed {
-        Some(format!("raw bytes: {name}: the connection stays open: {text}"))
+fn failure(replica: &TestReplica, case: &WireCase<'_>) -> Option<String> {
+    let WireCase(name, request, end, allowed) = case;
+    let response = exchange(replica.address(), request, *end, Duration::from_secs(30));
+    let status = response.status().unwrap_or(0);
+    let text = String::from_utf8_lossy(&response.bytes[..response.bytes.len().min(300)]).into_owned();
+    if !response.closed {
+        Some(format!("raw bytes: {name}: connection was not closed: {text}"))
     } else if !allowed.contains(&status) {
-        Some(format!("raw bytes: {name}: one of {allowed:?} was expected: {text}"))
+        Some(format!("raw bytes: {name}: expected one of {allowed:?}: {text}"))
     } else {
         None
     }
