@@ -1,4 +1,4 @@
-//! Runs seeds of the simulator: `cargo run --release --bin sim -- --seed 42 --trace`.
+//! Command-line runner for the simulator: `cargo run --release --bin sim -- --seed 42 --trace`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -10,63 +10,63 @@ use clap::{Parser, ValueEnum};
 use d3b_tests::sim::scenario::{Fault, Scale};
 use d3b_tests::sim::{MachineKind, RunFailure, RunOptions, RunReport, backups};
 
-/// Simulates clusters under faults, one for each seed, and checks them
+/// Simulates one cluster per seed under faults and checks its invariants
 #[derive(Debug, Parser)]
 #[command(name = "sim", max_term_width = 100)]
 struct SimCli {
     /// Run only this seed
     #[arg(long)]
     seed: Option<u64>,
-    /// Begin with this seed, or with a new one if none is given
+    /// First seed [default: derived from the current time]
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
-    /// How many seeds to run
+    /// Number of seeds to run
     #[arg(long, default_value_t = 1_000, conflicts_with_all = ["seed", "minutes"])]
     seeds: u64,
-    /// Run seeds for this many minutes
+    /// Run for this many minutes instead of a fixed number of seeds
     #[arg(long, conflicts_with = "seed")]
     minutes: Option<f64>,
-    /// The state machine of the replicas
+    /// State machine to use
     #[arg(long, value_enum, default_value_t = MachineChoice::Both)]
     machine: MachineChoice,
-    /// How much is simulated for each seed
+    /// Kind of run
     #[arg(long, value_enum, default_value_t = RunSize::Short)]
     scale: RunSize,
-    /// Print every event of the seed
+    /// Print every event
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// How many threads run seeds
+    /// Number of worker threads
     #[arg(long, default_value_t = 1)]
     threads: usize,
 }
 
-/// How large a run is.
+/// The kind of run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum RunSize {
     /// A few seconds
     Short,
     /// Up to a minute
     Long,
-    /// Up to a minute, mostly with files and disks that hang
+    /// Up to a minute, focused on media files and hanging disks
     Files,
-    /// A few seconds, with entries that kill processes
+    /// A few seconds, with poison entries
     Poison,
-    /// A few seconds, with updates of SQLite
+    /// A few seconds, with SQLite upgrades
     Releases,
     /// A few seconds, with read replicas
     Readers,
-    /// Weeks of continuous backups in a bad store; the operations are restores
+    /// Weeks of continuous backups to an unreliable store; operations are restores
     Backups,
 }
 
-/// Which state machine applies the entries.
+/// The state machine that applies entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum MachineChoice {
-    /// The SQL engine, on files in memory
+    /// The real SQL engine on in-memory files
     Engine,
-    /// A small stand-in
-    StandIn,
-    /// The engine for every eighth seed, the stand-in for the others
+    /// A fast fake
+    Fake,
+    /// The engine for every eighth seed, otherwise the fake
     Both,
 }
 
@@ -74,16 +74,16 @@ impl MachineChoice {
     fn of(self, seed: u64) -> MachineKind {
         match self {
             MachineChoice::Engine => MachineKind::Real,
-            MachineChoice::StandIn => MachineKind::StandIn,
+            MachineChoice::Fake => MachineKind::Fake,
             MachineChoice::Both if seed.is_multiple_of(8) => MachineKind::Real,
-            MachineChoice::Both => MachineKind::StandIn,
+            MachineChoice::Both => MachineKind::Fake,
         }
     }
 
     fn name(self) -> &'static str {
         match self {
             MachineChoice::Engine => "engine",
-            MachineChoice::StandIn => "stand-in",
+            MachineChoice::Fake => "fake",
             MachineChoice::Both => "both",
         }
     }
@@ -109,19 +109,19 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
     };
     d3b_tests::sim::run(
         seed,
-        RunOptions { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None },
+        RunOptions { engine: arguments.machine.of(seed), scale, record_trace: arguments.trace, mutant: None },
     )
 }
 
 fn replay(arguments: &SimCli, seed: u64) -> ExitCode {
     match run(arguments, seed) {
         Ok(report) => {
-            print!("{}", report.story);
+            print!("{}", report.trace);
             let RunReport {
                 digest,
                 events,
                 chosen,
-                answered,
+                completed,
                 simulated_us,
                 committed,
                 conflicts,
@@ -134,15 +134,16 @@ fn replay(arguments: &SimCli, seed: u64) -> ExitCode {
                 ..
             } = report;
             println!(
-                "seed {seed}: digest {digest:016x}, {events} events, {chosen} slots chosen, {answered} operations \
-                 answered, {committed} transactions committed, {conflicts} conflicts, {installed} snapshots installed, {changes} changes of members, {quarantined} quarantined, \
-                 {rebuilt} rebuilt, {repaired} databases repaired, {voided} entries voided, {:.1} simulated seconds",
+                "seed {seed}: digest {digest:016x}, {events} events, {chosen} slots chosen, {completed} \
+                 operations completed, {committed} transactions committed, {conflicts} conflicts, {installed} \
+                 snapshots installed, {changes} membership changes, {quarantined} quarantined, {rebuilt} \
+                 rebuilt, {repaired} databases repaired, {voided} entries voided, {:.1} simulated seconds",
                 seconds(simulated_us)
             );
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            print!("{}", failure.story);
+            print!("{}", failure.trace);
             println!("{failure} (after {} events)", failure.events);
             ExitCode::FAILURE
         }
@@ -154,7 +155,7 @@ struct Totals {
     seeds: u64,
     events: u64,
     chosen: usize,
-    answered: usize,
+    completed: usize,
     committed: u64,
     conflicts: u64,
     installed: u64,
@@ -175,7 +176,7 @@ impl Totals {
             Ok(report) => {
                 self.events += report.events;
                 self.chosen += report.chosen;
-                self.answered += report.answered;
+                self.completed += report.completed;
                 self.committed += u64::from(report.committed);
                 self.conflicts += u64::from(report.conflicts);
                 self.installed += u64::from(report.installed);
@@ -197,8 +198,8 @@ impl Totals {
 fn explore(arguments: &SimCli) -> ExitCode {
     let from = arguments.from.unwrap_or_else(fresh_seed);
     println!("seeds from {from}, machine {}", arguments.machine.name());
-    let began = Instant::now();
-    let deadline = arguments.minutes.map(|minutes| began + Duration::from_secs_f64(minutes * 60.0));
+    let started = Instant::now();
+    let deadline = arguments.minutes.map(|minutes| started + Duration::from_secs_f64(minutes * 60.0));
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     let totals = Mutex::new(Totals::default());
@@ -213,7 +214,7 @@ fn explore(arguments: &SimCli) -> ExitCode {
                     }
                     let seed = from.wrapping_add(index);
                     let result = run(arguments, seed);
-                    let mut totals = totals.lock().expect("no panic while held");
+                    let mut totals = totals.lock().expect("mutex poisoned");
                     if let Err(failure) = &result {
                         println!("{failure}");
                         println!("  replay: {}", replay_command(arguments, seed));
@@ -224,12 +225,12 @@ fn explore(arguments: &SimCli) -> ExitCode {
             });
         }
     });
-    let totals = totals.into_inner().expect("no panic while held");
-    tell(&totals, began.elapsed(), arguments.threads.max(1));
+    let totals = totals.into_inner().expect("mutex poisoned");
+    print_summary(&totals, started.elapsed(), arguments.threads.max(1));
     if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The command that runs a seed again, with a trace.
+/// The command that replays a seed with tracing.
 fn replay_command(arguments: &SimCli, seed: u64) -> String {
     let scale = match arguments.scale {
         RunSize::Short => "short",
@@ -244,19 +245,19 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
     format!("cargo run --release --bin sim -- --machine {machine} --scale {scale} --seed {seed} --trace")
 }
 
-fn tell(totals: &Totals, elapsed: Duration, threads: usize) {
+fn print_summary(totals: &Totals, elapsed: Duration, threads: usize) {
     let wall = elapsed.as_secs_f64();
     let rate = totals.seeds as f64 / wall;
     println!(
-        "{} seeds in {wall:.1} s ({rate:.0} a second, {:.0} a second and thread), {:.1} simulated hours, {} events, \
-         {} slots chosen, {} operations answered, {} transactions committed, {} conflicts, {} snapshots installed, {} changes of members, {} quarantined, \
-         {} rebuilt, {} databases repaired, {} entries voided",
+        "{} seeds in {wall:.1} s ({rate:.0}/s, {:.0}/s per thread), {:.1} simulated hours, {} events, {} slots \
+         chosen, {} operations completed, {} transactions committed, {} conflicts, {} snapshots installed, {} \
+         membership changes, {} quarantined, {} rebuilt, {} databases repaired, {} entries voided",
         totals.seeds,
         rate / threads as f64,
         seconds(totals.simulated_us) / 3_600.0,
         totals.events,
         totals.chosen,
-        totals.answered,
+        totals.completed,
         totals.committed,
         totals.conflicts,
         totals.installed,
@@ -275,7 +276,7 @@ fn seconds(microseconds: u64) -> f64 {
     microseconds as f64 / 1e6
 }
 
-/// A seed that no earlier run began with.
+/// A starting seed derived from the current time.
 fn fresh_seed() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos() & u128::from(u64::MAX >> 1)).unwrap_or_default() / 1_000 * 1_000

@@ -1,5 +1,5 @@
-//! The seeds of the simulator that every test run tries: a fixed set, seeds that once found a bug, and planted bugs,
-//! which must be found. `cargo run --release --bin sim` tries new seeds.
+//! Simulator tests: fixed seeds, regression seeds, and mutants that must be caught. `cargo run --release --bin sim`
+//! explores new seeds.
 
 use std::ops::Range;
 use std::process::Command;
@@ -9,16 +9,16 @@ use d3b::mutants::{self, Mutant};
 use d3b_tests::sim::scenario::Scale;
 use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run};
 
-/// How many seeds a planted bug may need to be found.
+/// Maximum number of seeds to try per mutant.
 const SEEDS_MAX: u64 = 3_000;
 
 fn options(engine: MachineKind) -> RunOptions {
-    RunOptions { engine, scale: Scale::Short, tell: false, planted: None }
+    RunOptions { engine, scale: Scale::Short, record_trace: false, mutant: None }
 }
 
 #[track_caller]
 fn check(options: RunOptions, seeds: Range<u64>) {
-    let mut answered = 0;
+    let mut completed = 0;
     let mut chosen = 0;
     let mut committed = 0;
     let mut conflicts = 0;
@@ -26,42 +26,43 @@ fn check(options: RunOptions, seeds: Range<u64>) {
     for seed in seeds {
         let report = run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
         compared += report.copies_compared;
-        answered = answered + report.answered;
+        completed = completed + report.completed;
         chosen = chosen + report.chosen;
         committed = committed + report.committed;
         conflicts = conflicts + report.conflicts;
     }
     println!(
-        "{chosen} slots chosen, {answered} operations answered, {committed} transactions committed, {conflicts} conflicts"
+        "{chosen} slots chosen, {completed} operations completed, {committed} transactions committed, \
+         {conflicts} conflicts"
     );
-    assert!(compared > 100 || options.engine != MachineKind::Real, "live copies were compared {compared} times");
-    assert!(answered > 0, "runs without an answer to a client check nothing");
-    assert!(committed > 0 && conflicts > 0, "{committed} transactions were committed, with {conflicts} conflicts");
+    assert!(compared > 100 || options.engine != MachineKind::Real, "only {compared} shape comparisons");
+    assert!(completed > 0, "no client operation completed");
+    assert!(committed > 0 && conflicts > 0, "expected commits and conflicts, got {committed} and {conflicts}");
 }
 
 #[test]
-fn fixed_seeds_with_the_stand_in() {
-    check(options(MachineKind::StandIn), 0..200);
+fn fixed_seeds_with_fake() {
+    check(options(MachineKind::Fake), 0..200);
 }
 
 #[test]
-fn fixed_seeds_with_the_engine() {
+fn fixed_seeds_with_engine() {
     check(options(MachineKind::Real), 0..60);
 }
 
 #[test]
-fn fixed_seeds_about_files_and_hanging_disks() {
-    check(RunOptions { scale: Scale::Files, ..options(MachineKind::StandIn) }, 0..40);
+fn fixed_seeds_with_files_and_hanging_disks() {
+    check(RunOptions { scale: Scale::Files, ..options(MachineKind::Fake) }, 0..40);
 }
 
 #[test]
-fn fixed_seeds_with_readers() {
-    check(RunOptions { scale: Scale::Readers, ..options(MachineKind::StandIn) }, 0..30);
+fn fixed_seeds_with_read_replicas() {
+    check(RunOptions { scale: Scale::Readers, ..options(MachineKind::Fake) }, 0..30);
 }
 
 #[test]
-fn fixed_seeds_with_updates_of_sqlite() {
-    for (engine, seeds) in [(MachineKind::StandIn, 0..60), (MachineKind::Real, 0..6)] {
+fn fixed_seeds_with_sqlite_upgrades() {
+    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..6)] {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
         let mut switches = 0;
         let mut copies = 0;
@@ -71,21 +72,21 @@ fn fixed_seeds_with_updates_of_sqlite() {
             copies = copies + report.repaired + report.rebuilt;
         }
         println!("{engine:?}: {switches} switches, {copies} copies");
-        assert!(switches > 0 && copies > 0, "such runs check nothing");
+        assert!(switches > 0 && copies > 0, "the runs exercised no version switch or no repair");
     }
 }
 
 #[test]
 fn fixed_seeds_with_backups() {
     let run = |seed| sim::backups::run(seed, false).unwrap_or_else(|failure| panic!("{failure}"));
-    let restores: usize = (0..60).map(|seed| run(seed).answered).sum();
-    assert!(restores > 1_000, "only {restores} restores have succeeded");
+    let restores: usize = (0..60).map(|seed| run(seed).completed).sum();
+    assert!(restores > 1_000, "only {restores} restores succeeded");
     (0..3).for_each(|seed| assert_eq!(run(seed), run(seed)));
 }
 
 #[test]
-fn planted_bugs_of_backups_are_found() {
-    for (bug, sign) in [
+fn catches_backup_mutants() {
+    for (bug, expected) in [
         (Mutant::OneUploaderAssumed, "never agreed"),
         (Mutant::GapIgnored, "never agreed"),
         (Mutant::ForkIgnored, "never agreed"),
@@ -97,91 +98,107 @@ fn planted_bugs_of_backups_are_found() {
             sim::backups::run(seed, false)
         };
         let mut failures = (0..SEEDS_MAX).filter_map(|seed| run(seed, Some(bug)).err());
-        let found = failures.find(|it| it.violation.contains(sign) && run(it.seed, None).is_ok());
-        println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
+        let found = failures.find(|it| it.violation.contains(expected) && run(it.seed, None).is_ok());
+        println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("mutant {bug:?} was not caught")));
     }
 }
 
 #[test]
-fn equal_seeds_give_equal_runs() {
+fn runs_are_deterministic() {
     for seed in 0..10 {
-        for engine in [MachineKind::StandIn, MachineKind::Real] {
-            let once = run(seed, options(engine)).expect("a seed of the fixed set");
-            let again = run(seed, options(engine)).expect("a seed of the fixed set");
-            assert_eq!(once, again, "seed {seed}");
+        for engine in [MachineKind::Fake, MachineKind::Real] {
+            let once = run(seed, options(engine)).expect("fixed seed failed");
+            let restart = run(seed, options(engine)).expect("fixed seed failed");
+            assert_eq!(once, restart, "seed {seed}");
         }
     }
-    let digest = |seed| run(seed, options(MachineKind::StandIn)).expect("a seed of the fixed set").digest;
+    let digest = |seed| run(seed, options(MachineKind::Fake)).expect("fixed seed failed").digest;
     assert_ne!(digest(1), digest(2));
 }
 
-/// Seeds that once found a bug, with the scale of the run and the bug. When the scenarios change, a seed draws another
-/// run. So each bug also has a test of its own, beside its fix.
-const FOUND: &[(u64, Scale, &str)] = &[
-    (149, Scale::Short, "a file was dropped while the entry that names it waited for a log that hung"),
-    (293, Scale::Files, "the checker took a file that was overwritten elsewhere for a lost one"),
+/// Seeds that once found a bug, with their scale and a description. A seed produces a different run whenever the
+/// scenarios change, so each bug also has a dedicated test next to its fix.
+const REGRESSIONS: &[(u64, Scale, &str)] = &[
+    (149, Scale::Short, "a file was collected while the entry referring to it waited on a hung log"),
+    (293, Scale::Files, "the checker mistook a file overwritten elsewhere for a lost one"),
     (2_965, Scale::Short, "a disk still hung after it was repaired"),
-    (23, Scale::Short, "a learner counted towards the majority that holds a file"),
-    (11, Scale::Short, "a learner was removed and never learned of it"),
-    (1_359, Scale::Short, "a lost request for a snapshot cost half a minute"),
-    (4_331, Scale::Short, "files were lost with a replica that was replaced"),
-    (1_151, Scale::Short, "quarantined replicas asked each other for snapshots without a pause"),
-    (1_551, Scale::Short, "a replica fetched again and again a snapshot that ended before its log began"),
-    (2_076, Scale::Short, "a replica that was quarantined while it took a snapshot gave that snapshot away"),
-    (1_903, Scale::Short, "an earlier request for a snapshot, never answered, kept a rebuild from beginning"),
-    (20_004, Scale::Short, "a request for a snapshot that no replica gave kept a rebuild from beginning"),
+    (23, Scale::Short, "a learner counted toward the majority that stores a file"),
+    (11, Scale::Short, "a removed learner never learned of its removal"),
+    (1_359, Scale::Short, "a lost snapshot request caused a 30-second delay"),
+    (4_331, Scale::Short, "files were lost when a replica was replaced"),
+    (1_151, Scale::Short, "quarantined replicas requested snapshots from each other in a busy loop"),
+    (1_551, Scale::Short, "a replica repeatedly fetched a snapshot older than the start of its log"),
+    (2_076, Scale::Short, "a replica served a snapshot although it was quarantined while taking it"),
+    (1_903, Scale::Short, "an earlier snapshot request without a response blocked a rebuild"),
+    (20_004, Scale::Short, "a snapshot request that no replica could serve blocked a rebuild"),
     (
         1_795_534_090_224_552_263,
         Scale::Short,
-        "several replicas fetched corrupted snapshots at once, and the simulator counted each as the only one",
+        "the simulator counted several concurrent fetches of corrupt snapshots as one",
     ),
-    (1_795_535_480_722_904_922, Scale::Short, "a quarantined replica cut its log after the snapshot that it fetched"),
+    (
+        1_795_535_480_722_904_922,
+        Scale::Short,
+        "a quarantined replica compacted its log past the snapshot it was fetching",
+    ),
     (
         1_795_547_319_604_771_494,
         Scale::Short,
-        "after a restart a replica did not wait for its files, and they were lost with the member that it replaced",
+        "a restarted replica did not wait for its files, which were lost with the member it replaced",
     ),
-    (1_795_547_319_604_777_298, Scale::Short, "a new member knew no replica that could tell it that it had been added"),
-    (1_795_547_319_604_779_933, Scale::Short, "a replica dropped a file while it waited for a snapshot"),
+    (1_795_547_319_604_777_298, Scale::Short, "a new member had no peer that could notify it of its addition"),
+    (1_795_547_319_604_779_933, Scale::Short, "a replica collected a file while waiting for a snapshot"),
     (
         1_795_547_319_604_786_791,
         Scale::Short,
-        "a damaged record of the leader kept the others from a snapshot for ever",
+        "a corrupt record on the leader permanently blocked snapshots for the others",
     ),
-    (1_795_549_418_092_854_497, Scale::Short, "a removed replica did not tell others of its removal after a restart"),
-    (1_795_551_238_309_417_882, Scale::Short, "a replica gave a snapshot of the data for which it was then rebuilt"),
-    (1_795_551_238_309_437_660, Scale::Short, "a replica asked only a removed one for the snapshot to rebuild from"),
+    (1_795_549_418_092_854_497, Scale::Short, "a removed replica did not report its removal after a restart"),
+    (1_795_551_238_309_417_882, Scale::Short, "a replica served a snapshot of the data it was about to be rebuilt for"),
+    (1_795_551_238_309_437_660, Scale::Short, "a replica requested its rebuild snapshot only from a removed replica"),
     (
         1_795_552_279_537_090_038,
         Scale::Short,
-        "a replica asked only a removed one, which had sent gossip before, for the snapshot to rebuild from",
+        "a replica requested its rebuild snapshot only from a removed replica that had gossiped earlier",
     ),
-    (1_795_555_340_484_362_799, Scale::Short, "each late refusal made a leader send everything again"),
-    (1_798_168_234_540_456_140, Scale::Releases, "the last replica with the old SQLite took a snapshot of the new one"),
-    (1_798_168_234_540_456_068, Scale::Releases, "logs were cut above what the only witness could give as a snapshot"),
-    (1_798_169_234_702_117_175, Scale::Releases, "a witness answered while it fetched a doubted snapshot"),
-    (1_798_169_234_702_117_777, Scale::Releases, "the witnesses were before the log of a doubted leader"),
-    (5_313, Scale::Short, "the checker did not finish a history"),
+    (1_795_555_340_484_362_799, Scale::Short, "every late Nack made the leader resend everything"),
+    (
+        1_798_168_234_540_456_140,
+        Scale::Releases,
+        "the last replica on the old SQLite version accepted a snapshot from the new one",
+    ),
+    (
+        1_798_168_234_540_456_068,
+        Scale::Releases,
+        "logs were compacted past the snapshot that the only witness could serve",
+    ),
+    (1_798_169_234_702_117_175, Scale::Releases, "a witness served clients while fetching an unverified snapshot"),
+    (1_798_169_234_702_117_777, Scale::Releases, "the witnesses were behind the start of an unverified leader's log"),
+    (5_313, Scale::Short, "the linearizability checker did not terminate"),
     (
         1_797_520_070_222_056_667,
         Scale::Short,
-        "a replica counted as a holder of a file for as long as the offer lasted, and had lost its disk meanwhile",
+        "a replica that lost its disk still counted as storing a file until the offer expired",
     ),
-    (1_797_520_070_222_053_781, Scale::Short, "a replica forgot that it was not the only one any more, and led alone"),
-    (1_798_236_616_066_638_003, Scale::Readers, "the only voter was quarantined, and asked no reader for a snapshot"),
+    (1_797_520_070_222_053_781, Scale::Short, "a replica forgot that the cluster had grown and became leader alone"),
+    (
+        1_798_236_616_066_638_003,
+        Scale::Readers,
+        "the only voter was quarantined and did not request a snapshot from a read replica",
+    ),
 ];
 
 #[test]
-fn seeds_that_found_something() {
-    for (seed, scale, what) in FOUND {
-        if let Err(failure) = run(*seed, RunOptions { scale: *scale, ..options(MachineKind::StandIn) }) {
-            panic!("a bug is back ({what}): {failure}");
+fn regression_seeds() {
+    for (seed, scale, what) in REGRESSIONS {
+        if let Err(failure) = run(*seed, RunOptions { scale: *scale, ..options(MachineKind::Fake) }) {
+            panic!("regression ({what}): {failure}");
         }
     }
 }
 
-/// Where the search begins for the planted bugs that take long to find from seed 0. When the scenarios change, it only takes
-/// longer; `--nocapture` prints the new seeds.
+/// Starting seeds for mutants that are slow to catch from seed 0. Outdated values only make the search slower;
+/// `--nocapture` prints the current ones.
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("AnyValueInPhaseOne", 165),
     ("BallotReusedAfterRestart", 31),
@@ -194,64 +211,64 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("ReadWithoutRound", 46),
 ];
 
-/// Tries seeds until a planted bug shows.
+/// Tries seeds until the mutant is caught.
 #[track_caller]
-fn check_planted(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> Result<RunReport, RunFailure>) {
-    let began = Instant::now();
-    let options = RunOptions { scale, ..options(MachineKind::StandIn) };
+fn check_mutant(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> Result<RunReport, RunFailure>) {
+    let started = Instant::now();
+    let options = RunOptions { scale, ..options(MachineKind::Fake) };
     let first = FIRST_SEEDS.iter().find(|(bug, _)| *bug == name).map_or(0, |(_, seed)| *seed);
     let found = (first..first + SEEDS_MAX).find_map(|seed| {
         let failure = attempt(seed, options).err()?;
-        // The planted bug is found only if the same seed passes without it.
+        // The failure only counts if the same seed passes without the mutant.
         run(seed, options).is_ok().then_some((seed, failure))
     });
-    let Some((seed, failure)) = found else { panic!("{name} is not found in {SEEDS_MAX} seeds") };
+    let Some((seed, failure)) = found else { panic!("mutant {name} was not caught in {SEEDS_MAX} seeds") };
     let violation: String = failure.violation.lines().next().unwrap_or_default().chars().take(120).collect();
-    println!("{name}: seed {seed}, {} events, {:.1?}: {violation}", failure.events, began.elapsed());
+    println!("{name}: seed {seed}, {} events, {:.1?}: {violation}", failure.events, started.elapsed());
 }
 
 #[test]
-fn planted_bugs_of_the_driver_are_found() {
-    for &planted in Mutant::DRIVER {
-        let scale = match planted {
-            // Files are dropped after a few seconds, and most short runs end before that.
+fn catches_driver_mutants() {
+    for &mutant in Mutant::DRIVER {
+        let scale = match mutant {
+            // Files are collected after a few seconds, which is longer than most short runs.
             Mutant::UploadDeletedEarly => Scale::Files,
             Mutant::ExecutionWaitsForReaders => Scale::Readers,
             Mutant::VoidByMajority => Scale::Poison,
             Mutant::SqliteUpgradeUnverified | Mutant::InactiveVersionOutvotes => Scale::Releases,
             _ => Scale::Short,
         };
-        check_planted(&format!("{planted:?}"), scale, |seed, options| {
-            let _mutant = planted.enable();
+        check_mutant(&format!("{mutant:?}"), scale, |seed, options| {
+            let _mutant = mutant.enable();
             run(seed, options)
         });
     }
 }
 
 #[test]
-fn planted_bugs_are_found() {
-    for &planted in Mutant::PAXOS {
-        check_planted(&format!("{planted:?}"), Scale::Short, |seed, options| {
-            let _mutant = planted.enable();
+fn catches_paxos_mutants() {
+    for &mutant in Mutant::PAXOS {
+        check_mutant(&format!("{mutant:?}"), Scale::Short, |seed, options| {
+            let _mutant = mutant.enable();
             run(seed, options)
         });
     }
 }
 
 #[test]
-fn planted_bugs_of_the_simulated_replicas_are_found() {
-    for planted in sim::SimBug::ALL {
-        // Short runs end before a hanging disk could cost a file.
-        let scale = if planted == sim::SimBug::CarelessSweep { Scale::Files } else { Scale::Short };
-        check_planted(&format!("{planted:?}"), scale, |seed, options| {
-            run(seed, RunOptions { planted: Some(planted), ..options })
+fn catches_simulated_replica_mutants() {
+    for mutant in sim::SimMutant::ALL {
+        // Short runs end before a hanging disk can cause a file to be lost.
+        let scale = if mutant == sim::SimMutant::CarelessSweep { Scale::Files } else { Scale::Short };
+        check_mutant(&format!("{mutant:?}"), scale, |seed, options| {
+            run(seed, RunOptions { mutant: Some(mutant), ..options })
         });
     }
 }
 
-/// The engine breaks a rule in a whole process, so this test runs another one in a process of its own.
+/// Engine mutants are process-wide, so each one runs in a subprocess.
 #[test]
-fn planted_bugs_of_the_engine_are_found() {
+fn catches_engine_mutants() {
     let all = [
         Mutant::ResultsNotCompared,
         Mutant::ReadsNotReplayed,
@@ -260,13 +277,13 @@ fn planted_bugs_of_the_engine_are_found() {
         Mutant::DeferredNotAwaited,
         Mutant::OpenTransactionNotAwaited,
     ];
-    for planted in all {
-        let mut process = Command::new(std::env::current_exe().expect("the path of this program"));
-        process.args(["--exact", "fixed_seeds_with_the_engine"]).env(mutants::ENV_VAR, format!("{planted:?}"));
-        let output = process.env("RUST_BACKTRACE", "0").output().expect("this program starts");
-        let said = String::from_utf8_lossy(&output.stdout);
-        let found = said.lines().find(|line| line.starts_with("seed "));
-        let found = found.unwrap_or_else(|| panic!("{planted:?} is not found: {said}"));
-        println!("{planted:?}: {}", found.chars().take(120).collect::<String>());
+    for mutant in all {
+        let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
+        process.args(["--exact", "fixed_seeds_with_engine"]).env(mutants::ENV_VAR, format!("{mutant:?}"));
+        let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let found = stdout.lines().find(|line| line.starts_with("seed "));
+        let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught: {stdout}"));
+        println!("{mutant:?}: {}", found.chars().take(120).collect::<String>());
     }
 }

@@ -1,48 +1,48 @@
-//! The state of each client, and the history of all their requests.
+//! Simulated client state and the recorded history of all requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot, Ticket};
 use d3b_driver::{Turn, WriteFailure};
 
-use super::live::SimCopy;
 use super::machine::file_value;
 use super::scenario::Scenario;
+use super::shapes::SimCopy;
 use super::transfers::BankTransfer;
 use super::workload::{self, Register};
 use crate::linearizability::{Observed, RegisterAction, RegisterOperation};
 use crate::rng::Random;
 use crate::serializability::ObservedTransaction;
 
-/// How often a client sends the same request.
+/// Maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 6;
 
-/// A request of a client.
+/// A client request.
 #[derive(Debug, Clone)]
 pub struct SimRequest {
     pub register: Register,
     pub action: RegisterAction,
-    /// Identifies the request. A write also stores its token, so that its effects can be counted.
+    /// Identifies the request. A write also stores its token, so that duplicate execution can be detected.
     pub token: u64,
-    /// The idempotency key. A write without one is not sent again if it may have been executed.
+    /// The idempotency key. A write without one is not retried if it may have been executed.
     pub key: Option<IdempotencyKey>,
     /// When the request was first sent.
     pub called: u64,
-    /// The transaction that a transfer commits, when the client has run it.
+    /// For a transfer, the transaction to commit, once its statements have run.
     pub transfer: Option<BankTransfer>,
-    /// The turn of the transaction, and the replica that asked for it.
+    /// The transaction's write lock and the replica that requested it.
     pub turn: Option<(ReplicaId, Turn)>,
-    /// How often the request was sent.
+    /// Number of attempts so far.
     pub attempts: u32,
-    /// Whether an earlier attempt may have had an effect, or may still have one.
-    pub in_doubt: bool,
-    /// The slot that a read must see at least: the highest one that any client had been told when the request was first
+    /// Whether an earlier attempt may have taken effect, or still might.
+    pub may_have_executed: bool,
+    /// The minimum slot that a read must observe: the highest slot visible to any client when the request was first
     /// sent.
     pub floor: Slot,
 }
 
 impl SimRequest {
-    /// A request that was not sent yet.
+    /// Creates a request that has not been sent yet.
     #[must_use]
     pub fn new(
         register: Register,
@@ -61,22 +61,21 @@ impl SimRequest {
             transfer: None,
             turn: None,
             attempts: 0,
-            in_doubt: false,
+            may_have_executed: false,
             floor,
         }
     }
 }
 
-/// The state of a client.
 #[derive(Debug, Clone)]
 pub enum ClientStage {
-    /// It rests before its next request.
-    Resting,
-    /// It will send this request, perhaps again.
+    /// Idle until the next request.
+    Idle,
+    /// About to send or retry this request.
     Sending(SimRequest),
-    /// It waits for an answer.
+    /// Waiting for a response.
     Waiting { request: SimRequest, replica: ReplicaId, ticket: Ticket },
-    /// It sends no more requests.
+    /// Finished.
     Done,
 }
 
@@ -84,51 +83,51 @@ pub enum ClientStage {
 pub struct SimClient {
     pub random: Random,
     pub stage: ClientStage,
-    /// For a scripted client: the one replica that it talks to, and the requests that it sends one after another.
+    /// For a scripted client, its replica and the requests to send in order.
     pub script: Option<(ReplicaId, Vec<(Register, RegisterAction)>)>,
-    /// Counts the client's steps, so that a time-out of an earlier step is ignored.
+    /// Incremented at each step, so that timeouts from earlier steps can be ignored.
     pub turn: u64,
 }
 
 /// The outcome of a request that stores a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It took effect once.
+    /// Took effect exactly once.
     Acknowledged,
-    /// It has no effect, and never will.
+    /// Did not take effect and never will.
     Refused,
-    /// It may have taken effect.
+    /// May have taken effect.
     Unknown,
 }
 
-/// The requests of all clients, with their answers.
+/// All clients' requests and responses.
 #[derive(Debug, Default)]
 pub struct ClientHistory {
     /// The operations on each register, for the linearizability checker.
     pub operations: BTreeMap<Register, Vec<RegisterOperation>>,
     /// The outcome of each request, by its token.
     pub fates: BTreeMap<u64, Fate>,
-    /// Every value that a client has tried to write. A stale read must return one of them.
+    /// Every value that a client has attempted to write. A stale read must return one of them.
     pub written: BTreeMap<Register, BTreeSet<u64>>,
-    /// The transfers that were committed or may have been, by token, and the reads of all accounts.
+    /// Committed and possibly committed transfers, with their tokens, and reads of all accounts.
     pub transfers: Vec<(Option<u64>, ObservedTransaction)>,
-    /// How many transfers were committed, as far as their clients know.
+    /// Number of transfers acknowledged as committed.
     pub committed: u32,
-    /// How many transfers had no effect because of a conflict.
+    /// Number of transfers aborted by a conflict.
     pub conflicts: u32,
-    /// The copy of a client that follows a shape.
+    /// A shape subscriber's local copy.
     pub live: SimCopy,
     next_token: u64,
 }
 
 impl ClientHistory {
-    /// A new token.
+    /// Allocates a new token.
     pub fn token(&mut self) -> u64 {
         self.next_token += 1;
         self.next_token
     }
 
-    /// Notes a request that is about to be sent for the first time.
+    /// Records a request before its first attempt.
     pub fn begin(&mut self, request: &SimRequest) {
         if let RegisterAction::Write(value) | RegisterAction::Swap { to: value, .. } =
             seen(request.register, request.action)
@@ -137,7 +136,7 @@ impl ClientHistory {
         }
     }
 
-    /// Notes the result of a request.
+    /// Records a request's result.
     pub fn end(&mut self, request: &SimRequest, observed: Option<Observed>, now: u64) {
         let fate = match observed {
             Some(Observed::Done(true)) => Fate::Acknowledged,
@@ -169,7 +168,7 @@ impl ClientHistory {
         }
     }
 
-    /// The last value that a client saw in a register. A compare-and-swap from this value can succeed.
+    /// The last value observed in a register, from which a compare-and-swap can succeed.
     #[must_use]
     pub fn last_value(&self, register: Register) -> Option<u64> {
         let operations = self.operations.get(&register)?;
@@ -181,16 +180,16 @@ impl ClientHistory {
         })
     }
 
-    /// How many operations have an answer.
+    /// Number of operations with a known outcome.
     #[must_use]
-    pub fn answered(&self) -> usize {
+    pub fn completed(&self) -> usize {
         let known = |operation: &&RegisterOperation| operation.observed != Observed::Unknown;
         let transfers = self.transfers.iter().filter(|(_, transaction)| transaction.returned != u64::MAX);
         self.operations.values().flatten().filter(known).count() + transfers.count()
     }
 }
 
-/// An action with the value that reads will show: for a file, that is a part of its digest.
+/// Translates an action's value to what reads will return. For a file, that is a prefix of its digest.
 fn seen(register: Register, action: RegisterAction) -> RegisterAction {
     match (register, action) {
         (Register::File(_), RegisterAction::Write(value)) => {
@@ -203,10 +202,10 @@ fn seen(register: Register, action: RegisterAction) -> RegisterAction {
 impl SimClient {
     #[must_use]
     pub fn new(random: Random) -> SimClient {
-        SimClient { random, stage: ClientStage::Resting, script: None, turn: 0 }
+        SimClient { random, stage: ClientStage::Idle, script: None, turn: 0 }
     }
 
-    /// Draws the next request.
+    /// Generates the next request.
     pub fn draw(&mut self, scenario: &Scenario, history: &mut ClientHistory, now: u64) -> SimRequest {
         let random = &mut self.random;
         let transfers = scenario.transfers_percent;
@@ -236,7 +235,7 @@ impl SimClient {
     }
 }
 
-/// An idempotency key as real clients make them: half are UUIDs of version 7, half are other text.
+/// Generates an idempotency key. Half are UUIDv7 and half are arbitrary strings, as with real clients.
 fn key(token: u64, now: u64, random: &mut Random) -> IdempotencyKey {
     let text = if random.percent(50) {
         let millis = super::node::EPOCH_MS + now / 1_000;
@@ -246,10 +245,10 @@ fn key(token: u64, now: u64, random: &mut Random) -> IdempotencyKey {
     } else {
         format!("request {token}")
     };
-    IdempotencyKey::new(text).expect("a key that is well formed")
+    IdempotencyKey::new(text).expect("invalid idempotency key")
 }
 
-/// What the outcome of a write means for the history; `None` if the write had no effect at all.
+/// Maps a write's outcome to a history observation, or `None` if the write had no effect.
 #[must_use]
 pub fn observe(request: &SimRequest, outcome: &Outcome) -> Option<Observed> {
     match outcome {
@@ -258,25 +257,25 @@ pub fn observe(request: &SimRequest, outcome: &Outcome) -> Option<Observed> {
             (RegisterAction::Swap { .. } | RegisterAction::Delete, Code::ExpectationFailed)
             | (RegisterAction::Delete, Code::MediaNotFound | Code::DatabaseNotFound)
             | (_, Code::Conflict) => Some(Observed::Done(false)),
-            // For example, the key's date was too far ahead. An earlier attempt may still be executed.
-            _ if request.in_doubt || request.attempts > 1 => Some(Observed::Unknown),
+            // For example, the key's timestamp was too far ahead. An earlier attempt may still be executed.
+            _ if request.may_have_executed || request.attempts > 1 => Some(Observed::Unknown),
             _ => None,
         },
     }
 }
 
-/// Whether a failed attempt may have an effect.
+/// Whether a failed attempt may still take effect.
 #[must_use]
-pub fn leaves_doubt(failure: &WriteFailure) -> bool {
+pub fn may_take_effect(failure: &WriteFailure) -> bool {
     match failure {
         WriteFailure::OutcomeUnknown => true,
         WriteFailure::Unavailable(_) | WriteFailure::Overloaded | WriteFailure::BlobNotHeld => false,
     }
 }
 
-/// Whether a client sends a request again after an attempt that gave nothing.
+/// Whether a request may be retried after a failed attempt.
 #[must_use]
-pub fn may_repeat(request: &SimRequest) -> bool {
+pub fn may_retry(request: &SimRequest) -> bool {
     let keyed = request.key.is_some() || request.action == RegisterAction::Read;
-    request.attempts < ATTEMPTS_MAX && (keyed || !request.in_doubt)
+    request.attempts < ATTEMPTS_MAX && (keyed || !request.may_have_executed)
 }

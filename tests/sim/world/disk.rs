@@ -1,5 +1,5 @@
-//! The disk of a simulated replica: the log, the identity and the blobs. Everything in here is durable. A batch that is
-//! still being written is not in here yet.
+//! A simulated replica's disk: its log, identity and blobs. Everything here is durable; in-flight batches are not
+//! included.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ impl DurabilityProof for Written {
     }
 }
 
-/// The file of the log. The driver reads it while the simulator writes it, so clones share the file.
+/// The log file. Clones share its contents, because the driver reads it while the simulator writes it.
 #[derive(Debug, Clone, Default)]
 pub struct LogFile(Rc<RefCell<MemoryLog>>);
 
@@ -38,7 +38,7 @@ impl LogFile {
         self.0.borrow_mut()
     }
 
-    /// A second file with the same contents.
+    /// Makes an independent copy.
     fn copy(&self) -> LogFile {
         LogFile(Rc::new(RefCell::new(self.get().clone())))
     }
@@ -58,17 +58,17 @@ impl Storage for LogFile {
 /// The blobs on a disk.
 #[derive(Debug, Clone, Default)]
 pub struct BlobFiles {
-    /// When the grace period of each blob last began, in microseconds of the run.
+    /// When each blob's grace period last started, in simulated microseconds.
     renewed_at: BTreeMap<Digest, u64>,
 }
 
 impl BlobFiles {
-    /// Stores a blob, or begins its grace period anew.
+    /// Stores a blob or restarts its grace period.
     pub fn put(&mut self, reference: BlobReference, now: u64) {
         self.renewed_at.insert(reference.digest, now);
     }
 
-    /// Begins a blob's grace period anew. Returns false if the blob is not there.
+    /// Restarts a blob's grace period. Returns false if the blob does not exist.
     pub fn renew(&mut self, digest: &Digest, now: u64) -> bool {
         self.renewed_at.get_mut(digest).map(|renewed_at| *renewed_at = now).is_some()
     }
@@ -78,7 +78,7 @@ impl BlobFiles {
         self.renewed_at.contains_key(digest)
     }
 
-    /// Drops the blobs that nothing refers to and whose grace period is over, and returns them.
+    /// Removes and returns the unreferenced blobs whose grace period has expired.
     pub fn collect(&mut self, referenced: impl Fn(&Digest) -> bool, grace: u64, now: u64) -> BTreeSet<Digest> {
         let is_over = |digest: &Digest, renewed_at: u64| !referenced(digest) && renewed_at + grace <= now;
         let dropped = self.renewed_at.iter().filter(|(digest, renewed_at)| is_over(digest, **renewed_at));
@@ -96,26 +96,26 @@ impl Blobs for BlobFiles {
     fn set_aside(&self, _digest: &Digest) {}
 }
 
-/// Everything of a replica that outlives its process, except for the files of the state machine.
+/// A replica's durable state, apart from the state machine's files.
 #[derive(Debug)]
 pub struct Disk {
-    /// Chosen when the disk was formatted.
+    /// Assigned when the disk was formatted.
     pub id: DiskId,
     /// The Paxos log.
     pub log: LogFile,
-    /// The starts of this and other replicas that the disk remembers.
+    /// The recorded starts of this replica and its peers.
     pub starts: Starts,
     pub blobs: BlobFiles,
 }
 
 impl Disk {
-    /// A disk that was just formatted.
+    /// Creates a freshly formatted disk.
     #[must_use]
     pub fn blank(id: DiskId) -> Disk {
         Disk { id, log: LogFile::default(), starts: Starts::default(), blobs: BlobFiles::default() }
     }
 
-    /// A second disk with the same contents.
+    /// Makes an independent copy.
     #[must_use]
     pub fn copy(&self) -> Disk {
         Disk { id: self.id, log: self.log.copy(), starts: self.starts.clone(), blobs: self.blobs.clone() }

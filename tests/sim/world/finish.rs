@@ -1,4 +1,4 @@
-//! The course of a run: faults, recovery, and the checks at the end.
+//! The phases of a run: faults, recovery and final checks.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,21 @@ use d3b_driver::Load;
 
 use super::clients::{ClientStage, Fate};
 use super::machine::{Audit, Machine};
-use super::members::ASKED_US;
-use super::oracle::{Violation, demand};
+use super::members::REQUEST_LIFETIME_US;
+use super::oracle::{Violation, ensure};
 use super::workload::Register;
-use super::world::{Happening, World};
+use super::world::{SimEvent, World};
 use crate::linearizability::{self, RegisterAction};
 
-/// How long a healed cluster may take for each demanded step, in microseconds of simulated time. One replica alone may
-/// wait thirty seconds before it gives up a snapshot that makes no progress.
+/// Time limit for each liveness check after healing, in simulated microseconds. A replica may wait 30 seconds just to
+/// abandon a stalled snapshot transfer.
 const PROGRESS_US: u64 = 100_000_000;
-/// How long every request takes at most to time out. It allows for files that a peer is still fetching, and for the
-/// slowest clock.
-const FORGOTTEN_US: u64 = 25_000_000;
+/// Time after which every request must have timed out, allowing for in-flight file fetches and the slowest clock.
+const ALL_TIMED_OUT_US: u64 = 25_000_000;
 
 impl<M: Machine> World<M> {
     /// Runs the whole scenario.
-    pub(super) fn live(&mut self) -> Result<(), Violation> {
+    pub(super) fn run_scenario(&mut self) -> Result<(), Violation> {
         let scenario = self.scenario.clone();
         self.note(0, |_| format!("{scenario:?}"));
         if !scenario.forms {
@@ -30,7 +29,7 @@ impl<M: Machine> World<M> {
         }
         for id in self.ids() {
             let delay = self.random.below(50_000);
-            self.after(delay, Happening::Start { at: id });
+            self.after(delay, SimEvent::Start { at: id });
         }
         if M::REAL {
             self.set_up()?;
@@ -41,14 +40,14 @@ impl<M: Machine> World<M> {
                 self.wake(index, delay);
             }
         }
-        self.after(0, Happening::Fault);
-        self.after(0, Happening::Operator);
+        self.after(0, SimEvent::Fault);
+        self.after(0, SimEvent::Operator);
         let end = self.time + scenario.safety_us;
         self.run_until(end, |_| false)?;
         self.recover()
     }
 
-    /// Creates the tables before the faults begin.
+    /// Creates the tables before faults start.
     fn set_up(&mut self) -> Result<(), Violation> {
         let first = self.ids()[0];
         let steps = if M::REAL { 0..3 } else { 0..2 };
@@ -56,68 +55,68 @@ impl<M: Machine> World<M> {
         let end = self.time + PROGRESS_US;
         let index = self.clients.len() - 1;
         let done = self.run_until(end, |world| matches!(world.clients[index].stage, ClientStage::Done))?;
-        demand!(done, "the tables were not made in time");
+        ensure!(done, "timed out creating the tables");
         Ok(())
     }
 
-    /// Heals a majority, keeps a minority broken, and demands that the cluster makes progress.
+    /// Heals a majority, optionally leaves a minority broken, and checks that the cluster makes progress.
     fn recover(&mut self) -> Result<(), Violation> {
-        self.is_rough = false;
+        self.faults_enabled = false;
         self.flips_blobs = false;
         self.ambush = false;
-        self.network.become_fair();
+        self.network.become_reliable();
         self.oracle.core.check_log_time()?;
         for node in self.nodes.values_mut() {
-            // Drop what was fetched of corrupted snapshots. From now on, no replica may pass corrupted data on.
-            node.staged.take_if(|staged| staged.snapshot.rotten);
+            // Discard partially fetched corrupt snapshots. From here on, corruption must not spread.
+            node.staged.take_if(|staged| staged.snapshot.diverged);
         }
-        let well = self.choose_healthy()?;
+        let healthy_ids = self.choose_healthy()?;
         let all: Vec<ReplicaId> = self.ids().into_iter().filter(|id| !self.nodes[id].stopped).collect();
-        self.note(2_000, |_| format!("*** these are healed: {well:?}"));
+        self.note(2_000, |_| format!("*** healed: {healthy_ids:?}"));
         let newest = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
         for id in all {
-            self.mend(id);
-            if self.node(id).execution < newest && well.contains(&id) {
+            self.restore_disk(id);
+            if self.node(id).execution < newest && healthy_ids.contains(&id) {
                 self.crash(id, false)?;
                 self.node(id).execution = newest;
             }
-            self.after(0, Happening::Start { at: id });
-            self.after(0, Happening::Resume { at: id });
+            self.after(0, SimEvent::Start { at: id });
+            self.after(0, SimEvent::Resume { at: id });
         }
         if self.has_updates() {
             self.finish_update(PROGRESS_US)?;
         }
-        let healthy = self.come_to_rest()?;
-        self.demand_answers(&healthy)?;
-        self.demand_old_disks_found(PROGRESS_US)?;
-        self.demand_repairs(PROGRESS_US)?;
-        self.demand_version(PROGRESS_US)?;
-        // A replica that was rebuilt may now replace another one, which is removed then.
-        let serving = self.come_to_rest()?;
+        let healthy = self.wait_for_quiescence()?;
+        self.check_responsive(&healthy)?;
+        self.check_stale_disks_detected(PROGRESS_US)?;
+        self.check_repairs(PROGRESS_US)?;
+        self.check_version_raised(PROGRESS_US)?;
+        // A rebuilt replica may now complete the replacement of another one, which is then removed.
+        let serving = self.wait_for_quiescence()?;
         let rebuilt: Vec<ReplicaId> = serving.iter().copied().filter(|id| !healthy.contains(id)).collect();
-        self.demand_answers(&rebuilt)?;
+        self.check_responsive(&rebuilt)?;
         let healthy = serving;
         let done = self.progress(|world| {
             let applied: Vec<_> = healthy.iter().map(|id| world.nodes[id].applied()).collect();
-            let all_over = world.waiting.is_empty() && applied[0] >= world.oracle.told();
+            let all_over = world.waiting.is_empty() && applied[0] >= world.oracle.visible_slot();
             all_over && applied.iter().all(|slot| *slot == applied[0])
         })?;
-        demand!(done, "healed replicas do not come to the same slot");
+        ensure!(done, "healed replicas did not converge on the same slot");
         if self.random.percent(10) {
-            self.check_books(&healthy)?;
+            self.check_no_leaks(&healthy)?;
         }
         self.check_end(&healthy)
     }
 
-    /// Demands that each of these replicas answers writes and reads.
-    fn demand_answers(&mut self, replicas: &[ReplicaId]) -> Result<(), Violation> {
+    /// Checks that each of these replicas serves writes and reads.
+    fn check_responsive(&mut self, replicas: &[ReplicaId]) -> Result<(), Violation> {
         let files = (0..self.scenario.registers).map(|file| (Register::File(file), RegisterAction::Read));
         let rows = (0..self.scenario.registers).map(|row| (Register::Row(row), RegisterAction::Read));
-        let looks: Vec<_> = files.chain(rows).chain([(Register::Database, RegisterAction::Read)]).collect();
+        let reads: Vec<_> = files.chain(rows).chain([(Register::Database, RegisterAction::Read)]).collect();
         for id in replicas {
             let mut todo =
                 vec![(Register::Row(0), RegisterAction::Write(0)), (Register::File(0), RegisterAction::Write(0))];
-            todo.extend(looks.iter().copied());
+            todo.extend(reads.iter().copied());
             if self.scenario.transfers_percent > 0 {
                 todo.extend([
                     (Register::Accounts, RegisterAction::Write(0)),
@@ -130,12 +129,12 @@ impl<M: Machine> World<M> {
             let scripted = world.clients.iter().filter(|client| client.script.is_some());
             scripted.into_iter().all(|client| matches!(client.stage, ClientStage::Done))
         })?;
-        demand!(done, "{replicas:?} are healthy, and do not answer: {}", self.complaints());
+        ensure!(done, "healthy replicas {replicas:?} did not respond: {}", self.diagnostics());
         Ok(())
     }
 
-    /// Runs until the step is done, and returns whether that was in time. The time begins anew with each entry that is
-    /// voided, because the operator takes a while for that.
+    /// Runs until `done` holds, and returns false on timeout. The timeout restarts whenever an entry is voided, because
+    /// that involves the operator.
     fn progress(&mut self, mut done: impl FnMut(&mut World<M>) -> bool) -> Result<bool, Violation> {
         loop {
             let voided = self.oracle.core.last_configuration().voided.clone();
@@ -148,39 +147,40 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// Demands that the drivers keep no request whose time-out is over.
-    fn check_books(&mut self, healthy: &[ReplicaId]) -> Result<(), Violation> {
-        self.run_until(self.time + FORGOTTEN_US, |_| false)?;
+    /// Checks that the drivers do not leak timed-out requests.
+    fn check_no_leaks(&mut self, healthy: &[ReplicaId]) -> Result<(), Violation> {
+        self.run_until(self.time + ALL_TIMED_OUT_US, |_| false)?;
         for id in healthy {
             let load = self.nodes[id].process.as_ref().map(|process| process.driver.load()).unwrap_or_default();
             let empty = load == Load { batches: load.batches, ..Load::default() };
-            demand!(empty, "every request has timed out, and replica {id} still keeps {load:?}");
+            ensure!(empty, "replica {id} leaked timed-out requests: {load:?}");
         }
         Ok(())
     }
 
-    /// Waits until the changes of the members have ended. Returns the healthy voters and readers.
-    fn come_to_rest(&mut self) -> Result<Vec<ReplicaId>, Violation> {
-        let end = self.time + ASKED_US;
+    /// Waits until all membership changes have completed. Returns the healthy voters and read replicas.
+    fn wait_for_quiescence(&mut self) -> Result<Vec<ReplicaId>, Violation> {
+        let end = self.time + REQUEST_LIFETIME_US;
         self.run_until(end, |world| !world.operator.waits(world.time))?;
-        let rests = self.progress(|world| world.is_at_rest() && world.ignorant().is_empty())?;
+        let is_quiescent = self.progress(|world| world.is_quiescent() && world.unaware_of_removal().is_empty())?;
         let last = self.oracle.core.last_configuration();
-        let well = self.well();
-        let serving = well.into_iter().filter(|id| last.votes(*id) || last.is_reader(*id));
+        let healthy_ids = self.healthy_members();
+        let serving = healthy_ids.into_iter().filter(|id| last.votes(*id) || last.is_reader(*id));
         let members = &last.members;
         let serving = serving.collect();
-        demand!(
-            rests,
-            "a healed majority of {members:?} ({:?}) does not end what it has begun, or {:?} does not learn of it: {}",
+        ensure!(
+            is_quiescent,
+            "a healed majority of {members:?} ({:?}) did not complete its membership changes, or {:?} did not \
+             learn of their removal: {}",
             last.epoch,
-            self.ignorant(),
-            self.complaints()
+            self.unaware_of_removal(),
+            self.diagnostics()
         );
-        self.note(2_001, |_| format!("*** these serve: {serving:?}"));
+        self.note(2_001, |_| format!("*** serving: {serving:?}"));
         Ok(serving)
     }
 
-    /// Chooses the members to heal: all that can be healed, or a majority. The others stay down, paused or cut off.
+    /// Chooses which members to heal: at least a majority. The others stay down, paused or partitioned.
     fn choose_healthy(&mut self) -> Result<Vec<ReplicaId>, Violation> {
         let mut missing = self.lost();
         let members: Vec<ReplicaId> = self.oracle.core.last_configuration().members.keys().copied().collect();
@@ -209,8 +209,8 @@ impl<M: Machine> World<M> {
         Ok(members.into_iter().filter(|id| !missing.contains(id)).collect())
     }
 
-    /// The unanswered requests and the state of every replica, for error messages.
-    pub(super) fn complaints(&self) -> String {
+    /// Describes the pending requests and every replica's state, for failure messages.
+    pub(super) fn diagnostics(&self) -> String {
         let mut lines = Vec::new();
         for client in self.clients.iter().filter(|client| client.script.is_some()) {
             if let ClientStage::Sending(request) | ClientStage::Waiting { request, .. } = &client.stage {
@@ -220,11 +220,11 @@ impl<M: Machine> World<M> {
         }
         for node in self.nodes.values() {
             let status = node.process.as_ref().map(|process| process.driver.status());
-            let told = status.map(|status| {
+            let state = status.map(|status| {
                 let at = (status.commit, status.applied, status.last);
                 format!("{} leader {:?} ballot {} {at:?}", status.phase.name(), status.leader, status.ballot)
             });
-            lines.push(format!("replica {}: {}", node.id, told.unwrap_or_else(|| "down".to_owned())));
+            lines.push(format!("replica {}: {}", node.id, state.unwrap_or_else(|| "down".to_owned())));
         }
         lines.join("; ")
     }
@@ -240,7 +240,7 @@ impl<M: Machine> World<M> {
         }
         let Some((first, audit)) = audits.first_key_value() else { return Ok(()) };
         for (id, other) in &audits {
-            demand!(
+            ensure!(
                 audit.contents == other.contents,
                 "{first} and {id} differ:\n{}\n{}",
                 audit.contents,
@@ -266,21 +266,21 @@ impl<M: Machine> World<M> {
                 Fate::Refused => count == 0,
                 Fate::Unknown => count <= 1,
             };
-            demand!(right, "request {token}, {fate:?}, has taken effect {count} times");
+            ensure!(right, "request {token} ({fate:?}) took effect {count} times");
         }
         for (token, count) in &audit.tokens {
-            demand!(*count <= 1, "request {token} has taken effect {count} times");
+            ensure!(*count <= 1, "request {token} took effect {count} times");
         }
         Ok(())
     }
 
-    /// Demands that a healthy voter holds each file that the databases name.
+    /// Checks that every file referenced by the databases exists on a healthy voter.
     fn check_files(&self, healthy: &[ReplicaId], any: ReplicaId) -> Result<(), Violation> {
         let Some(process) = &self.nodes[&any].process else { return Ok(()) };
         for digest in process.machine.referenced().map_err(Violation)? {
             let mut voters = healthy.iter().filter(|id| self.oracle.core.last_configuration().votes(**id));
             let held = voters.any(|id| self.nodes[id].disk.blobs.holds(&digest));
-            demand!(held, "no healthy replica holds the file {digest}");
+            ensure!(held, "no healthy replica has file {digest}");
         }
         Ok(())
     }

@@ -1,91 +1,92 @@
-//! The state machine of a simulated replica: the real engine, or a small stand-in, with which thousands of runs fit
-//! into the time of one.
+//! The state machine interface of a simulated replica, and a fake implementation that is far faster than the real
+//! engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use d3b::command;
 use d3b::entry::Applied;
-use d3b::entry::{ChainRead, ChosenEntry};
+use d3b::entry::{ChosenEntry, FingerprintRead};
 use d3b::{
-    Answer, AnswerDigest, Arguments, BlobReference, CatalogueChange, Code, Counters, DatabaseId, Digest, Expectation,
-    FileId, IdempotencyKey, MediaChange, Operation, Outcome, Rejection, ReplicaId, Shown, Slot, Statement,
+    Arguments, BlobReference, CatalogueChange, Code, Counters, DatabaseId, Digest, Expectation, FileId, IdempotencyKey,
+    MediaChange, Operation, OperationResult, Outcome, Rejection, ReplicaId, ResultDigest, ResultParts, Slot, Statement,
     StatementResult, Transaction, TransactionStep, Value,
 };
-use d3b_engine::branch::StepStamp;
+use d3b_engine::overlay::StepStamp;
 use d3b_engine::{ApplyResult, Blobs};
 
-use super::SimBug;
-use super::transfers::{BankAccount, BankBranch};
+use super::SimMutant;
+use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{
     self, ACCOUNT, ACCOUNTS, CHANGE, DATABASE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
 };
 use crate::rng::Random;
 
-/// What the checks at the end of a run read from a state machine.
+/// State machine contents, as read by the final checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Audit {
-    /// How often each request took effect.
+    /// Number of times each request took effect.
     pub tokens: BTreeMap<u64, u32>,
-    /// All data as text. It is equal on replicas that have applied the same entries.
+    /// All data as text. Identical on replicas that have applied the same entries.
     pub contents: String,
 }
 
-/// The digest of a whole database, as a scrubber reads it.
+/// A database's content digest, as computed by the scrubber.
 #[derive(Debug, Clone, Copy)]
 pub struct ScrubbedContent {
     pub database: DatabaseId,
-    /// The last slot that concerned the database.
+    /// The last slot that affected the database.
     pub slot: Slot,
-    /// The chain of the database after that slot.
+    /// The database's fingerprint chain at that slot.
     pub chain: [u8; 16],
     pub digest: [u8; 16],
 }
 
 /// A state machine with its own files.
 pub trait Machine: Sized {
-    /// The files, which outlive the process.
+    /// The on-disk state, which outlives the process.
     type Image;
 
-    /// A snapshot that is being taken.
+    /// A snapshot in progress.
     type Taking;
 
-    /// The files of a snapshot.
+    /// A snapshot's files.
     type Copy;
 
-    /// A private copy of the data for an interactive transaction.
-    type Branch: BankBranch;
+    /// A private overlay for an interactive transaction.
+    type Branch: BankOverlay;
 
-    /// An empty disk.
+    /// Creates an empty disk image.
     fn blank() -> Self::Image;
 
-    /// A copy of the files, if that is cheap to make.
+    /// Copies the image, if that is cheap.
     fn copy_of(image: &Self::Image) -> Option<Self::Image>;
 
-    /// Starts on the files of the last process. `seed` decides in which order the machine works on different
-    /// databases, which must make no difference.
+    /// Opens the files left by the previous process. `seed` determines the order of work across databases, which must
+    /// not affect the result.
     ///
     /// # Errors
-    /// The files cannot be read.
+    ///
+    /// Fails if the files cannot be read.
     fn open(
         image: &mut Self::Image,
         here: ReplicaId,
         execution: u32,
         seed: u64,
-        planted: Option<SimBug>,
+        mutant: Option<SimMutant>,
     ) -> Result<Self, String>;
 
-    /// Whether this is the shipped engine. Then databases need a schema, uploads of whole databases carry no file, and
-    /// no entry kills the process.
+    /// Whether this is the real engine. If so, databases need a schema, database uploads carry no blob, and there are
+    /// no poison entries.
     const REAL: bool;
 
     /// Every entry up to this slot is durable.
     fn resume_after(&self) -> Slot;
 
-    /// The last slot that was applied.
+    /// The last applied slot.
     fn applied(&self) -> Slot;
 
-    /// Every database has applied every entry up to this slot. Entries wait for one that is being repaired.
+    /// The slot up to which every database has applied all entries. A database under repair holds this back.
     fn settled(&self) -> Slot {
         self.applied()
     }
@@ -95,18 +96,19 @@ pub trait Machine: Sized {
         self.applied()
     }
 
-    /// The databases that are not served because they are damaged. The stand-in has only the catalogue, which is not repaired
-    /// alone.
+    /// The databases that are out of service due to corruption. The fake has only a catalogue, which cannot be repaired
+    /// individually.
     fn corrupt(&self) -> BTreeSet<DatabaseId> {
         BTreeSet::new()
     }
 
-    /// Stops serving a damaged database.
+    /// Takes a corrupt database out of service.
     ///
     /// # Errors
-    /// The replica must stop.
+    ///
+    /// An error is fatal to the replica.
     fn stop_serving(&mut self, database: DatabaseId) -> Result<(), String> {
-        Err(format!("{database} cannot leave service alone"))
+        Err(format!("{database} cannot be taken out of service individually"))
     }
 
     /// See [`d3b_engine::Engine::begin_repair`].
@@ -117,12 +119,13 @@ pub trait Machine: Sized {
         Ok(None)
     }
 
-    /// Copies a database that has applied everything up to a slot.
+    /// Copies a database once it has applied all entries up to the given slot.
     ///
     /// # Errors
-    /// It is not copied, for example because it is damaged here.
+    ///
+    /// Fails if no copy can be made, for example because the database is corrupt here.
     fn copy_database(&self, database: DatabaseId, _after: Slot) -> Result<Self::Copy, String> {
-        Err(format!("{database} is not copied alone"))
+        Err(format!("{database} cannot be copied individually"))
     }
 
     /// See [`d3b_engine::Engine::end_repair`].
@@ -138,154 +141,169 @@ pub trait Machine: Sized {
         Ok(None)
     }
 
-    /// Applies entries. It may stop before the end.
+    /// Applies entries, possibly stopping early.
     ///
     /// # Errors
-    /// The replica must stop.
+    ///
+    /// An error is fatal to the replica.
     fn apply(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, String>;
 
-    /// Whether the files hold the effects of an entry already, because an earlier process applied it.
+    /// Whether an earlier process has already applied this entry to the files.
     fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> bool;
 
-    /// Whether an entry kills the process of this replica that applies it ([`workload::POISON`]).
-    fn is_deadly(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool;
+    /// Whether applying this entry crashes the given replica ([`workload::POISON`]).
+    fn is_poison(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool;
 
-    /// Makes everything that was applied durable.
+    /// Makes all applied entries durable.
     ///
     /// # Errors
-    /// The replica must stop.
+    ///
+    /// An error is fatal to the replica.
     fn checkpoint(&mut self) -> Result<(), String>;
 
-    /// Begins a snapshot, and returns its slot. Every entry up to that slot is durable and will be in the snapshot.
-    /// Entries that are applied before [`Machine::copy`] may be in it, too.
+    /// Starts a snapshot and returns its slot. The snapshot contains every entry up to that slot, all durable, and
+    /// possibly later entries applied before [`Machine::copy`].
     ///
     /// # Errors
-    /// The replica must stop.
+    ///
+    /// An error is fatal to the replica.
     fn begin_snapshot(&mut self) -> Result<(Slot, Self::Taking), String>;
 
-    /// Copies the files of the snapshot; `None` if a database is damaged here.
+    /// Copies the snapshot's files. Returns `None` if a database is corrupt.
     ///
     /// # Errors
-    /// They cannot be made.
+    ///
+    /// Fails if the files cannot be copied.
     fn copy(&self, taking: Self::Taking) -> Result<Option<Self::Copy>, String>;
 
-    /// Replaces all files by a snapshot of this slot.
+    /// Replaces all files with a snapshot taken at `slot`.
     fn install(image: &mut Self::Image, slot: Slot, copy: &Self::Copy);
 
-    /// Corrupts the data durably. Returns false if there is nothing to corrupt.
+    /// Durably corrupts the data. Returns false if there is nothing to corrupt.
     ///
     /// # Errors
-    /// It cannot be changed.
-    fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String>;
+    ///
+    /// Fails if the data cannot be modified.
+    fn corrupt_data(&mut self, registers: u64, random: &mut Random) -> Result<bool, String>;
 
-    /// Reads every database completely.
+    /// Computes every database's content digest.
     fn scrub(&self) -> Vec<ScrubbedContent>;
 
     /// See [`d3b_engine::Readers::chains`].
-    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>>;
+    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>>;
 
-    /// The random values that entries have stored, by the numbers of their rows.
+    /// The random values stored by entries, keyed by row.
     fn random_values(&self) -> Vec<(u64, u64)>;
 
-    /// Gives a live copy its next page. Only the real engine has shapes.
-    fn follow(&self, _copy: &mut super::live::SimCopy) -> Result<(), String> {
+    /// Sends a subscriber its next page. Only the real engine supports shapes.
+    fn follow(&self, _copy: &mut super::shapes::SimCopy) -> Result<(), String> {
         Ok(())
     }
 
-    /// Ends the process. A power cut can undo what was not synced.
+    /// Crashes the process. A power failure may also lose unsynced data.
     fn crash(self, image: &mut Self::Image, power_cut: bool, random: &mut Random);
 
-    /// The value of a register. For a file, that is a part of its digest ([`file_value`]).
+    /// Reads a register. For a file, the value is a prefix of its digest ([`file_value`]).
     ///
     /// # Errors
-    /// It cannot be read.
-    fn look(&self, register: Register) -> Result<u64, String>;
+    ///
+    /// Fails if the data cannot be read.
+    fn read_register(&self, register: Register) -> Result<u64, String>;
 
-    /// All accounts, in order.
+    /// Reads all accounts, in order.
     ///
     /// # Errors
-    /// They cannot be read.
+    ///
+    /// Fails if the data cannot be read.
     fn accounts(&self) -> Result<Vec<BankAccount>, String>;
 
-    /// Begins an interactive transaction on the data as it is now, which is to be applied by this execution version.
+    /// Starts an interactive transaction on the current data, for the given execution version.
     ///
     /// # Errors
-    /// The database cannot be read.
+    ///
+    /// Fails if the database cannot be read.
     fn branch(&self, execution: u32) -> Result<Self::Branch, String>;
 
-    /// The blobs that the data refers to.
+    /// The blobs referenced by the data.
     ///
     /// # Errors
-    /// It cannot be read.
+    ///
+    /// Fails if the data cannot be read.
     fn referenced(&self) -> Result<Vec<Digest>, String>;
 
+    /// Reads the state for the final checks.
     ///
     /// # Errors
-    /// It cannot be read.
+    ///
+    /// Fails if the data cannot be read.
     fn audit(&self) -> Result<Audit, String>;
 }
 
-/// The value of a file register, as far as the digest shows it.
+/// The register value that represents a file: a prefix of its digest.
 #[must_use]
 pub fn file_value(digest: &Digest) -> u64 {
-    u64::from_le_bytes(digest.0[..8].try_into().expect("a digest has more than eight bytes"))
+    u64::from_le_bytes(digest.0[..8].try_into().expect("slice has eight bytes"))
 }
 
-/// The data of the stand-in: just what the operations of [`workload`] need.
+/// The fake's data: only what the operations in [`workload`] need.
 #[derive(Debug, Clone, Default)]
-pub struct StandInData {
+pub struct FakeData {
     applied: Slot,
     rows: BTreeMap<i64, i64>,
     files: BTreeMap<FileId, Digest>,
     tokens: BTreeMap<i64, u32>,
     accounts: [BankAccount; ACCOUNTS as usize],
-    /// The value of the database that clients upload and delete.
+    /// The value of the database register.
     database: Option<u64>,
     requests: BTreeMap<IdempotencyKey, (Digest, Slot, Outcome)>,
     fingerprint: u64,
-    /// The slots and seeds of all commands.
+    /// The slot and seed of every command.
     seeds: Vec<(u64, u64)>,
-    /// The last slot that held a command.
+    /// The last slot that contained a command.
     changed: Slot,
 }
 
-/// The disk of a stand-in while no process runs.
+/// The fake's on-disk state.
 #[derive(Debug, Clone, Default)]
-pub struct StandInImage {
-    state: Rc<StandInData>,
+pub struct FakeImage {
+    state: Rc<FakeData>,
     durable: Slot,
 }
 
-/// A state machine of a few maps, which takes the same commands as the engine. As with the engine's databases, its data
-/// may be ahead of its durable slot after a crash. Entries that the data contains already are not applied again.
+/// A map-based state machine that accepts the same commands as the engine. Like the engine's databases, its data may be
+/// ahead of its durable slot after a crash; entries already reflected in the data are skipped.
 #[derive(Debug)]
-pub struct StandIn {
-    state: Rc<StandInData>,
-    synced: Rc<StandInData>,
+pub struct Fake {
+    state: Rc<FakeData>,
+    synced: Rc<FakeData>,
     applied: Slot,
     execution: u32,
-    planted: Option<SimBug>,
+    mutant: Option<SimMutant>,
     replica: u64,
 }
 
-/// An interactive transaction on the stand-in.
+/// An interactive transaction on the fake.
 #[derive(Debug)]
-pub struct StandInBranch {
-    /// Just the accounts.
-    state: StandInData,
+pub struct FakeOverlay {
+    /// Only the accounts are populated.
+    state: FakeData,
     transaction: Transaction,
 }
 
-impl BankBranch for StandInBranch {
-    fn run(
-        &mut self,
-        statement: Statement,
-        StepStamp { time_ms, seed }: StepStamp,
-    ) -> Result<StatementResult, Rejection> {
+impl BankOverlay for FakeOverlay {
+    fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection> {
+        let StepStamp { time_ms, seed } = stamp;
         let result = self.state.run(&statement, &mut Vec::new());
         let reads = statement.sql.starts_with("SELECT");
-        let answer = digest(&result);
-        self.transaction.steps.push(TransactionStep { statement, time_ms, seed, reads, shown: Shown::ALL, answer });
+        let result_digest = digest(&result);
+        self.transaction.steps.push(TransactionStep {
+            statement,
+            time_ms,
+            seed,
+            reads,
+            shown: ResultParts::ALL,
+            result_digest,
+        });
         result
     }
 
@@ -294,20 +312,20 @@ impl BankBranch for StandInBranch {
     }
 }
 
-fn digest(answer: &Result<StatementResult, Rejection>) -> AnswerDigest {
+fn digest(result: &Result<StatementResult, Rejection>) -> ResultDigest {
     let mut digest = [0; 16];
-    digest.copy_from_slice(&Digest::of(format!("{answer:?}").as_bytes()).0[..16]);
-    AnswerDigest(digest)
+    digest.copy_from_slice(&Digest::of(format!("{result:?}").as_bytes()).0[..16]);
+    ResultDigest(digest)
 }
 
-/// How to undo a change.
+/// An undo log record.
 enum Undo {
     Token(i64),
     Row(i64, Option<i64>),
     Account(usize, BankAccount),
 }
 
-impl StandInData {
+impl FakeData {
     fn run(&mut self, statement: &Statement, undo: &mut Vec<Undo>) -> Result<StatementResult, Rejection> {
         let mut result = StatementResult::default();
         let Arguments::Positional(values) = &statement.arguments else { return Ok(result) };
@@ -355,30 +373,30 @@ impl StandInData {
         };
         match statement.expect {
             Some(Expectation::RowsAffected(rows)) if rows != result.rows_affected => {
-                Err(Rejection::new(Code::ExpectationFailed, "another number of rows"))
+                Err(Rejection::new(Code::ExpectationFailed, "unexpected row count"))
             }
             Some(Expectation::RowsAffected(_) | Expectation::RowsReturned(_)) | None => Ok(result),
         }
     }
 
-    /// Runs the statements of a transaction again, as the engine does.
+    /// Re-executes a transaction's statements, as the engine does.
     fn replay(
         &mut self,
         transaction: &Transaction,
         undo: &mut Vec<Undo>,
-        planted: Option<SimBug>,
+        mutant: Option<SimMutant>,
     ) -> Result<(), Rejection> {
-        let skips_reads = planted == Some(SimBug::ReadsNotReplayed);
+        let skips_reads = mutant == Some(SimMutant::ReadsNotReplayed);
         for step in transaction.steps.iter().filter(|step| !(skips_reads && step.reads)) {
-            let answer = digest(&self.run(&step.statement, undo));
-            if answer != step.answer && planted != Some(SimBug::AnswersNotCompared) {
-                return Err(Rejection::new(Code::Conflict, "another answer"));
+            let result = digest(&self.run(&step.statement, undo));
+            if result != step.result_digest && mutant != Some(SimMutant::ResultsNotCompared) {
+                return Err(Rejection::new(Code::Conflict, "a statement returned a different result"));
             }
         }
         Ok(())
     }
 
-    fn take_back(&mut self, step: Undo) {
+    fn undo_step(&mut self, step: Undo) {
         match step {
             Undo::Token(token) => match self.tokens.get_mut(&token) {
                 Some(count) if *count > 1 => *count -= 1,
@@ -390,8 +408,8 @@ impl StandInData {
         }
     }
 
-    /// Executes an operation completely, or changes nothing.
-    fn execute(&mut self, operation: &Operation, planted: Option<SimBug>) -> Outcome {
+    /// Executes an operation atomically.
+    fn execute(&mut self, operation: &Operation, mutant: Option<SimMutant>) -> Outcome {
         match operation {
             Operation::Sql { statements, media, .. } => {
                 let mut undo = Vec::new();
@@ -411,30 +429,32 @@ impl StandInData {
                     None => Ok(()),
                 });
                 match result {
-                    Ok(()) => Ok(Answer::Results(Vec::new())),
+                    Ok(()) => Ok(OperationResult::Results(Vec::new())),
                     Err(rejection) => {
-                        undo.into_iter().rev().for_each(|step| self.take_back(step));
+                        undo.into_iter().rev().for_each(|step| self.undo_step(step));
                         Err(rejection)
                     }
                 }
             }
             Operation::Catalogue(CatalogueChange::Upload { name, owner, .. }) => {
                 let replaced = self.database.replace(owner.parse().unwrap_or(0)).is_some();
-                Ok(Answer::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced })
+                Ok(OperationResult::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced })
             }
             Operation::Catalogue(CatalogueChange::Delete { name, .. }) => match self.database.take() {
-                Some(_) => {
-                    Ok(Answer::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced: false })
-                }
+                Some(_) => Ok(OperationResult::Catalogue {
+                    id: DatabaseId::derive(name, ""),
+                    name: name.clone(),
+                    replaced: false,
+                }),
                 None => Err(Rejection::new(Code::DatabaseNotFound, "no such database")),
             },
             Operation::Transaction(transaction) => {
                 let mut undo = Vec::new();
-                let result = self.replay(transaction, &mut undo, planted);
+                let result = self.replay(transaction, &mut undo, mutant);
                 if result.is_err() {
-                    undo.into_iter().rev().for_each(|step| self.take_back(step));
+                    undo.into_iter().rev().for_each(|step| self.undo_step(step));
                 }
-                result.map(|()| Answer::Results(Vec::new()))
+                result.map(|()| OperationResult::Results(Vec::new()))
             }
             Operation::Access(_)
             | Operation::KeepChanges { .. }
@@ -446,11 +466,11 @@ impl StandInData {
                 | CatalogueChange::RawDelete { .. }
                 | CatalogueChange::Restore { .. }
                 | CatalogueChange::RestoreDatabase { .. },
-            ) => Err(Rejection::new(Code::BadRequest, "no client here asks for that")),
+            ) => Err(Rejection::new(Code::BadRequest, "not supported by the fake")),
         }
     }
 
-    /// The file without which an entry cannot be applied.
+    /// The blob required to apply an entry, if any.
     fn file_needed_by(&self, entry: &ChosenEntry<'_>) -> Option<BlobReference> {
         let command = entry.command.filter(|_| !entry.voided).map(command::decode)?.ok()?;
         let is_repeated = self.requests.contains_key(&command.keyed.key);
@@ -466,7 +486,7 @@ impl StandInData {
         chain
     }
 
-    fn apply(&mut self, entry: &ChosenEntry<'_>, planted: Option<SimBug>, replica: u64) -> Applied {
+    fn apply(&mut self, entry: &ChosenEntry<'_>, mutant: Option<SimMutant>, replica: u64) -> Applied {
         self.applied = entry.slot;
         let mut applied = Applied {
             slot: entry.slot,
@@ -479,21 +499,23 @@ impl StandInData {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return applied };
         let keyed = command.keyed;
         let is_forgotten =
-            planted == Some(SimBug::CommitRepeated) && matches!(keyed.operation, Operation::Transaction(_));
+            mutant == Some(SimMutant::CommitRepeated) && matches!(keyed.operation, Operation::Transaction(_));
         let outcome = match self.requests.get(&keyed.key).filter(|_| !is_forgotten) {
             Some((request, slot, outcome)) if *request == keyed.request => {
                 applied.executed_at = *slot;
                 outcome.clone()
             }
-            Some(_) => Err(Rejection::new(Code::KeyReused, "another request")),
+            Some(_) => Err(Rejection::new(Code::KeyReused, "key was used for a different request")),
             None => {
-                let voided = || Err(Rejection::new(Code::Voided, "the cluster has voided it"));
-                let careless = planted == Some(SimBug::OwnRoomDecides) && replica.is_multiple_of(2);
-                let room = entry.budget.filter(|_| !careless).map_or(u64::MAX, |budget| budget.bytes);
+                let voided = || Err(Rejection::new(Code::Voided, "the entry was voided"));
+                let careless = mutant == Some(SimMutant::LocalSpaceDecides) && replica.is_multiple_of(2);
+                let free_space = entry.budget.filter(|_| !careless).map_or(u64::MAX, |budget| budget.bytes);
                 let outcome = match &keyed.operation {
                     _ if entry.voided => voided(),
-                    operation if bytes_of(operation) > room => Err(Rejection::new(Code::DiskFull, "no room")),
-                    operation => self.execute(operation, planted),
+                    operation if bytes_of(operation) > free_space => {
+                        Err(Rejection::new(Code::DiskFull, "not enough disk space"))
+                    }
+                    operation => self.execute(operation, mutant),
                 };
                 self.requests.insert(keyed.key.clone(), (keyed.request, entry.slot, outcome.clone()));
                 outcome
@@ -511,7 +533,7 @@ impl StandInData {
     }
 }
 
-/// How much room an operation needs in the stand-in.
+/// The disk space an operation needs in the fake.
 fn bytes_of(operation: &Operation) -> u64 {
     match operation {
         Operation::Sql { statements, .. } => 100 * statements.iter().filter(|it| it.sql != DELETE).count() as u64,
@@ -525,31 +547,31 @@ fn bytes_of(operation: &Operation) -> u64 {
     }
 }
 
-impl Machine for StandIn {
-    type Image = StandInImage;
+impl Machine for Fake {
+    type Image = FakeImage;
     type Taking = ();
-    type Copy = Rc<StandInData>;
-    type Branch = StandInBranch;
+    type Copy = Rc<FakeData>;
+    type Branch = FakeOverlay;
     const REAL: bool = false;
 
-    fn blank() -> StandInImage {
-        StandInImage::default()
+    fn blank() -> FakeImage {
+        FakeImage::default()
     }
 
-    fn copy_of(image: &StandInImage) -> Option<StandInImage> {
+    fn copy_of(image: &FakeImage) -> Option<FakeImage> {
         Some(image.clone())
     }
 
     fn open(
-        image: &mut StandInImage,
+        image: &mut FakeImage,
         _: ReplicaId,
         execution: u32,
         seed: u64,
-        planted: Option<SimBug>,
-    ) -> Result<StandIn, String> {
-        let StandInImage { state, durable } = image.clone();
+        mutant: Option<SimMutant>,
+    ) -> Result<Fake, String> {
+        let FakeImage { state, durable } = image.clone();
         let replica = seed >> 32;
-        Ok(StandIn { synced: state.clone(), state, applied: durable, execution, planted, replica })
+        Ok(Fake { synced: state.clone(), state, applied: durable, execution, mutant, replica })
     }
 
     fn resume_after(&self) -> Slot {
@@ -564,10 +586,10 @@ impl Machine for StandIn {
         let mut progress = ApplyResult { applied: Vec::new(), needs_blob: None };
         for entry in entries {
             if entry.slot != self.applied.next() {
-                return Err(format!("slot {} after slot {}", entry.slot, self.applied));
+                return Err(format!("slot {} does not follow slot {}", entry.slot, self.applied));
             }
             if entry.command.is_some() && entry.execution > self.execution {
-                return Err(format!("slot {} wants execution version {}", entry.slot, entry.execution));
+                return Err(format!("slot {} requires execution version {}", entry.slot, entry.execution));
             }
             if entry.slot > self.state.applied
                 && let Some(file) = self.state.file_needed_by(entry)
@@ -578,7 +600,7 @@ impl Machine for StandIn {
             }
             self.applied = entry.slot;
             if entry.slot > self.state.applied {
-                progress.applied.push(Rc::make_mut(&mut self.state).apply(entry, self.planted, self.replica));
+                progress.applied.push(Rc::make_mut(&mut self.state).apply(entry, self.mutant, self.replica));
             }
         }
         Ok(progress)
@@ -588,7 +610,7 @@ impl Machine for StandIn {
         entry.slot <= self.state.applied
     }
 
-    fn is_deadly(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool {
+    fn is_poison(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return false };
         let Operation::Sql { statements, .. } = command.keyed.operation else { return false };
         let kills = |statement: &Statement| {
@@ -608,22 +630,22 @@ impl Machine for StandIn {
         Ok((self.applied, ()))
     }
 
-    fn copy(&self, (): ()) -> Result<Option<Rc<StandInData>>, String> {
+    fn copy(&self, (): ()) -> Result<Option<Rc<FakeData>>, String> {
         Ok(Some(Rc::clone(&self.state)))
     }
 
-    fn install(image: &mut StandInImage, slot: Slot, copy: &Rc<StandInData>) {
-        *image = StandInImage { state: Rc::clone(copy), durable: slot };
+    fn install(image: &mut FakeImage, slot: Slot, copy: &Rc<FakeData>) {
+        *image = FakeImage { state: Rc::clone(copy), durable: slot };
     }
 
-    fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
+    fn corrupt_data(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
         let value = i64::try_from(random.between(1 << 40, 1 << 50)).map_err(|error| error.to_string())?;
         let row = i64::try_from(random.below(registers)).map_err(|error| error.to_string())?;
         let seen = random.percent(70);
         let chain = random.percent(50);
         for state in [&mut self.state, &mut self.synced] {
             let state = Rc::make_mut(state);
-            // No client writes to this row, so nothing corrects it later.
+            // Clients never write this row, so the corruption persists.
             state.rows.insert(-1, value);
             if seen {
                 state.rows.insert(row, value);
@@ -636,7 +658,7 @@ impl Machine for StandIn {
     }
 
     fn scrub(&self) -> Vec<ScrubbedContent> {
-        let StandInData { rows, files, tokens, accounts, database, changed, .. } = &*self.state;
+        let FakeData { rows, files, tokens, accounts, database, changed, .. } = &*self.state;
         if *changed == Slot::ZERO {
             return Vec::new();
         }
@@ -646,21 +668,21 @@ impl Machine for StandIn {
         vec![ScrubbedContent { database: DatabaseId::catalogue(), slot: *changed, chain: self.state.chain(), digest }]
     }
 
-    fn chains(&self, _: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>> {
-        Some(vec![(DatabaseId::catalogue(), ChainRead::After(self.state.changed, self.state.chain()))])
+    fn chains(&self, _: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>> {
+        Some(vec![(DatabaseId::catalogue(), FingerprintRead::After(self.state.changed, self.state.chain()))])
     }
 
     fn random_values(&self) -> Vec<(u64, u64)> {
         self.state.seeds.clone()
     }
 
-    fn crash(self, image: &mut StandInImage, power_cut: bool, random: &mut Random) {
+    fn crash(self, image: &mut FakeImage, power_cut: bool, random: &mut Random) {
         let durable = self.resume_after();
         let state = if power_cut && random.percent(50) { self.synced } else { self.state };
-        *image = StandInImage { state, durable };
+        *image = FakeImage { state, durable };
     }
 
-    fn look(&self, register: Register) -> Result<u64, String> {
+    fn read_register(&self, register: Register) -> Result<u64, String> {
         Ok(match register {
             Register::Row(row) => {
                 let row = i64::try_from(row).map_err(|error| error.to_string())?;
@@ -676,8 +698,8 @@ impl Machine for StandIn {
         Ok(self.state.accounts.to_vec())
     }
 
-    fn branch(&self, _execution: u32) -> Result<StandInBranch, String> {
-        let StandInData { accounts, changed, .. } = *self.state;
+    fn branch(&self, _execution: u32) -> Result<FakeOverlay, String> {
+        let FakeData { accounts, changed, .. } = *self.state;
         let transaction = Transaction {
             db: workload::name(DATABASE),
             began: changed,
@@ -685,7 +707,7 @@ impl Machine for StandIn {
             counters: Counters::default(),
             steps: Vec::new(),
         };
-        Ok(StandInBranch { state: StandInData { accounts, ..StandInData::default() }, transaction })
+        Ok(FakeOverlay { state: FakeData { accounts, ..FakeData::default() }, transaction })
     }
 
     fn referenced(&self) -> Result<Vec<Digest>, String> {
@@ -693,7 +715,7 @@ impl Machine for StandIn {
     }
 
     fn audit(&self) -> Result<Audit, String> {
-        let StandInData { rows, files, tokens, accounts, database, fingerprint, .. } = &*self.state;
+        let FakeData { rows, files, tokens, accounts, database, fingerprint, .. } = &*self.state;
         let tokens = tokens.iter().map(|(token, count)| (token.unsigned_abs(), *count)).collect();
         Ok(Audit { tokens, contents: format!("{rows:?} {files:?} {accounts:?} {database:?} {fingerprint:x}") })
     }

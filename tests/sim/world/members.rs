@@ -1,4 +1,4 @@
-//! The simulated operator: requests changes of the members and of the leader while the faults strike.
+//! The simulated operator, which requests membership changes and leadership transfers during faults.
 
 use std::collections::BTreeSet;
 
@@ -9,53 +9,52 @@ use d3b_paxos::types::{Change, Configuration, Member, Ticks};
 
 use super::machine::Machine;
 use super::node::Node;
-use super::oracle::{Violation, demand};
-use super::world::{Happening, World, address, disk_id};
+use super::oracle::{Violation, ensure};
+use super::world::{SimEvent, World, address, disk_id};
 use crate::rng::Random;
 
-/// How long a request may still have an effect. No message is on its way, or held by a paused process, for longer.
-pub(super) const ASKED_US: u64 = 10_000_000;
-/// How many replicas a run has, with those that were removed.
+/// How long a request can still take effect. No message is in flight, or queued at a paused process, for longer.
+pub(super) const REQUEST_LIFETIME_US: u64 = 10_000_000;
+/// Maximum number of replicas in a run, including removed ones.
 const NODES_MAX: usize = 14;
-/// How many members the operator lets the cluster have.
+/// Maximum cluster size.
 const MEMBERS_MAX: usize = 8;
 
-/// A request of the operator. It may still have an effect, even if the answer was an error.
+/// An operator request. It may take effect even if it returned an error.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     at: u64,
     of: ReplicaId,
     ticket: Ticket,
     change: Option<Change>,
-    /// Whether the cluster must refuse the request.
-    wrong: bool,
+    /// Whether the cluster must reject the request.
+    must_fail: bool,
 }
 
-/// The operator.
 #[derive(Debug)]
 pub struct Operator {
     random: Random,
-    asked: Vec<Asked>,
-    /// The last ticket that a request got. Tickets of clients are lower.
+    pending: Vec<PendingRequest>,
+    /// The last ticket issued. Client tickets are always lower.
     ticket: u64,
 }
 
 impl Operator {
     #[must_use]
     pub fn new(random: Random) -> Operator {
-        Operator { random, asked: Vec::new(), ticket: 1 << 60 }
+        Operator { random, pending: Vec::new(), ticket: 1 << 60 }
     }
 
-    /// Whether any request may still have an effect.
+    /// Whether any request can still take effect.
     #[must_use]
     pub fn waits(&self, now: u64) -> bool {
-        self.asked.iter().any(|asked| asked.at + ASKED_US > now)
+        self.pending.iter().any(|pending| pending.at + REQUEST_LIFETIME_US > now)
     }
 
-    /// The members that a request may still remove.
+    /// The members that a pending request may still remove.
     fn removals(&self, now: u64) -> BTreeSet<ReplicaId> {
-        let fresh = self.asked.iter().filter(|asked| asked.at + ASKED_US > now);
-        let removed = fresh.filter_map(|asked| match asked.change {
+        let fresh = self.pending.iter().filter(|pending| pending.at + REQUEST_LIFETIME_US > now);
+        let removed = fresh.filter_map(|pending| match pending.change {
             Some(Change::Remove { id }) => Some(id),
             Some(
                 Change::Add { .. }
@@ -71,13 +70,14 @@ impl Operator {
 }
 
 impl<M: Machine> World<M> {
-    /// The replicas that the cluster cannot count on, for good or until they are rebuilt.
+    /// The replicas that are unavailable permanently or until they are rebuilt.
     pub(super) fn lost(&self) -> BTreeSet<ReplicaId> {
-        let missing = |node: &&Node<M>| node.is_lost() || node.is_ill() || node.catches_rot() || node.stopped;
+        let missing =
+            |node: &&Node<M>| node.is_lost() || node.needs_rebuild() || node.has_corrupt_snapshot() || node.stopped;
         self.nodes.values().filter(missing).map(|node| node.id).collect()
     }
 
-    /// Whether a majority is left without these replicas, however the changes end that are under way.
+    /// Whether a majority remains without these replicas, whatever the outcome of pending membership changes.
     pub(super) fn tolerates(&self, without: &BTreeSet<ReplicaId>) -> bool {
         self.tolerates_removing(without, None)
     }
@@ -86,7 +86,7 @@ impl<M: Machine> World<M> {
         let mut leaving = self.operator.removals(self.time);
         leaving.extend(one);
         let survives = |configuration: &Configuration| {
-            // A learner may soon be a voter. A healthy member that leaves takes a healthy vote away.
+            // A learner may soon be promoted, and removing a healthy member loses a healthy vote.
             let replaced =
                 |id: &ReplicaId| configuration.members.values().any(|it| it.votes && it.replaces == Some(*id));
             let leaves = |id: &ReplicaId| (leaving.contains(id) || replaced(id)) && !without.contains(id);
@@ -98,58 +98,60 @@ impl<M: Machine> World<M> {
         self.oracle.possible_configurations().chain(before).all(survives)
     }
 
-    /// Whether a majority that is left has adopted the last configuration. If not, the majority of the one before is
-    /// needed, too, to tell of it.
+    /// Whether a surviving majority has adopted the latest configuration. If not, a majority of the previous one is
+    /// also needed to propagate it.
     fn is_adopted(&self, without: &BTreeSet<ReplicaId>) -> bool {
         let last = self.oracle.core.last_configuration();
-        let knows = |id: &ReplicaId| {
+        let has_adopted = |id: &ReplicaId| {
             let adopted = self.nodes[id].disk.log.get().configuration();
             !without.contains(id) && adopted.is_some_and(|adopted| adopted.epoch >= last.epoch)
         };
-        last.voters().filter(knows).count() >= last.majority()
+        last.voters().filter(has_adopted).count() >= last.majority()
     }
 
-    /// Makes one request, and schedules the next.
+    /// Issues one request and schedules the next.
     pub(super) fn operate(&mut self) -> Result<(), Violation> {
-        let Some(interval) = self.scenario.changes_us.filter(|_| self.is_rough) else { return Ok(()) };
+        let Some(interval) = self.scenario.changes_us.filter(|_| self.faults_enabled) else { return Ok(()) };
         let delay = self.random.around(interval);
-        self.after(delay, Happening::Operator);
+        self.after(delay, SimEvent::Operator);
         let time = self.time;
-        self.operator.asked.retain(|asked| asked.at + ASKED_US > time);
+        self.operator.pending.retain(|pending| pending.at + REQUEST_LIFETIME_US > time);
         let last = self.oracle.core.last_configuration().clone();
         let members: Vec<ReplicaId> = last.members.keys().copied().collect();
-        let gone = |id: &ReplicaId| self.nodes[id].is_lost() || self.nodes[id].condemned;
+        let gone = |id: &ReplicaId| self.nodes[id].is_lost() || self.nodes[id].awaits_rebuild;
         let lost: Vec<ReplicaId> = members.iter().copied().filter(gone).collect();
         let random = &mut self.operator.random;
         let some = *random.pick(&members);
         match random.below(12) {
-            0..3 => self.ask_to_add(&last, None),
+            0..3 => self.request_add(&last, None),
             3..6 => {
                 let replaced = lost.first().copied().unwrap_or(some);
-                self.ask_to_add(&last, Some(replaced))
+                self.request_add(&last, Some(replaced))
             }
             6..9 => {
                 let id = lost.first().copied().unwrap_or(some);
                 if !self.tolerates_removing(&self.lost(), Some(id)) {
                     return Ok(());
                 }
-                self.ask(Some(Change::Remove { id }), MemberRequest::Change(Change::Remove { id }), false)
+                self.send_request(Some(Change::Remove { id }), MemberRequest::Change(Change::Remove { id }), false)
             }
             9 => {
-                // The id of a founder can never be used again, even if that member was removed.
-                let id = ReplicaId(u32::try_from(random.between(1, u64::from(self.scenario.replicas))).expect("few"));
+                // A founder's ID must never be reused, even after its removal.
+                let id = ReplicaId(
+                    u32::try_from(random.between(1, u64::from(self.scenario.replicas))).expect("value out of range"),
+                );
                 let change = Change::Add { id, disk: disk_id(id, 9), peer: address(id), replaces: None };
-                self.ask(None, MemberRequest::Change(change), true)
+                self.send_request(None, MemberRequest::Change(change), true)
             }
             _ => {
                 let to = random.percent(50).then_some(some);
-                self.ask(None, MemberRequest::Transfer(to), false)
+                self.send_request(None, MemberRequest::Transfer(to), false)
             }
         }
     }
 
-    /// Requests to add a member: a new replica, or one that an earlier request has not got into the cluster.
-    fn ask_to_add(&mut self, last: &Configuration, replaces: Option<ReplicaId>) -> Result<(), Violation> {
+    /// Requests the addition of a new replica, or of one that an earlier request failed to add.
+    fn request_add(&mut self, last: &Configuration, replaces: Option<ReplicaId>) -> Result<(), Violation> {
         if last.members.len() >= MEMBERS_MAX {
             return Ok(());
         }
@@ -160,28 +162,33 @@ impl<M: Machine> World<M> {
             None => {
                 let newest = self.nodes.keys().next_back().map_or(0, |id| id.0);
                 let id = ReplicaId(newest.max(last.next_id.0 - 1) + 1);
-                let greets = last.members.iter().map(|(id, member)| (*id, member.peer.clone()));
+                let seed_peers = last.members.iter().map(|(id, member)| (*id, member.peer.clone()));
                 let execution = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
                 let any = self.scenario.readers > 0 && self.operator.random.percent(50);
                 let is_reader = replaces.map_or(any, |replaced| last.is_reader(replaced));
                 let disk = if is_reader { disk_id(id, 0).for_reader() } else { disk_id(id, 0) };
                 let node = Node {
-                    greets: greets.chain([(id, address(id))]).collect(),
+                    seed_peers: seed_peers.chain([(id, address(id))]).collect(),
                     joins: true,
                     execution,
                     ..Node::new(id, disk)
                 };
                 self.nodes.insert(id, node);
-                self.after(0, Happening::Start { at: id });
+                self.after(0, SimEvent::Start { at: id });
                 id
             }
         };
         let change = Change::Add { id, disk: self.nodes[&id].disk.id, peer: address(id), replaces };
-        self.ask(Some(change.clone()), MemberRequest::Change(change), false)
+        self.send_request(Some(change.clone()), MemberRequest::Change(change), false)
     }
 
     /// Sends a request to a random replica.
-    fn ask(&mut self, change: Option<Change>, request: MemberRequest, wrong: bool) -> Result<(), Violation> {
+    fn send_request(
+        &mut self,
+        change: Option<Change>,
+        request: MemberRequest,
+        must_fail: bool,
+    ) -> Result<(), Violation> {
         let ids = self.ids();
         let of = *self.operator.random.pick(&ids);
         let timeout_ms = self.operator.random.between(100, 5_000);
@@ -194,66 +201,69 @@ impl<M: Machine> World<M> {
         self.operator.ticket += 1;
         let ticket = Ticket(self.operator.ticket);
         let deadline = Ticks(now.ticks.0 + timeout_ms);
-        self.operator.asked.push(Asked { at: time, of, ticket, change, wrong });
-        self.note(1_400 + u64::from(of.0), |_| format!("*** {of} is asked for {request:?}"));
+        self.operator.pending.push(PendingRequest { at: time, of, ticket, change, must_fail });
+        self.note(1_400 + u64::from(of.0), |_| format!("*** {of} receives {request:?}"));
         self.event(of, Event::MemberRequest { ticket, request, deadline })
     }
 
-    /// A driver has answered a request.
+    /// Handles a driver's response to an operator request.
     pub(super) fn member_request_done(
         &mut self,
         id: ReplicaId,
         ticket: Ticket,
         result: Result<Slot, MemberFailure>,
     ) -> Result<(), Violation> {
-        self.note(1_500 + u64::from(id.0), |_| format!("{id} answers {ticket:?}: {result:?}"));
-        let asked = self.operator.asked.iter().find(|asked| (asked.of, asked.ticket) == (id, ticket));
-        let Some(asked) = asked else { return Ok(()) };
-        demand!(!(asked.wrong && result.is_ok()), "{id} says that an id may be used again");
-        self.answered_changes += u32::from(result.is_ok() && asked.change.is_some());
+        self.note(1_500 + u64::from(id.0), |_| format!("{id} completes {ticket:?}: {result:?}"));
+        let pending = self.operator.pending.iter().find(|pending| (pending.of, pending.ticket) == (id, ticket));
+        let Some(pending) = pending else { return Ok(()) };
+        ensure!(!(pending.must_fail && result.is_ok()), "{id} allowed a replica ID to be reused");
+        self.committed_changes += u32::from(result.is_ok() && pending.change.is_some());
         Ok(())
     }
 
-    /// The members that are healthy, or can be healed.
-    pub(super) fn well(&self) -> Vec<ReplicaId> {
+    /// The members that are healthy or can be healed.
+    pub(super) fn healthy_members(&self) -> Vec<ReplicaId> {
         let members = self.oracle.core.last_configuration().members.keys();
         let lost = self.lost();
         members.copied().filter(|id| !lost.contains(id)).collect()
     }
 
-    /// Whether the changes that the last configuration has begun are finished, as far as the healthy members can finish
-    /// them.
-    pub(super) fn is_at_rest(&self) -> bool {
+    /// Whether the healthy members have completed all the follow-up changes they can for the latest configuration.
+    pub(super) fn is_quiescent(&self) -> bool {
         let last = self.oracle.core.last_configuration();
-        let well = self.well();
+        let healthy_ids = self.healthy_members();
         let member = |id: &ReplicaId| last.members.get(id);
         let unfinished = |id: &ReplicaId| {
             let replaces = |it: &Member| it.replaces.is_some_and(|replaced| member(&replaced).is_some());
             member(id).is_some_and(|it| !it.votes && !it.is_reader() || replaces(it))
         };
-        // While entries of the leader are not chosen yet, a change may be among them.
-        let leads = |id: &ReplicaId| {
+        // The leader's unchosen entries might include a membership change.
+        let is_settled_leader = |id: &ReplicaId| {
             let status = self.nodes[id].process.as_ref().map(|process| process.driver.status());
             status.is_some_and(|it| it.phase == Phase::Leader && it.epoch == last.epoch && it.commit == it.last)
         };
-        self.nodes.keys().any(leads) && !well.iter().any(unfinished)
+        self.nodes.keys().any(is_settled_leader) && !healthy_ids.iter().any(unfinished)
     }
 
-    /// The removed replicas that do not know yet that they were removed, although some member could tell them.
-    pub(super) fn ignorant(&self) -> Vec<ReplicaId> {
+    /// Removed replicas that have not learned of their removal, although some member could notify them.
+    pub(super) fn unaware_of_removal(&self) -> Vec<ReplicaId> {
         let last = self.oracle.core.last_configuration();
-        let ignorant = |node: &&Node<M>| {
+        let unaware_of_removal = |node: &&Node<M>| {
             let was_member = node.disk.log.get().configuration().is_some() && !last.members.contains_key(&node.id);
             let phase = node.process.as_ref().map(|process| process.driver.status().phase);
-            // If every member that it knows was removed, cut off or quarantined, no replica can tell it.
+            // It cannot be notified if all the members it knows of are removed, partitioned or quarantined.
             let known = node.disk.log.get().configuration();
-            let tells = |id: &ReplicaId| {
+            let can_notify = |id: &ReplicaId| {
                 let peer = &self.nodes[id];
-                last.members.contains_key(id) && !peer.stopped && !peer.condemned && !peer.is_lost()
+                last.members.contains_key(id) && !peer.stopped && !peer.awaits_rebuild && !peer.is_lost()
             };
-            let is_told = known.is_some_and(|known| known.members.keys().any(tells));
-            was_member && is_told && !node.stopped && !node.condemned && !matches!(phase, Some(Phase::Evicted { .. }))
+            let is_reachable = known.is_some_and(|known| known.members.keys().any(can_notify));
+            was_member
+                && is_reachable
+                && !node.stopped
+                && !node.awaits_rebuild
+                && !matches!(phase, Some(Phase::Evicted { .. }))
         };
-        self.nodes.values().filter(ignorant).map(|node| node.id).collect()
+        self.nodes.values().filter(unaware_of_removal).map(|node| node.id).collect()
     }
 }

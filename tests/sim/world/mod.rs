@@ -1,25 +1,25 @@
-//! A deterministic simulator. It runs whole clusters of the shipped driver and consensus core in one thread, on a
-//! simulated network, disk and clock. One seed decides everything.
+//! A deterministic simulator. It runs whole clusters of the production driver and Paxos core in a single thread, with a
+//! simulated network, disk and clock. A seed determines the entire run.
 //!
-//! An operator adds and removes replicas ([`members`]). Logs are cut, and a replica that is behind the beginning of all
-//! logs fetches a snapshot ([`snapshots`]). Which votes count in a slot depends on the configuration that governs it.
-//! The data of a minority is corrupted now and then; such a replica must be quarantined and rebuilt ([`repairs`]).
+//! An operator adds and removes replicas ([`members`]), so each slot's quorum depends on the configuration in effect
+//! for it. Logs are compacted, and a replica that falls behind all of them fetches a snapshot ([`snapshots`]). A
+//! minority's data is occasionally corrupted, and those replicas must be quarantined and rebuilt ([`repairs`]).
 //!
 //! A run has two phases:
 //!
-//! 1. The faults of the seed's [`Scenario`] strike, while clients write, read and check the answers.
-//! 2. A majority is healed, while a minority may stay broken. The cluster must make progress within a bounded time.
+//! 1. Safety: the faults in the seed's [`Scenario`] are injected while clients read and write.
+//! 2. Liveness: a majority is healed, while a minority may stay broken. The cluster must make progress in bounded time.
 //!
-//! The [`oracle`] checks the invariants after every event. At the end, every register's history must be linearizable,
-//! the transfers strictly serializable, every acknowledged request must have taken effect exactly once, and all replicas
-//! must hold the same data.
+//! The [`oracle`] checks invariants after every event. At the end, every register's history must be linearizable,
+//! transfers must be strictly serializable, every acknowledged request must have taken effect exactly once, and all
+//! replicas must have the same data.
 //!
-//! Some runs have accounts, between which clients transfer amounts by interactive transactions ([`transfers`]).
+//! In some runs, clients transfer money between accounts using interactive transactions ([`transfers`]).
 //!
-//! The state machine is the real engine ([`engine`]) or a small stand-in ([`machine`]), which is so much faster that
-//! many more schedules can be tried. Equal seeds give equal runs, event by event; [`RunReport::digest`] shows it.
+//! The state machine is either the real engine ([`engine`]) or a fake ([`machine`]) that is fast enough to explore many
+//! more schedules. The same seed always produces the same events, which [`RunReport::digest`] verifies.
 //!
-//! Continuous backups need weeks instead of seconds, and have runs of their own ([`backups`]).
+//! Continuous backups span weeks rather than seconds and are simulated separately ([`backups`]).
 
 pub mod backups;
 mod blobs;
@@ -28,22 +28,22 @@ pub mod disk;
 mod engine;
 mod faults;
 mod finish;
-mod live;
 mod machine;
 mod members;
 pub mod network;
 mod node;
 mod oracle;
+mod poison;
 mod processes;
 mod queue;
-mod releases;
 mod repairs;
 pub mod scenario;
+mod shapes;
 mod snapshots;
-mod stalls;
-mod story;
+mod trace;
 mod transfers;
 mod turns;
+mod upgrades;
 mod work;
 mod workload;
 mod world;
@@ -52,139 +52,141 @@ use std::collections::BTreeMap;
 
 use crate::rng::Random;
 use engine::Real;
-use machine::{Machine, StandIn};
+use machine::{Fake, Machine};
 use scenario::{Fault, Scale, Scenario};
 use world::World;
 
-/// Which state machine the replicas of a run have.
+pub use node::SimDriver;
+
+/// The state machine used by a run's replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MachineKind {
     /// The SQL engine.
     Real,
-    /// A small stand-in.
-    StandIn,
+    /// A fast fake.
+    Fake,
 }
 
-/// A planted bug: a rule that the simulated replicas break outside of the driver, or in the stand-in.
+/// A mutant in the simulated replica's code outside the driver, or in the fake state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SimBug {
-    /// Files are dropped as soon as no row names them, although a client waits for them or an entry of the log names
-    /// them.
+pub enum SimMutant {
+    /// Files are collected as soon as no row refers to them, even if a client or a log entry still needs them.
     CarelessSweep,
-    /// A replica that installs a snapshot takes the snapshot's configuration for one that it has held since it was
-    /// chosen, even if the configuration was chosen after the snapshot's slot.
+    /// When installing a snapshot, a replica treats the log as complete up to the snapshot's configuration, even if
+    /// that was chosen after the snapshot's slot.
     CarelessManifest,
-    /// A quarantine is not written to disk, so a restart ends it.
+    /// The quarantine is not persisted, so a restart clears it.
     CarelessQuarantine,
-    /// The stand-in commits a transaction although its statements answer something else than the client saw.
-    AnswersNotCompared,
-    /// The stand-in does not re-execute the reads of a transaction.
+    /// The fake commits a transaction even though its statements return different results than the client saw.
+    ResultsNotCompared,
+    /// The fake does not re-execute a transaction's reads.
     ReadsNotReplayed,
-    /// The stand-in runs a transaction again when its commit is repeated.
+    /// The fake re-executes a transaction when its commit is retried.
     CommitRepeated,
-    /// The stand-in refuses a write by the room on its own disk, instead of the budget in the entry.
-    OwnRoomDecides,
+    /// The fake rejects a write based on local free space instead of the budget in the entry.
+    LocalSpaceDecides,
 }
 
-impl SimBug {
-    /// Every planted bug.
-    pub const ALL: [SimBug; 7] = [
-        SimBug::CarelessSweep,
-        SimBug::CarelessManifest,
-        SimBug::CarelessQuarantine,
-        SimBug::AnswersNotCompared,
-        SimBug::ReadsNotReplayed,
-        SimBug::CommitRepeated,
-        SimBug::OwnRoomDecides,
+impl SimMutant {
+    pub const ALL: [SimMutant; 7] = [
+        SimMutant::CarelessSweep,
+        SimMutant::CarelessManifest,
+        SimMutant::CarelessQuarantine,
+        SimMutant::ResultsNotCompared,
+        SimMutant::ReadsNotReplayed,
+        SimMutant::CommitRepeated,
+        SimMutant::LocalSpaceDecides,
     ];
 }
 
-/// How to run a seed.
+/// Options for running a seed.
 #[derive(Debug, Clone, Copy)]
 pub struct RunOptions {
     pub engine: MachineKind,
     pub scale: Scale,
-    /// Whether to record a readable trace of the events.
-    pub tell: bool,
-    /// A planted bug of the simulated replicas, for a mutation test.
-    pub planted: Option<SimBug>,
+    /// Whether to record a human-readable event trace.
+    pub record_trace: bool,
+    /// The mutant to enable, if any.
+    pub mutant: Option<SimMutant>,
 }
 
-/// What a run did.
+/// Statistics from a successful run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunReport {
     pub seed: u64,
-    /// A digest of all events. Equal runs have equal digests.
+    /// A digest of all events, for checking determinism.
     pub digest: u64,
     pub events: u64,
-    /// How many slots were chosen.
+    /// Number of chosen slots.
     pub chosen: usize,
-    /// How many operations of clients were answered.
-    pub answered: usize,
+    /// Number of completed client operations.
+    pub completed: usize,
     pub simulated_us: u64,
-    /// How many interactive transactions were committed, as far as their clients know.
+    /// Number of interactive transactions acknowledged as committed.
     pub committed: u32,
-    /// How many interactive transactions had no effect because of a conflict.
+    /// Number of interactive transactions aborted by a conflict.
     pub conflicts: u32,
-    /// How often a live copy was compared with its table.
+    /// Number of comparisons of a shape subscriber's copy with its table.
     pub copies_compared: u32,
-    /// How many snapshots were installed.
+    /// Number of snapshots installed.
     pub installed: u32,
-    /// How many replicas were quarantined because of their data.
+    /// Number of replicas quarantined for divergent data.
     pub quarantined: u32,
-    /// How many quarantined replicas were rebuilt.
+    /// Number of quarantined replicas that were rebuilt.
     pub rebuilt: u32,
-    /// How many databases were repaired alone.
+    /// Number of single-database repairs.
     pub repaired: u32,
-    /// How many changes of the members the operator got into the log.
+    /// Number of the operator's membership changes that were committed.
     pub changes: u32,
-    /// How many entries were voided.
+    /// Number of voided entries.
     pub voided: usize,
-    /// How often a release of SQLite was made to count.
+    /// Number of changes of the active SQLite version.
     pub switches: usize,
-    /// How often each fault struck.
+    /// Injection count per fault.
     pub faults: BTreeMap<Fault, u32>,
-    pub story: String,
+    pub trace: String,
 }
 
-/// A run that broke an invariant.
+/// A run that violated an invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed} at {time_us} us: {violation}")]
 pub struct RunFailure {
     pub seed: u64,
     pub time_us: u64,
-    /// How many events had happened.
+    /// Number of events before the failure.
     pub events: u64,
-    /// The invariant that was broken.
+    /// The violated invariant.
     pub violation: String,
-    /// The trace, if [`RunOptions::tell`] was set.
-    pub story: String,
+    /// The trace, if [`RunOptions::record_trace`] was set.
+    pub trace: String,
 }
 
+/// Simulates one seed.
 ///
 /// # Errors
-/// An invariant was broken.
+///
+/// Returns the first violated invariant.
 pub fn run(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
     match options.engine {
         MachineKind::Real => run_on::<Real>(seed, options),
-        MachineKind::StandIn => run_on::<StandIn>(seed, options),
+        MachineKind::Fake => run_on::<Fake>(seed, options),
     }
 }
 
 fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
     let mut random = Random::new(seed);
     let scenario = Scenario::draw(&mut random, options.scale);
-    let mut world = World::<M>::new(scenario, random, options.tell);
-    world.planted = options.planted;
-    let result = world.live();
-    let story = world.take_story();
+    let mut world = World::<M>::new(scenario, random, options.record_trace);
+    world.mutant = options.mutant;
+    let result = world.run_scenario();
+    let trace = world.take_trace();
     match result {
         Ok(()) => Ok(RunReport {
             seed,
             digest: world.digest(),
             events: world.events,
             chosen: world.oracle.core.chosen().len(),
-            answered: world.history.answered(),
+            completed: world.history.completed(),
             simulated_us: world.time,
             committed: world.history.committed,
             conflicts: world.history.conflicts,
@@ -193,14 +195,14 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFa
             quarantined: world.quarantined,
             rebuilt: world.rebuilt,
             repaired: world.repaired,
-            changes: world.answered_changes,
+            changes: world.committed_changes,
             voided: world.oracle.core.last_configuration().voided.slots().count(),
             switches: world.oracle.core.configurations().skip(1).filter(|it| it.sqlite.since == it.slot).count(),
             faults: std::mem::take(&mut world.faults),
-            story,
+            trace,
         }),
         Err(violation) => {
-            Err(RunFailure { seed, time_us: world.time, events: world.events, violation: violation.0, story })
+            Err(RunFailure { seed, time_us: world.time, events: world.events, violation: violation.0, trace })
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The simulated network: decides which messages arrive, when, and how often.
+//! The simulated network, which drops, delays and duplicates messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use d3b::ReplicaId;
 use super::scenario::Scenario;
 use crate::rng::Random;
 
-/// One direction of a connection: sender and receiver.
+/// One direction of a connection, as (sender, receiver).
 pub type Link = (ReplicaId, ReplicaId);
 
 /// The state of all links.
@@ -19,17 +19,16 @@ pub struct SimNetwork {
     loss_per_mille: u64,
     doubled_per_mille: u64,
     late_per_mille: u64,
-    /// Half of all messages are lost until this time.
+    /// Until this time, half of all messages are dropped.
     lossy_until: u64,
     dead: BTreeSet<Link>,
-    /// Links that alternate between up and down, with the length of each phase.
+    /// Links that alternate between up and down, with the duration of each phase.
     flapping: BTreeMap<Link, u64>,
-    /// Replicas that are cut off until the end of the run.
+    /// Replicas that are partitioned for the rest of the run.
     isolated: BTreeSet<ReplicaId>,
 }
 
 impl SimNetwork {
-    /// The network of a scenario.
     #[must_use]
     pub fn new(scenario: &Scenario, random: Random) -> SimNetwork {
         SimNetwork {
@@ -54,7 +53,7 @@ impl SimNetwork {
         !(flaps || isolated || self.dead.contains(&link))
     }
 
-    /// The arrival times of a message that is sent now: none, one or two.
+    /// Returns the arrival times (zero, one or two) of a message sent now.
     pub fn arrivals(&mut self, link: Link, now: u64) -> Vec<u64> {
         let loss = if now < self.lossy_until { 500 } else { self.loss_per_mille };
         if !self.is_up(link, now) || self.random.per_mille(loss) {
@@ -64,7 +63,7 @@ impl SimNetwork {
         (0..copies).map(|_| now + self.delay()).collect()
     }
 
-    /// Draws the delay of a message.
+    /// Returns a random message delay.
     pub fn delay(&mut self) -> u64 {
         let usual = self.random.between(self.delay_min_us, self.delay_max_us);
         if self.random.per_mille(self.late_per_mille) { usual + self.random.below(1_000_000) } else { usual }
@@ -91,27 +90,27 @@ impl SimNetwork {
         self.flapping.insert(link, period.max(1));
     }
 
-    /// Has half of all messages lost until a time.
+    /// Drops half of all messages until the given time.
     pub fn lose_until(&mut self, until: u64) {
         self.lossy_until = until;
     }
 
-    /// Repairs every link, except those of isolated replicas. Messages are lost as often as the scenario says.
+    /// Restores all links except those of isolated replicas. The scenario's base loss rate still applies.
     pub fn heal(&mut self) {
         self.dead.clear();
         self.flapping.clear();
         self.lossy_until = 0;
     }
 
-    /// Repairs every link, and loses, duplicates or delays no more messages.
-    pub fn become_fair(&mut self) {
+    /// Restores all links and stops dropping, duplicating and delaying messages.
+    pub fn become_reliable(&mut self) {
         self.heal();
         self.loss_per_mille = 0;
         self.doubled_per_mille = 0;
         self.late_per_mille = 0;
     }
 
-    /// Cuts a replica off until the end of the run.
+    /// Partitions a replica for the rest of the run.
     pub fn isolate(&mut self, replica: ReplicaId) {
         self.isolated.insert(replica);
     }

@@ -1,45 +1,44 @@
-//! The queue of future events, ordered by time. Events of the same moment keep the order in which they were added.
+//! The event queue, ordered by time and then by insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::world::Happening;
+use super::world::SimEvent;
 
-/// The heap holds indices only, because events are large and moving them in the heap would cost time.
+/// The heap stores only indexes, because events are large and expensive to move.
 #[derive(Debug, Default)]
 pub struct Queue {
-    /// Time, number of the event, and its index in `places`.
+    /// Entries are (time, sequence number, index into `slab`).
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    places: Vec<Option<Happening>>,
+    slab: Vec<Option<SimEvent>>,
     free: Vec<usize>,
     number: u64,
 }
 
 impl Queue {
-    /// Adds an event.
-    pub fn push(&mut self, time: u64, happening: Happening) {
+    pub fn push(&mut self, time: u64, sim_event: SimEvent) {
         self.number += 1;
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.places[place] = Some(happening);
-                place
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.slab[index] = Some(sim_event);
+                index
             }
             None => {
-                self.places.push(Some(happening));
-                self.places.len() - 1
+                self.slab.push(Some(sim_event));
+                self.slab.len() - 1
             }
         };
-        self.order.push(Reverse((time, self.number, place)));
+        self.order.push(Reverse((time, self.number, index)));
     }
 
-    /// Removes and returns the next event, unless its time is after `end`.
-    pub fn pop_until(&mut self, end: u64) -> Option<(u64, Happening)> {
-        let Reverse((time, _, place)) = *self.order.peek()?;
+    /// Pops the next event, unless it is later than `end`.
+    pub fn pop_until(&mut self, end: u64) -> Option<(u64, SimEvent)> {
+        let Reverse((time, _, index)) = *self.order.peek()?;
         if time > end {
             return None;
         }
         self.order.pop();
-        self.free.push(place);
-        Some((time, self.places[place].take()?))
+        self.free.push(index);
+        Some((time, self.slab[index].take()?))
     }
 }

@@ -1,35 +1,35 @@
-//! What a seed decides about a run: the number of replicas, the quality of the network and the disks, and which faults
-//! strike how often. Every seed draws its own mixture, because a run in which everything fails at once hides bugs that
-//! need only one kind of fault.
+//! Per-seed run parameters: cluster size, network and disk behaviour, and the kinds and frequency of faults. Each seed
+//! picks its own subset of faults (swarm testing), because enabling everything at once hides bugs that need only one
+//! kind.
 
 use crate::rng::Random;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// A process is killed. The operating system keeps what it wrote.
+    /// A process is killed. Its unsynced writes survive in the OS.
     Kill,
-    /// The power fails: every unsynced byte may be lost.
+    /// A power failure, which may lose any unsynced data.
     PowerCut,
-    /// A process is paused for a while, and does not notice.
+    /// A process is suspended for a while.
     Pause,
-    /// The network is cut in two.
+    /// The network is partitioned in two.
     Partition,
-    /// The leader is cut off, alone or with a few.
+    /// The leader is partitioned off, alone or with a few peers.
     LoneLeader,
-    /// The leader's process dies at the moment when an entry of its ballot is chosen, before any replica knows that.
+    /// The leader crashes at the instant an entry with its ballot is chosen, before any replica learns of it.
     Ambush,
     /// One direction of a connection is cut.
     OneWay,
-    /// A link alternates quickly between up and down.
+    /// A link rapidly alternates between up and down.
     Flap,
-    /// Many messages are lost for a while.
+    /// A burst of message loss.
     Loss,
     /// A wall clock jumps.
     ClockJump,
-    /// A clock runs too fast or too slowly.
+    /// A clock runs fast or slow.
     ClockDrift,
-    /// The leader is asked to hand over.
+    /// A leadership transfer is requested.
     Transfer,
     /// A disk becomes slow.
     SlowDisk,
@@ -37,27 +37,27 @@ pub enum Fault {
     FailedSync,
     /// A disk is full for a while.
     FullDisk,
-    /// Another program leaves little room on a disk for a while.
-    LittleRoom,
-    /// A disk is replaced by an empty one.
+    /// Another program temporarily uses up most of a disk's free space.
+    LowDiskSpace,
+    /// A disk is replaced with an empty one.
     Wipe,
-    /// A disk is replaced by an earlier copy of itself.
+    /// A disk is rolled back to an earlier copy.
     OldDisk,
-    /// A bit of a log record flips.
+    /// A bit flips in a log record.
     FlippedRecord,
-    /// Blobs are damaged while they are sent.
+    /// Blobs are corrupted in transit.
     FlippedBlob,
-    /// A connection breaks while both ends live.
+    /// A connection is reset while both ends stay up.
     Reset,
-    /// A replica is started with the next execution version.
+    /// A replica restarts with the next execution version.
     Upgrade,
-    /// A replica's databases are corrupted: they hold something that no entry has written.
-    Rot,
-    /// The operator has a replica rebuilt whose data is right.
+    /// A replica's databases are silently changed to contain data that no entry wrote.
+    SilentCorruption,
+    /// The operator forces the rebuild of a healthy replica.
     ForcedRebuild,
-    /// A client sends an entry that kills every process that applies it, or those of one replica.
+    /// A client sends an entry that crashes all replicas, or one specific replica, when applied.
     Poison,
-    /// Replicas are stopped, and started with another release of SQLite.
+    /// Replicas restart with a different SQLite version.
     Release,
 }
 
@@ -78,22 +78,22 @@ impl Fault {
         Fault::SlowDisk,
         Fault::FailedSync,
         Fault::FullDisk,
-        Fault::LittleRoom,
+        Fault::LowDiskSpace,
         Fault::Wipe,
         Fault::OldDisk,
         Fault::FlippedRecord,
         Fault::FlippedBlob,
         Fault::Reset,
         Fault::Upgrade,
-        Fault::Rot,
+        Fault::SilentCorruption,
         Fault::ForcedRebuild,
         Fault::Poison,
         Fault::Release,
     ];
 
-    /// Whether the fault makes the cluster lose a replica for good, so that it may only strike a minority.
+    /// Whether the fault permanently loses a replica, and so may only affect a minority.
     #[must_use]
-    pub fn is_for_good(self) -> bool {
+    pub fn is_permanent(self) -> bool {
         matches!(self, Fault::Wipe | Fault::OldDisk | Fault::FlippedRecord)
     }
 
@@ -115,14 +115,14 @@ impl Fault {
             Fault::SlowDisk => "slow disk",
             Fault::FailedSync => "failed sync",
             Fault::FullDisk => "full disk",
-            Fault::LittleRoom => "little room",
+            Fault::LowDiskSpace => "low disk space",
             Fault::Wipe => "wiped disk",
             Fault::OldDisk => "old disk",
             Fault::FlippedRecord => "flipped record",
             Fault::FlippedBlob => "flipped blob",
             Fault::Reset => "connection reset",
             Fault::Upgrade => "upgrade",
-            Fault::Rot => "rotten data",
+            Fault::SilentCorruption => "silent corruption",
             Fault::ForcedRebuild => "forced rebuild",
             Fault::Poison => "poison",
             Fault::Release => "other SQLite",
@@ -130,110 +130,110 @@ impl Fault {
     }
 }
 
-/// How large a run is.
+/// The kind and length of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
     /// A few seconds of simulated time.
     Short,
-    /// Half a minute.
+    /// Up to a minute.
     Long,
-    /// Half a minute, mostly with operations on files. It is long enough for grace periods to end while disks hang.
+    /// Up to a minute of mostly file operations, long enough for grace periods to expire while disks hang.
     Files,
-    /// A few seconds, with entries that kill processes, and so slow replicas that one of them is often still applying an
-    /// entry that has killed the others.
+    /// A few seconds with poison entries. Replicas are slow enough that one is often still applying an entry that has
+    /// crashed the others.
     Poison,
-    /// A few seconds, with updates of SQLite.
+    /// A few seconds with SQLite upgrades.
     Releases,
-    /// A run like [`Scale::Short`], [`Scale::Poison`] or [`Scale::Releases`], with readers.
+    /// Like [`Scale::Short`], [`Scale::Poison`] or [`Scale::Releases`], with read replicas.
     Readers,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// How many founding members there are.
+    /// Number of founding voters.
     pub replicas: u32,
-    /// How many readers there are beside them at first. If there are some, the operator adds others.
+    /// Initial number of read replicas. If nonzero, the operator adds more.
     pub readers: u32,
-    /// Whether the cluster has to form itself. If not, it is formed when the run begins.
+    /// Whether the run includes cluster bootstrap. Otherwise it starts with a formed cluster.
     pub forms: bool,
-    /// How long faults strike.
+    /// Duration of the fault phase.
     pub safety_us: u64,
     pub clients: u32,
-    /// How long a client rests between operations, on average.
+    /// Mean client think time between operations.
     pub rest_us: u64,
-    /// How many registers clients share.
+    /// Number of registers shared by the clients.
     pub registers: u64,
-    /// How many operations in a hundred are reads.
+    /// Percentage of operations that are reads.
     pub reads_percent: u64,
-    /// How many operations in a hundred concern media.
+    /// Percentage of operations on media files.
     pub media_percent: u64,
-    /// How many operations in a hundred concern whole databases.
+    /// Percentage of operations on whole databases.
     pub database_percent: u64,
-    /// How many operations in a hundred concern accounts.
+    /// Percentage of operations on accounts.
     pub transfers_percent: u64,
-    /// How many writes in a hundred come without an idempotency key.
+    /// Percentage of writes without an idempotency key.
     pub keyless_percent: u64,
-    /// The shortest delay of a message.
+    /// Minimum message delay.
     pub delay_min_us: u64,
-    /// The longest usual delay of a message.
+    /// Maximum normal message delay.
     pub delay_max_us: u64,
-    /// How many messages in a thousand are lost.
+    /// Messages dropped, per 1,000.
     pub loss_per_mille: u64,
-    /// How many messages in a thousand arrive twice.
+    /// Messages duplicated, per 1,000.
     pub doubled_per_mille: u64,
-    /// How many messages in a thousand are delayed by up to a second more.
+    /// Messages delayed by up to one extra second, per 1,000.
     pub late_per_mille: u64,
-    /// How long a sync of the log usually takes.
+    /// Typical log sync latency.
     pub sync_us: u64,
-    /// How long applying a few entries usually takes.
+    /// Typical time to apply a few entries.
     pub apply_us: u64,
-    /// How long an unreferenced blob is kept.
+    /// Grace period for unreferenced blobs.
     pub grace_us: u64,
-    /// How often the state machine is synced and unneeded blobs are dropped.
-    pub upkeep_us: u64,
-    /// The average time between requests of the operator; `None` if there are none.
+    /// Interval between checkpoints and blob collections.
+    pub maintenance_us: u64,
+    /// Mean time between operator requests, or `None` for no requests.
     pub changes_us: Option<u64>,
-    /// How many records the log keeps before its end when it is cut; `None` if it is never cut.
+    /// Number of records retained by log compaction, or `None` to never compact.
     pub retain: Option<u64>,
-    /// How long it usually takes to take a snapshot, and to fetch it.
+    /// Typical time to take a snapshot, and to fetch one.
     pub snapshot_us: u64,
-    /// How long a snapshot is offered after a replica last fetched some of it.
+    /// How long a snapshot stays available after the last fetch.
     pub offer_us: u64,
-    /// How often each replica scrubs its databases.
+    /// Interval between scrubs on each replica.
     pub scrub_us: u64,
     /// Whether a quarantined replica rebuilds itself.
     pub auto_rebuild: bool,
-    /// Two releases of SQLite differ in one of this many entries; `None` if SQLite is never updated.
+    /// The two SQLite versions differ on one in this many entries. `None` if there are no upgrades.
     pub differing_interval: Option<u64>,
-    /// The faults that can strike.
+    /// The enabled faults.
     pub faults: Vec<Fault>,
-    /// The average time between faults.
+    /// Mean time between faults.
     pub fault_interval_us: u64,
-    /// How many events in a hundred make the driver wait and decide on several events together.
+    /// Percentage of events after which the driver delays `decide` to batch several events.
     pub burst_percent: u64,
-    /// How many bytes of entries one message holds. A small number splits promises and proposals into several messages.
+    /// Maximum entry bytes per message. Small values split promises and proposals across messages.
     pub message_bytes_max: usize,
-    /// How many bytes of entries may be under way.
+    /// Maximum entry bytes in flight.
     pub inflight_bytes_max: usize,
 }
 
 const SECOND: u64 = 1_000_000;
 
 impl Scenario {
-    /// Draws the parameters of a run.
+    /// Generates a run's parameters.
     #[must_use]
     pub fn draw(random: &mut Random, scale: Scale) -> Scenario {
         let replicas = *random.pick(&[1, 3, 3, 3, 3, 5, 5, 7]);
         let chance = *random.pick(&[15, 30, 50, 80]);
-        // These have their own generators, so that the runs of older seeds that found something do not change.
+        // These use separate generators so that existing regression seeds keep producing the same runs.
         let poison = random.clone().fork().percent(chance);
-        let little_room = random.clone().fork().fork().fork().percent(chance);
+        let low_disk_space = random.clone().fork().fork().fork().percent(chance);
         let is_drawn = |fault: &Fault| {
-            !matches!(fault, Fault::Poison | Fault::LittleRoom | Fault::Release) && random.percent(chance)
+            !matches!(fault, Fault::Poison | Fault::LowDiskSpace | Fault::Release) && random.percent(chance)
         };
         let others: Vec<Fault> = Fault::ALL.into_iter().filter(is_drawn).collect();
-        let own = [poison.then_some(Fault::Poison), little_room.then_some(Fault::LittleRoom)];
+        let own = [poison.then_some(Fault::Poison), low_disk_space.then_some(Fault::LowDiskSpace)];
         let faults: Vec<Fault> = others.into_iter().chain(own.into_iter().flatten()).collect();
         let quiet = random.percent(5);
         let delay_min_us = *random.pick(&[20, 100, 100, 1_000, 10_000]);
@@ -245,14 +245,14 @@ impl Scenario {
             readers: 0,
             forms: random.percent(15),
             safety_us: match scale {
-                // Changes of the members need more time.
+                // Membership changes need more time.
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
                 Scale::Poison => 8 * SECOND,
                 Scale::Releases => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
             },
-            clients: u32::try_from(random.between(1, 6)).expect("a small number"),
+            clients: u32::try_from(random.between(1, 6)).expect("value fits in usize"),
             rest_us: *random.pick(&[2_000, 20_000, 50_000, 100_000]),
             registers: random.between(1, 4),
             reads_percent: *random.pick(&[10, 40, 60]),
@@ -268,7 +268,7 @@ impl Scenario {
             sync_us: *random.pick(&[100, 300, 300, 2_000, 20_000]),
             apply_us: *random.pick(&[20, 200, 5_000]),
             grace_us: *random.pick(&[4, 8, 16]) * SECOND,
-            upkeep_us: if retain.or(changes_us).is_some() {
+            maintenance_us: if retain.or(changes_us).is_some() {
                 *random.pick(&[SECOND / 20, SECOND / 5, SECOND])
             } else {
                 2 * SECOND
@@ -286,7 +286,7 @@ impl Scenario {
             message_bytes_max: *random.pick(&[300, 2_000, 1 << 20]),
             inflight_bytes_max: *random.pick(&[1_000, 10_000, 1 << 24]),
         };
-        // These have their own generator, too.
+        // Transfers also use a separate generator.
         let mut own = random.clone().fork().fork();
         if own.percent(40) {
             scenario.transfers_percent = *own.pick(&[10, 30, 80]);
@@ -298,7 +298,7 @@ impl Scenario {
                 let replicas = *random.pick(&[1, 3, 3, 3]);
                 let readers = *random.pick(&[1, 2, 3]);
                 let mut drawn = Scenario::draw(random, like);
-                // Readers must not hold an upgrade up.
+                // Read replicas must not block an upgrade.
                 drawn.faults.extend((like == Scale::Short).then_some(Fault::Upgrade));
                 Scenario { replicas, readers, forms: false, ..drawn }
             }
@@ -310,9 +310,10 @@ impl Scenario {
                 ..scenario
             },
             Scale::Releases => {
-                // During an update, a single replica may hold what clients were told. No fault may destroy it.
-                let destroys = [Fault::Rot, Fault::ForcedRebuild, Fault::Poison, Fault::Upgrade];
-                scenario.faults.retain(|fault| !fault.is_for_good() && !destroys.contains(fault));
+                // During an upgrade, a single replica may hold the only copy of acknowledged data, so exclude faults
+                // that destroy data.
+                let destroys = [Fault::SilentCorruption, Fault::ForcedRebuild, Fault::Poison, Fault::Upgrade];
+                scenario.faults.retain(|fault| !fault.is_permanent() && !destroys.contains(fault));
                 scenario.faults.extend(vec![Fault::Release; scenario.faults.len() / 2 + 1]);
                 Scenario {
                     forms: false,
@@ -323,7 +324,7 @@ impl Scenario {
                     ..scenario
                 }
             }
-            // A single replica cannot hand the leadership over when its disk hangs.
+            // A single-replica cluster cannot transfer leadership when its disk hangs.
             Scale::Files => Scenario {
                 replicas: *random.pick(&[1, 1, 3, 3, 5]),
                 media_percent: 90,
@@ -331,7 +332,7 @@ impl Scenario {
                 reads_percent: 10,
                 sync_us: 20_000,
                 grace_us: 4 * SECOND,
-                upkeep_us: SECOND / 2,
+                maintenance_us: SECOND / 2,
                 faults: vec![Fault::SlowDisk, Fault::LoneLeader, Fault::Kill],
                 fault_interval_us: 2 * SECOND,
                 ..scenario

@@ -1,5 +1,5 @@
-//! Snapshots between simulated replicas. One replica takes a snapshot while its state machine works on. Another fetches
-//! it in pieces, and its next process installs it. A crash can interrupt each of these steps.
+//! Snapshot transfer between simulated replicas. One replica takes a snapshot while it keeps applying entries; another
+//! fetches it in chunks and installs it on its next start. A crash can interrupt any step.
 
 use std::rc::Rc;
 
@@ -8,47 +8,47 @@ use d3b_driver::Event;
 use d3b_paxos::Storage;
 use d3b_paxos::types::{Configuration, Payload, Record};
 
-use super::SimBug;
+use super::SimMutant;
 use super::machine::Machine;
-use super::oracle::{Violation, demand};
-use super::world::{Happening, World};
+use super::oracle::{Violation, ensure};
+use super::world::{SimEvent, World};
 
-/// In how many pieces a snapshot is fetched.
+/// Number of chunks per snapshot.
 const PIECES: u64 = 4;
 
-/// A snapshot: the manifest, and the files that it names.
+/// A snapshot's manifest and files.
 #[derive(Debug)]
 pub struct Snapshot<C> {
     /// The files contain every entry up to this slot.
     pub slot: Slot,
-    /// The log's record at that slot.
+    /// The log record at that slot.
     pub record: Record,
-    /// The configuration that the process knew when it took the snapshot.
+    /// The donor's configuration when the snapshot was taken.
     pub configuration: Configuration,
     pub files: C,
-    /// Whether the files are corrupted.
-    pub rotten: bool,
+    /// Whether the files contain corrupt data.
+    pub diverged: bool,
 }
 
-/// A snapshot that a replica offers to others, also after a restart.
+/// A snapshot offered to peers. It survives restarts.
 #[derive(Debug)]
 pub struct Offered<C> {
     reference: BlobReference,
     snapshot: Rc<Snapshot<C>>,
-    /// When a replica last fetched a piece of it.
+    /// When a chunk was last fetched.
     used: u64,
 }
 
-/// A snapshot that a replica is fetching.
+/// A snapshot being fetched.
 #[derive(Debug)]
 pub struct Staged<C> {
     digest: Digest,
     pub(super) snapshot: Rc<Snapshot<C>>,
-    /// How many pieces have been fetched.
+    /// Number of chunks fetched so far.
     pieces: u64,
 }
 
-/// A snapshot that is being taken.
+/// A snapshot in progress.
 #[derive(Debug)]
 pub struct SnapshotJob<T> {
     slot: Slot,
@@ -57,7 +57,7 @@ pub struct SnapshotJob<T> {
     source: T,
 }
 
-/// The configuration of a record that changes it.
+/// The configuration in a record, if it contains one.
 pub fn configuration_of(record: &Record) -> Option<Configuration> {
     match &record.entry.payload {
         Payload::Configuration(configuration) => Some(Configuration { slot: record.slot, ..(**configuration).clone() }),
@@ -66,9 +66,9 @@ pub fn configuration_of(record: &Record) -> Option<Configuration> {
 }
 
 impl<M: Machine> World<M> {
-    // Giving.
+    // Donor side.
 
-    /// A peer needs a snapshot: gives it the one that is offered, or begins to take another.
+    /// Handles a peer's snapshot request by reusing the offered snapshot or starting a new one.
     pub(super) fn take_snapshot(
         &mut self,
         id: ReplicaId,
@@ -78,12 +78,12 @@ impl<M: Machine> World<M> {
     ) -> Result<(), Violation> {
         let node = self.node(id);
         let start = node.starts;
-        demand!(!node.condemned, "{id} is quarantined, and its driver wants a snapshot for {to}");
+        ensure!(!node.awaits_rebuild, "{id} is quarantined but tried to take a snapshot for {to}");
         let Some(process) = &mut node.process else { return Ok(()) };
         process.learn(&known);
         let result = match node.offered.as_ref().filter(|offered| offered.snapshot.slot > above) {
             Some(offered) => Ok((offered.snapshot.slot, offered.reference)),
-            None if process.taking.is_some() => Err("another snapshot is being taken".to_owned()),
+            None if process.taking.is_some() => Err("another snapshot is in progress".to_owned()),
             None => {
                 let (slot, source) = process.machine.begin_snapshot().map_err(Violation)?;
                 let adopted = process.adopted.clone();
@@ -95,16 +95,16 @@ impl<M: Machine> World<M> {
                 if let (Some(configuration), Some(record)) = (adopted, record) {
                     process.taking = Some(SnapshotJob { slot, record, configuration, source });
                     let delay = self.random.around(self.scenario.snapshot_us);
-                    self.after(delay, Happening::Taken { at: id, start, to });
+                    self.after(delay, SimEvent::Taken { at: id, start, to });
                     return Ok(());
                 }
-                Err(format!("there is nothing to take at slot {slot} yet"))
+                Err(format!("nothing to snapshot at slot {slot} yet"))
             }
         };
-        self.answer(id, Event::SnapshotTaken { to, result })
+        self.complete(id, Event::SnapshotTaken { to, result })
     }
 
-    /// Copies the files of a snapshot, and tells the driver that it is taken.
+    /// Copies a snapshot's files and notifies the driver.
     pub(super) fn taken(&mut self, id: ReplicaId, to: ReplicaId) -> Result<(), Violation> {
         let digest = Digest::of(&self.random.word().to_le_bytes());
         let time = self.time;
@@ -115,35 +115,35 @@ impl<M: Machine> World<M> {
         let reference = BlobReference { digest, size: PIECES };
         let result = match files {
             _ if node.full => Err("the disk is full".to_owned()),
-            None => Err("a database is damaged".to_owned()),
+            None => Err("a database is corrupt".to_owned()),
             Some(files) => {
-                let snapshot = Rc::new(Snapshot { slot, record, configuration, files, rotten: node.rotten });
+                let snapshot = Rc::new(Snapshot { slot, record, configuration, files, diverged: node.diverged });
                 node.offered = Some(Offered { reference, snapshot, used: time });
                 Ok((slot, reference))
             }
         };
-        self.note(1_100 + u64::from(id.0), |_| format!("{id} has tried to take a snapshot at {slot}: {result:?}"));
+        self.note(1_100 + u64::from(id.0), |_| format!("{id} takes a snapshot at {slot}: {result:?}"));
         self.event(id, Event::SnapshotTaken { to, result })
     }
 
-    /// The lowest slot of the snapshots that a replica offers or is taking. Its log must not begin later.
+    /// The lowest slot of any offered or in-progress snapshot. The log must not be compacted past it.
     pub(super) fn offered_slot(&self, id: ReplicaId) -> Option<Slot> {
         let node = &self.nodes[&id];
         let taking = node.process.as_ref().and_then(|process| process.taking.as_ref()).map(|taking| taking.slot);
         node.offered.as_ref().map(|offered| offered.snapshot.slot).into_iter().chain(taking).min()
     }
 
-    /// Drops a snapshot that no replica has fetched from for long.
+    /// Discards an offered snapshot that has not been fetched recently.
     pub(super) fn expire_offer(&mut self, id: ReplicaId) {
         let time = self.time;
-        let kept = self.scenario.offer_us;
+        let lifetime = self.scenario.offer_us;
         let node = self.node(id);
-        node.offered.take_if(|offered| offered.used + kept < time);
+        node.offered.take_if(|offered| offered.used + lifetime < time);
     }
 
-    // Taking over.
+    // Receiver side.
 
-    /// Begins to fetch a peer's snapshot, unless one is being fetched.
+    /// Starts fetching a peer's snapshot, unless a fetch is already in progress.
     pub(super) fn fetch_snapshot(&mut self, id: ReplicaId, from: ReplicaId, manifest: BlobReference) {
         let node = self.node(id);
         let start = node.starts;
@@ -155,23 +155,23 @@ impl<M: Machine> World<M> {
 
     fn next_piece(&mut self, id: ReplicaId, start: u64, from: ReplicaId, manifest: Digest) {
         let delay = 2 * self.network.delay() + self.random.around(self.scenario.snapshot_us / PIECES);
-        self.after(delay, Happening::Piece { at: id, start, from, manifest });
+        self.after(delay, SimEvent::Piece { at: id, start, from, manifest });
     }
 
-    /// Ends the fetching of a piece of a snapshot, with or without success.
+    /// Completes or fails the fetch of one chunk.
     pub(super) fn piece(&mut self, id: ReplicaId, from: ReplicaId, manifest: Digest) -> Result<(), Violation> {
         let time = self.time;
         let up = self.network.is_up((id, from), time) && self.network.is_up((from, id), time);
-        let giver = self.node(from);
-        let awake = giver.is_awake();
-        let offered = giver.offered.as_mut().filter(|offered| awake && up && offered.reference.digest == manifest);
-        let taints = offered.as_ref().is_some_and(|offered| offered.snapshot.rotten);
+        let donor = self.node(from);
+        let awake = donor.is_awake();
+        let offered = donor.offered.as_mut().filter(|offered| awake && up && offered.reference.digest == manifest);
+        let taints = offered.as_ref().is_some_and(|offered| offered.snapshot.diverged);
         let snapshot = offered.map(|offered| {
             offered.used = time;
             Rc::clone(&offered.snapshot)
         });
-        let snapshot = if taints && !self.may_catch_rot(id) {
-            self.stop_giver(from)?;
+        let snapshot = if taints && !self.may_install_corrupt_data(id) {
+            self.crash_donor(from)?;
             None
         } else {
             snapshot
@@ -182,7 +182,7 @@ impl<M: Machine> World<M> {
         let here = match snapshot.filter(|_| !full) {
             None => Err("the connection or the disk failed".to_owned()),
             Some(snapshot) => {
-                // Pieces of another snapshot are of no use.
+                // Discard chunks of any other snapshot.
                 let staged = node.staged.take().filter(|staged| staged.digest == manifest);
                 let mut staged = staged.unwrap_or(Staged { digest: manifest, snapshot, pieces: 0 });
                 staged.pieces = (staged.pieces + 1).min(PIECES);
@@ -209,38 +209,37 @@ impl<M: Machine> World<M> {
         self.event(id, Event::SnapshotStaged { manifest, result })
     }
 
-    /// Restarts the process, so that the next one installs a snapshot that has been fetched.
+    /// Restarts the process to install a fully fetched snapshot.
     pub(super) fn decide(&mut self, id: ReplicaId, manifest: Digest) -> Result<(), Violation> {
         let node = self.node(id);
         let start = node.starts;
         match node.staged.take_if(|staged| staged.digest == manifest && staged.pieces == PIECES) {
             Some(staged) => {
                 node.install = Some(staged.snapshot);
-                self.after(0, Happening::Again { at: id, start });
+                self.after(0, SimEvent::Restart { at: id, start });
                 Ok(())
             }
             None => {
-                let result = Err("it is not here".to_owned());
-                self.answer(id, Event::SnapshotStaged { manifest, result })
+                let result = Err("the snapshot is not staged".to_owned());
+                self.complete(id, Event::SnapshotStaged { manifest, result })
             }
         }
     }
 
-    /// Restarts a process because its driver wants it to.
-    pub(super) fn again(&mut self, id: ReplicaId) -> Result<(), Violation> {
+    /// Restarts a process at its driver's request.
+    pub(super) fn restart(&mut self, id: ReplicaId) -> Result<(), Violation> {
         self.crash(id, false)?;
         let delay = self.random.between(1_000, 50_000);
-        self.after(delay, Happening::Start { at: id });
+        self.after(delay, SimEvent::Start { at: id });
         Ok(())
     }
 
-    /// Installs a snapshot that was chosen for this start, if there is one. Returns false if the process dies during
-    /// that.
+    /// Installs the pending snapshot, if any. Returns false if the process crashes while doing so.
     pub(super) fn install(&mut self, id: ReplicaId) -> Result<bool, Violation> {
-        let careless = self.planted == Some(SimBug::CarelessManifest);
-        let dies = if self.is_rough { self.random.below(8) } else { 8 };
+        let careless = self.mutant == Some(SimMutant::CarelessManifest);
+        let dies = if self.faults_enabled { self.random.below(8) } else { 8 };
         let Some(snapshot) = self.node(id).install.clone() else { return Ok(true) };
-        let Snapshot { slot, record, configuration, files, rotten } = &*snapshot;
+        let Snapshot { slot, record, configuration, files, diverged } = &*snapshot;
         self.note(1_200 + u64::from(id.0), |_| format!("{id} installs a snapshot at {slot}"));
         self.oracle.core.applies(id, record)?;
         self.oracle.core.adopts(id, configuration)?;
@@ -250,16 +249,16 @@ impl<M: Machine> World<M> {
         }
         let promised = node.disk.log.get().promised();
         if node.disk.log.get_mut().begin_at(record, configuration, careless) {
-            demand!(node.disk.log.get().promised() >= promised, "a snapshot lowers the promise of {id}");
+            ensure!(node.disk.log.get().promised() >= promised, "installing a snapshot decreased the promise of {id}");
             node.quarantined = None;
             node.offered = None;
             if dies == 1 {
                 return Ok(false);
             }
             M::install(&mut node.image, *slot, files);
-            node.rotten = *rotten;
+            node.diverged = *diverged;
             node.forced = false;
-            let rebuilt = std::mem::take(&mut node.condemned);
+            let rebuilt = std::mem::take(&mut node.awaits_rebuild);
             self.rebuilt += u32::from(rebuilt);
             self.installed += 1;
         }

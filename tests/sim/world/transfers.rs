@@ -1,53 +1,54 @@
-//! Transfers between accounts, which are interactive transactions.
+//! Bank transfers, implemented as interactive transactions.
 //!
-//! A client runs its statements on a branch of one replica's data, which may be behind, and computes new amounts from
-//! what it reads there. If the cluster committed a transaction for which the accounts have changed since, the sum of all
-//! amounts would be wrong. Each transfer also raises the versions of its accounts, so that the order of all transfers
-//! and reads can be checked ([`crate::serializability`]).
+//! A client runs its statements on an overlay of one replica's possibly stale data and computes the new balances from
+//! what it reads. If the cluster committed a transaction whose accounts had changed in the meantime, the total would be
+//! wrong. Each transfer also increments its accounts' versions, so that [`crate::serializability`] can check the order
+//! of all transfers and reads.
 
 use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
 use d3b_engine::overlay::StepStamp;
 
 use super::clients::SimRequest;
 use super::machine::{Audit, Machine};
-use super::oracle::{Violation, demand};
+use super::oracle::{Violation, ensure};
 use super::workload::{ACCOUNT, ACCOUNTS, AMOUNT, CHANGE, TOTAL, TRANSFERRED, statement};
 use super::world::World;
 use crate::rng::Random;
 use crate::serializability::{self, RowVersion};
 
-/// An account, as a client reads it.
+/// An account as read by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BankAccount {
     pub amount: u64,
-    /// How often it was changed.
+    /// Number of updates so far.
     pub version: u64,
 }
 
-/// An account before the first transfer.
+/// The initial state of an account.
 impl Default for BankAccount {
     fn default() -> BankAccount {
         BankAccount { amount: AMOUNT, version: 0 }
     }
 }
 
-/// A private copy of a replica's data, on which a client runs a transaction.
-pub trait BankBranch {
-    /// Runs a statement, which sees a time and random values from a seed.
+/// A private overlay of a replica's data on which a client runs a transaction.
+pub trait BankOverlay {
+    /// Runs a statement with the given time and random seed.
     ///
     /// # Errors
-    /// The statement is refused.
+    ///
+    /// Fails if the statement is rejected.
     fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection>;
 
-    /// What a commit must propose.
+    /// Returns the transaction to propose on commit.
     fn into_transaction(self) -> Transaction;
 }
 
-/// A transfer that is ready to be committed.
+/// A transfer that is ready to commit.
 #[derive(Debug, Clone)]
 pub struct BankTransfer {
     pub transaction: Transaction,
-    /// The accounts that the client has read, with their versions.
+    /// The accounts that were read, with their versions.
     pub read: Vec<RowVersion>,
     pub written: Vec<u64>,
 }
@@ -55,7 +56,7 @@ pub struct BankTransfer {
 impl BankTransfer {
     /// Runs the statements of a transfer between random accounts.
     fn run(
-        mut branch: impl BankBranch,
+        mut branch: impl BankOverlay,
         token: u64,
         clock_ms: u64,
         random: &mut Random,
@@ -63,18 +64,18 @@ impl BankTransfer {
         let from = random.below(ACCOUNTS);
         let to = (from + random.between(1, ACCOUNTS - 1)) % ACCOUNTS;
         let others = (0..ACCOUNTS).filter(|account| ![from, to].contains(account));
-        let looks_around = random.percent(30);
-        let accounts: Vec<u64> = [from, to].into_iter().chain(others.filter(|_| looks_around)).collect();
+        let reads_all = random.percent(30);
+        let accounts: Vec<u64> = [from, to].into_iter().chain(others.filter(|_| reads_all)).collect();
         let mut run = |sql: &str, arguments: &[u64]| {
-            let answer =
+            let result =
                 branch.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
-            answer.map_err(|rejection| Violation(format!("{sql} is refused on a branch: {rejection:?}")))
+            result.map_err(|rejection| Violation(format!("{sql} failed on the overlay: {rejection:?}")))
         };
         let mut found = Vec::new();
         for id in &accounts {
-            let answer = run(ACCOUNT, &[*id])?;
-            let [Value::Integer(amount), Value::Integer(version)] = answer.rows.concat()[..] else {
-                return Err(Violation(format!("account {id} is {:?} on a branch", answer.rows)));
+            let result = run(ACCOUNT, &[*id])?;
+            let [Value::Integer(amount), Value::Integer(version)] = result.rows.concat()[..] else {
+                return Err(Violation(format!("account {id} is {:?} on the overlay", result.rows)));
             };
             found.push(BankAccount { amount: amount.unsigned_abs(), version: version.unsigned_abs() });
         }
@@ -82,20 +83,20 @@ impl BankTransfer {
         run(TRANSFERRED, &[token])?;
         run(CHANGE, &[from, found[0].amount - amount, found[0].version + 1])?;
         run(CHANGE, &[to, found[1].amount + amount, found[1].version + 1])?;
-        // Other transfers do not change this answer, so it makes no conflict.
+        // Other transfers do not change the total, so reading it causes no conflict.
         let total = run(TOTAL, &[])?.rows.concat();
-        demand!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on a branch");
+        ensure!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on the overlay");
         let read = accounts.into_iter().zip(found.iter().map(|account| account.version)).collect();
         Ok(BankTransfer { transaction: branch.into_transaction(), read, written: vec![from, to] })
     }
 }
 
-/// The sum of all amounts.
+/// The sum of all balances.
 const TOTAL_AMOUNT: u64 = ACCOUNTS * AMOUNT;
 
 impl<M: Machine> World<M> {
-    /// Runs the statements of a client's transfer on a branch of a replica's data. Returns false if there is no branch
-    /// to be had, because the replica does not have the table yet or hangs.
+    /// Runs a transfer's statements on an overlay of a replica's data. Returns false if the replica is unresponsive or
+    /// does not have the table yet.
     pub(super) fn begin_transfer(&mut self, id: ReplicaId, request: &mut SimRequest) -> Result<bool, Violation> {
         let time = self.time;
         let mut random = self.random.fork();
@@ -109,18 +110,18 @@ impl<M: Machine> World<M> {
         Ok(true)
     }
 
-    /// Reads all accounts of a replica at once, and demands that nothing was lost between them.
+    /// Reads all accounts on a replica atomically and checks the total.
     pub(super) fn read_accounts(&self, id: ReplicaId) -> Result<Vec<RowVersion>, Violation> {
         let Some(process) = &self.nodes[&id].process else { return Ok(Vec::new()) };
         // The table may not exist yet.
         let Ok(accounts) = process.machine.accounts() else { return Ok(Vec::new()) };
         let total: u64 = accounts.iter().map(|account| account.amount).sum();
-        demand!(total == TOTAL_AMOUNT, "the accounts of {id} hold {total}, and not {TOTAL_AMOUNT}: {accounts:?}");
+        ensure!(total == TOTAL_AMOUNT, "the accounts on {id} total {total} instead of {TOTAL_AMOUNT}: {accounts:?}");
         Ok((0..).zip(accounts.iter().map(|account| account.version)).collect())
     }
 
-    /// Demands that all transfers and reads of accounts fit into one order. `audit` tells which transfers took effect
-    /// although no client knows.
+    /// Checks that all transfers and account reads are strictly serializable. `audit` resolves transfers with an
+    /// unknown outcome.
     pub(super) fn check_transfers(&self, audit: &Audit) -> Result<(), Violation> {
         let took_effect = |token: &Option<u64>| token.is_none_or(|token| audit.tokens.contains_key(&token));
         let transfers = self.history.transfers.iter().filter(|(token, _)| took_effect(token));

@@ -11,11 +11,11 @@ use d3b::{Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
 use d3b_driver::{Event, ReadRequest, Turn, TurnRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
-use super::clients::{ClientStage, SimClient, SimRequest, leaves_doubt, may_repeat, observe};
+use super::clients::{ClientStage, SimClient, SimRequest, may_retry, may_take_effect, observe};
 use super::machine::Machine;
-use super::oracle::{Violation, demand};
+use super::oracle::{Violation, ensure};
 use super::workload::{self, Register};
-use super::world::{Happening, World};
+use super::world::{SimEvent, World};
 use crate::linearizability::{Observed, RegisterAction};
 use crate::serializability::ObservedTransaction;
 
@@ -25,7 +25,7 @@ impl<M: Machine> World<M> {
         let client = &mut self.clients[index];
         client.turn += 1;
         let turn = client.turn;
-        self.after(delay, Happening::Client { index, turn });
+        self.after(delay, SimEvent::Client { index, turn });
     }
 
     /// Runs a client's next step.
@@ -33,8 +33,8 @@ impl<M: Machine> World<M> {
         if self.clients[index].turn != turn {
             return Ok(());
         }
-        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting) {
-            ClientStage::Resting => {
+        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
+            ClientStage::Idle => {
                 let Some(request) = self.next_request(index) else { return Ok(()) };
                 self.history.begin(&request);
                 self.submit(index, request)
@@ -60,7 +60,7 @@ impl<M: Machine> World<M> {
             let key = Some(IdempotencyKey::new(format!("script {token}")).expect("a key that is well formed"));
             return Some(SimRequest::new(register, action, token, key, time));
         }
-        if !self.is_rough {
+        if !self.faults_enabled {
             client.stage = ClientStage::Done;
             return None;
         }
@@ -85,7 +85,7 @@ impl<M: Machine> World<M> {
         let timeout_ms = client.random.between(100, 5_000);
         let time = self.time;
         let relays = self.relays(id);
-        let floor = self.oracle.told();
+        let floor = self.oracle.visible_slot();
         let transaction = request.transfer.as_ref().map(|transfer| transfer.transaction.clone());
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(time);
@@ -145,7 +145,7 @@ impl<M: Machine> World<M> {
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let turn = self.clients[index].turn;
-        self.after(timeout_ms * 1_000 + 1_000_000, Happening::Patience { index, turn });
+        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, turn });
         self.event(id, event)
     }
 
@@ -182,7 +182,7 @@ impl<M: Machine> World<M> {
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let number = self.clients[index].turn;
-        self.after(timeout_ms * 1_000 + 1_000_000, Happening::Patience { index, turn: number });
+        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, turn: number });
         self.event(id, Event::Turn(TurnRequest { ticket, turn, deadline: Ticks(now.ticks.0 + timeout_ms) }))
     }
 
@@ -229,7 +229,7 @@ impl<M: Machine> World<M> {
                     },
                 ..
             } => Some(workload::blob(*value).digest),
-            ClientStage::Waiting { .. } | ClientStage::Resting | ClientStage::Sending(_) | ClientStage::Done => None,
+            ClientStage::Waiting { .. } | ClientStage::Idle | ClientStage::Sending(_) | ClientStage::Done => None,
         });
         files.collect()
     }
@@ -248,16 +248,16 @@ impl<M: Machine> World<M> {
 
     /// A client stops waiting for an answer. Its request may still have an effect.
     fn give_up(&mut self, index: usize) {
-        let stage = std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting);
+        let stage = std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle);
         let ClientStage::Waiting { request, replica, ticket } = stage else { return };
         self.waiting.remove(&(replica, ticket.0));
         self.take_back(index, request, true);
     }
 
     /// An attempt has failed. The request is sent again, or ends.
-    fn take_back(&mut self, index: usize, mut request: SimRequest, in_doubt: bool) {
-        request.in_doubt |= in_doubt;
-        if may_repeat(&request) || self.clients[index].script.is_some() {
+    fn take_back(&mut self, index: usize, mut request: SimRequest, may_have_executed: bool) {
+        request.may_have_executed |= may_have_executed;
+        if may_retry(&request) || self.clients[index].script.is_some() {
             self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 100_000);
             self.wake(index, delay);
@@ -267,16 +267,16 @@ impl<M: Machine> World<M> {
     }
 
     fn rest(&mut self, index: usize) {
-        self.clients[index].stage = ClientStage::Resting;
+        self.clients[index].stage = ClientStage::Idle;
         let usual = if self.clients[index].script.is_some() { 1_000 } else { self.scenario.rest_us };
         let delay = self.random.around(usual);
         self.wake(index, delay);
     }
 
     fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
-        let observed = observed.or(request.in_doubt.then_some(Observed::Unknown));
+        let observed = observed.or(request.may_have_executed.then_some(Observed::Unknown));
         if let Some((at, turn)) = request.turn.clone().filter(|_| self.random.percent(70)) {
-            self.after(0, Happening::TurnEnd { at, turn, committed: observed == Some(Observed::Done(true)) });
+            self.after(0, SimEvent::TurnEnd { at, turn, committed: observed == Some(Observed::Done(true)) });
         }
         self.history.end(&request, observed, self.time);
         self.rest(index);
@@ -285,9 +285,9 @@ impl<M: Machine> World<M> {
     /// The client that waits for an answer, with its request; `None` if it has given up.
     fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
         let index = self.waiting.remove(&(id, ticket.0))?;
-        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting) {
+        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
             ClientStage::Waiting { request, .. } => Some((index, request)),
-            ClientStage::Resting | ClientStage::Sending(_) | ClientStage::Done => None,
+            ClientStage::Idle | ClientStage::Sending(_) | ClientStage::Done => None,
         }
     }
 
@@ -305,21 +305,21 @@ impl<M: Machine> World<M> {
         self.note(800 + request.token, |_| format!("{id} answers client {index}, token {}: {result:?}", request.token));
         match result {
             Ok((slot, outcome)) => {
-                self.oracle.tells(slot);
-                demand!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
-                demand!(!self.node(id).condemned, "{id} is quarantined and answers a write");
+                self.oracle.mark_visible(slot);
+                ensure!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
+                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a write");
                 self.check_shown(id)?;
                 let observed = observe(&request, &outcome);
                 // The outcome depends on the data, and that of a corrupted replica is wrong.
                 let depends = matches!(request.action, RegisterAction::Swap { .. } | RegisterAction::Delete)
                     || request.transfer.is_some();
-                let observed = if depends && self.node(id).rotten { Some(Observed::Unknown) } else { observed };
+                let observed = if depends && self.node(id).diverged { Some(Observed::Unknown) } else { observed };
                 if outcome.is_ok() {
                     self.check_media(id, slot, &request)?;
                 }
                 self.over(index, request, observed);
             }
-            Err(failure) => self.take_back(index, request, leaves_doubt(&failure)),
+            Err(failure) => self.take_back(index, request, may_take_effect(&failure)),
         }
         Ok(())
     }
@@ -331,7 +331,7 @@ impl<M: Machine> World<M> {
         };
         let digest = workload::blob(value).digest;
         let has_another = |node: &super::node::Node<M>| {
-            let value = node.process.as_ref().map(|process| process.machine.look(request.register));
+            let value = node.process.as_ref().map(|process| process.machine.read_register(request.register));
             node.applied() >= slot && value.is_some_and(|value| value != Ok(super::machine::file_value(&digest)))
         };
         if has_another(&self.nodes[&id]) {
@@ -346,7 +346,7 @@ impl<M: Machine> World<M> {
         let enough = self.oracle.core.configurations().any(|configuration| {
             configuration.voters().filter(|id| holders.contains(id)).count() >= configuration.majority()
         });
-        demand!(enough, "a file was acknowledged that only {holders:?} hold");
+        ensure!(enough, "a file was acknowledged that only {holders:?} hold");
         Ok(())
     }
 
@@ -365,13 +365,13 @@ impl<M: Machine> World<M> {
         }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         match result {
-            Ok(_) if self.is_doubted(id) => self.take_back(index, request, false),
+            Ok(_) if self.is_unverified(id) => self.take_back(index, request, false),
             Ok(slot) => {
                 self.check_shown(id)?;
-                demand!(!self.node(id).condemned, "{id} is quarantined and answers a read");
+                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a read");
                 let floor = request.floor;
                 let applied = self.node(id).applied();
-                demand!(slot >= floor, "{id} reads as of slot {slot}, but slot {floor} was told before it was asked");
+                ensure!(slot >= floor, "{id} reads as of slot {slot}, but slot {floor} was told before it was asked");
                 if request.register == Register::Accounts {
                     return self.accounts_read(id, index, request);
                 }
@@ -380,13 +380,13 @@ impl<M: Machine> World<M> {
                     self.take_back(index, request, false);
                     return Ok(());
                 }
-                let value = process.machine.look(request.register).map_err(Violation)?;
-                self.oracle.tells(applied);
+                let value = process.machine.read_register(request.register).map_err(Violation)?;
+                self.oracle.mark_visible(applied);
                 self.note(900 + request.token, |_| {
                     format!("{id} answers client {index}, token {}: {value}", request.token)
                 });
                 // What a corrupted replica reads is ignored.
-                let observed = (!self.nodes[&id].rotten).then_some(Observed::Value(value));
+                let observed = (!self.nodes[&id].diverged).then_some(Observed::Value(value));
                 self.over(index, request, observed);
             }
             Err(_) => self.take_back(index, request, false),
@@ -397,9 +397,9 @@ impl<M: Machine> World<M> {
     /// A client reads all accounts.
     fn accounts_read(&mut self, id: ReplicaId, index: usize, request: SimRequest) -> Result<(), Violation> {
         let read = self.read_accounts(id)?;
-        self.oracle.tells(self.nodes[&id].applied());
+        self.oracle.mark_visible(self.nodes[&id].applied());
         self.note(900 + request.token, |_| format!("{id} answers client {index}, token {}: {read:?}", request.token));
-        if !self.nodes[&id].rotten {
+        if !self.nodes[&id].diverged {
             let transaction =
                 ObservedTransaction { read, written: Vec::new(), called: request.called, returned: self.time };
             self.history.transfers.push((None, transaction));
@@ -410,16 +410,16 @@ impl<M: Machine> World<M> {
 
     /// Demands that a stale read finds a value that some client has written.
     pub(super) fn check_stale(&mut self, id: ReplicaId, register: Register) -> Result<(), Violation> {
-        if self.node(id).rotten {
+        if self.node(id).diverged {
             return Ok(());
         }
         self.read_accounts(id)?;
         let Some(process) = &self.nodes[&id].process else { return Ok(()) };
         process.machine.follow(&mut self.history.live)?;
         // The tables may not exist yet.
-        let Ok(value) = process.machine.look(register) else { return Ok(()) };
+        let Ok(value) = process.machine.read_register(register) else { return Ok(()) };
         let known = self.history.written.get(&register).is_some_and(|written| written.contains(&value));
-        demand!(value == 0 || known, "{id} has {value} in {register:?}, which no client wrote");
+        ensure!(value == 0 || known, "{id} has {value} in {register:?}, which no client wrote");
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Plays a replica's log and state machine: writes batches and applies chosen entries.
+//! Simulates a replica's log writer and state machine: persists batches and applies chosen entries.
 
 use d3b::{ReplicaId, Slot};
 use d3b_driver::entries::{Needed, blob_of, chosen_entry};
@@ -7,16 +7,16 @@ use d3b_paxos::Storage;
 
 use super::machine::Machine;
 use super::node::Node;
-use super::oracle::{Violation, demand};
-use super::releases::executed_by;
+use super::oracle::{Violation, ensure};
 use super::snapshots::configuration_of;
-use super::world::{Happening, World};
+use super::upgrades::executed_by;
+use super::world::{SimEvent, World};
 
-/// How often an entry is tried again that waits for a file.
+/// Retry interval for an entry that is waiting for a file.
 const FETCH_RETRY_US: u64 = 20_000;
 
-/// How often a replica looks whether its full disk has room again.
-const ROOM_RETRY_US: u64 = 20_000;
+/// Interval between free space checks on a full disk.
+const DISK_FULL_RETRY_US: u64 = 20_000;
 
 impl<M: Machine> World<M> {
     // The log.
@@ -24,34 +24,34 @@ impl<M: Machine> World<M> {
     pub(super) fn written(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let node = self.node(id);
         if node.log_waits {
-            // The log tries again until there is room.
+            // The log retries until there is free space.
             return Ok(());
         }
         if node.fails_next_sync {
-            // After a failed sync it is unknown what is on disk. The process must not try again, so it ends.
+            // After a failed sync, the disk contents are unknown. The process must exit instead of retrying.
             node.fails_next_sync = false;
-            self.note(500 + u64::from(id.0), |_| format!("{id} ends: a sync failed"));
+            self.note(500 + u64::from(id.0), |_| format!("{id} exits after a failed sync"));
             self.crash(id, false)?;
             let delay = self.random.between(10_000, 1_000_000);
-            self.after(delay, Happening::Start { at: id });
+            self.after(delay, SimEvent::Start { at: id });
             return Ok(());
         }
         let Some(process) = &mut node.process else { return Ok(()) };
         let Some(batch) = process.writing.take() else { return Ok(()) };
         let proof = node.disk.log.write(&batch);
-        // Records on an old disk do not count as accepted.
+        // Records on a stale disk do not count as accepted.
         let chosen = if node.outdated { None } else { self.oracle.written(id, &batch)? };
         if let Some(ballot) = chosen.filter(|_| std::mem::take(&mut self.ambush)) {
-            self.spring_ambush(ballot.replica)?;
+            self.kill_leader_on_choice(ballot.replica)?;
         }
         let voids = batch.configuration.as_ref().is_some_and(|adopted| adopted.voided.slots().next().is_some());
         self.event(id, Event::Durable(proof))?;
-        // The replica knows of a voided entry now. It must refuse that entry even if it dies before the refusal is
+        // The replica has learned of a voided entry, and must reject it even if it crashes before the rejection is
         // durable.
         if voids && self.random.percent(30) {
             self.crash(id, false)?;
             let delay = self.random.between(1_000, 100_000);
-            self.after(delay, Happening::Start { at: id });
+            self.after(delay, SimEvent::Start { at: id });
         }
         Ok(())
     }
@@ -61,20 +61,20 @@ impl<M: Machine> World<M> {
     pub(super) fn apply_later(&mut self, id: ReplicaId) {
         let delay = self.random.around(self.scenario.apply_us);
         let start = self.node(id).starts;
-        self.after(delay, Happening::Apply { at: id, start });
+        self.after(delay, SimEvent::Apply { at: id, start });
     }
 
     pub(super) fn apply(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let count = self.random.between(1, 20);
-        let node = self.nodes.get_mut(&id).expect("a replica of this world");
+        let node = self.nodes.get_mut(&id).expect("unknown replica");
         let Some(process) = node.process.as_mut().filter(|process| !process.paused) else {
-            // The process is paused: try again later.
-            self.after(20_000, Happening::Apply { at: id, start: self.nodes[&id].starts });
+            // The process is paused; retry later.
+            self.after(20_000, SimEvent::Apply { at: id, start: self.nodes[&id].starts });
             return Ok(());
         };
         let Some(end) = process.to_apply else { return Ok(()) };
         if node.full {
-            self.after(ROOM_RETRY_US, Happening::Apply { at: id, start: self.nodes[&id].starts });
+            self.after(DISK_FULL_RETRY_US, SimEvent::Apply { at: id, start: self.nodes[&id].starts });
             return Ok(());
         }
         let next = process.machine.applied().next();
@@ -83,27 +83,34 @@ impl<M: Machine> World<M> {
             Ok(records) => records,
             Err(error) => return self.lose(id, &error.message),
         };
-        demand!(records.len() as u64 == upto.0 + 1 - next.0, "{id} is to apply {next} to {upto}, and lacks some of it");
+        ensure!(
+            records.len() as u64 == upto.0 + 1 - next.0,
+            "{id} must apply slots {next} to {upto}, but some are missing from its log"
+        );
         for record in &records {
             self.oracle.core.applies(id, record)?;
         }
         let entries = records.iter().map(|record| chosen_entry(record, process.voided.contains(&record.slot)));
         let interval = self.scenario.differing_interval;
         let mut entries: Vec<_> = entries.map(|entry| executed_by(node.release, interval, entry)).collect();
-        match entries.iter().position(|entry| process.machine.is_deadly(entry, id)) {
-            Some(0) => return self.die_of_poison(id, next..=upto),
-            // A later entry kills the process: apply the entries before it.
+        match entries.iter().position(|entry| process.machine.is_poison(entry, id)) {
+            Some(0) => return self.crash_on_poison(id, next..=upto),
+            // A later entry is poison; apply the entries before it.
             Some(before) => entries.truncate(before),
             None => {}
         }
         let progress = match process.machine.apply(&entries, &node.disk.blobs) {
             Ok(progress) => progress,
-            Err(why) => return self.refuse_to_apply(id, &why),
+            Err(why) => return self.exit_for_upgrade(id, &why),
         };
         let applied = process.machine.applied();
         let newest = entries.iter().filter(|entry| entry.command.is_some() && entry.slot <= applied);
         let newest = newest.map(|entry| entry.execution).max().unwrap_or(0);
-        demand!(newest <= node.execution, "{id} applies an entry of version {newest}, and has {} only", node.execution);
+        ensure!(
+            newest <= node.execution,
+            "{id} applied an entry of version {newest} but only supports {}",
+            node.execution
+        );
         records.iter().filter_map(configuration_of).filter(|it| it.slot <= applied).for_each(|it| process.learn(&it));
         let finished = applied >= end;
         if finished {
@@ -111,8 +118,8 @@ impl<M: Machine> World<M> {
         }
         let settled = process.machine.settled();
         let report = ApplyReport::new(process.identity, settled, progress.applied, finished);
-        let rotten = node.rotten;
-        for (database, slot, chain) in report.fingerprints.iter().filter(|_| !rotten && interval.is_none()) {
+        let diverged = node.diverged;
+        for (database, slot, chain) in report.fingerprints.iter().filter(|_| !diverged && interval.is_none()) {
             self.oracle.fingerprint(id, (*database, *slot), *chain)?;
         }
         let needs = progress.needs_blob.map(|(_, file)| file);
@@ -126,21 +133,22 @@ impl<M: Machine> World<M> {
         self.event(id, Event::Applied(report))?;
         let reads = self.node(id).process.as_mut().map(|process| std::mem::take(&mut process.reads));
         for (ticket, slot) in reads.unwrap_or_default() {
-            let result = if self.node(id).condemned { Err(d3b_driver::Unavailable::NoQuorum) } else { Ok(slot) };
+            let result = if self.node(id).awaits_rebuild { Err(d3b_driver::Unavailable::NoQuorum) } else { Ok(slot) };
             self.read_done(id, ticket, result)?;
         }
         match needs {
-            // The engine goes on when the file has been fetched from another replica.
+            // The engine resumes once the file has been fetched from a peer.
             Some(file) => {
-                let gives = |node: &Node<M>| node.id != id && node.is_awake() && node.disk.blobs.holds(&file.digest);
-                let held = self.nodes.values().any(gives);
+                let can_serve =
+                    |node: &Node<M>| node.id != id && node.is_awake() && node.disk.blobs.holds(&file.digest);
+                let held = self.nodes.values().any(can_serve);
                 if held {
                     self.prefetch(id, file)?;
                 } else {
                     self.event(id, Event::FileUnavailable(applied.next()))?;
                 }
                 let start = self.node(id).starts;
-                self.after(FETCH_RETRY_US, Happening::Apply { at: id, start });
+                self.after(FETCH_RETRY_US, SimEvent::Apply { at: id, start });
             }
             None if !finished => self.apply_later(id),
             None => {}
@@ -148,16 +156,16 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    /// The build cannot apply an entry, so the process ends. The next process has a newer build.
-    fn refuse_to_apply(&mut self, id: ReplicaId, why: &str) -> Result<(), Violation> {
+    /// Exits because this build cannot apply an entry, then restarts with a newer build.
+    fn exit_for_upgrade(&mut self, id: ReplicaId, why: &str) -> Result<(), Violation> {
         let newest = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
-        demand!(self.node(id).execution < newest, "{id} cannot apply what was chosen: {why}");
+        ensure!(self.node(id).execution < newest, "{id} failed to apply a chosen entry: {why}");
         let why = why.to_owned();
         self.note(600 + u64::from(id.0), |_| format!("{id} stops: {why}"));
         self.crash(id, false)?;
         self.node(id).execution = newest;
         let delay = self.random.between(10_000, 500_000);
-        self.after(delay, Happening::Start { at: id });
+        self.after(delay, SimEvent::Start { at: id });
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The operations of simulated clients. Each works on a register, which is a row, a media file or a database, so that
-//! one checker can check them all.
+//! Simulated client operations. Rows, media files and databases are all modelled as registers, so that one checker
+//! covers them all.
 
 use d3b::{
     Arguments, BlobReference, CatalogueChange, DatabaseName, Digest, Expectation, FileId, InsertMode, MediaChange,
@@ -8,16 +8,16 @@ use d3b::{
 
 use crate::linearizability::RegisterAction;
 
-/// The database of rows and media.
+/// The database that holds the rows and media.
 pub const DATABASE: &str = "kv";
 /// The database that clients upload and delete.
 pub const TEMPORARY: &str = "temporary";
-/// How many accounts there are.
+/// Number of bank accounts.
 pub const ACCOUNTS: u64 = 4;
-/// What each account holds at first.
+/// Initial balance of each account.
 pub const AMOUNT: u64 = 100;
-/// The tables of [`DATABASE`]. Their defaults and triggers use time and random numbers, which would differ between
-/// replicas if the engine did not make them deterministic.
+/// The schema of [`DATABASE`]. Its defaults and triggers use time and random numbers, which the engine must make
+/// deterministic.
 pub const SCHEMA: [&str; 8] = [
     "CREATE TABLE kv(k INTEGER PRIMARY KEY, v INTEGER NOT NULL, at DEFAULT CURRENT_TIMESTAMP, dice DEFAULT (random()))",
     "CREATE TABLE done(token INTEGER, at DEFAULT (strftime('%s %f', 'now')), noise DEFAULT (hex(randomblob(4))))",
@@ -28,7 +28,7 @@ pub const SCHEMA: [&str; 8] = [
     "INSERT INTO account VALUES(0, 100, 0), (1, 100, 0), (2, 100, 0), (3, 100, 0)",
     "CREATE TABLE transferred(token INTEGER PRIMARY KEY, at DEFAULT (strftime('%s %f', 'now')), dice DEFAULT (random()))",
 ];
-/// Stores the token of a request, so that a request which takes effect twice is found.
+/// Stores a request's token, to detect duplicate execution.
 pub const TOKEN: &str = "INSERT INTO done(token) VALUES(?1)";
 /// [`RegisterAction::Write`] on a row.
 pub const WRITE: &str = "INSERT INTO kv(k, v) VALUES(?1, ?2) ON CONFLICT(k) DO UPDATE SET v = excluded.v";
@@ -42,13 +42,13 @@ pub const ACCOUNT: &str = "SELECT amount, version FROM account WHERE id = ?1";
 pub const CHANGE: &str = "UPDATE account SET amount = ?2, version = ?3 WHERE id = ?1";
 /// Reads the sum of all accounts.
 pub const TOTAL: &str = "SELECT sum(amount) FROM account";
-/// Stores the token of a transfer. Unlike the rowid of [`TOKEN`], the answer does not depend on other requests.
+/// Stores a transfer's token. Unlike the rowid from [`TOKEN`], its result does not depend on other requests.
 pub const TRANSFERRED: &str = "INSERT INTO transferred(token) VALUES(?1)";
 
-/// Kills the processes of the replica whose id is the argument, or of all replicas if it is 0.
+/// Crashes the replica whose ID is the argument, or every replica if it is 0.
 pub const POISON: &str = "INSERT INTO done(token) SELECT poison(?1)";
 
-/// Something that has a value or none, and that clients write and read.
+/// An optional value that clients read and write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Register {
     /// A row of `kv`.
@@ -57,59 +57,56 @@ pub enum Register {
     File(u64),
     /// The database [`TEMPORARY`]. Its value is its owner.
     Database,
-    /// All accounts. A write is a transfer between some of them.
+    /// All accounts. A write is a transfer between two of them.
     Accounts,
-    /// Not a register, but a step of creating [`DATABASE`].
+    /// Not a register: a step in setting up [`DATABASE`].
     SetUp(usize),
 }
 
-/// The name of a media file.
-///
-/// # Panics
-/// Never: the name is well formed.
+/// The ID of the media file with the given number.
 #[must_use]
 pub fn file_id(file: u64) -> FileId {
-    FileId::new(format!("file/{file}.jpg")).expect("a file id that is well formed")
+    FileId::new(format!("file/{file}.jpg")).expect("invalid file ID")
 }
 
-/// The name of a database.
+/// Parses a database name.
 ///
 /// # Panics
-/// When the name is not valid.
+///
+/// Panics if the name is invalid.
 #[must_use]
 pub fn name(text: &str) -> DatabaseName {
-    DatabaseName::new(text).expect("a name that is well formed")
+    DatabaseName::new(text).expect("invalid database name")
 }
 
-/// The bytes of a media file that has a value.
+/// The contents of a media file that represents `value`.
 #[must_use]
 pub fn contents(value: u64) -> [u8; 8] {
     value.to_le_bytes()
 }
 
-/// The blob of a media file that has a value.
+/// The blob of a media file that represents `value`.
 #[must_use]
 pub fn blob(value: u64) -> BlobReference {
     BlobReference { digest: Digest::of(&contents(value)), size: 8 }
 }
 
-/// A number as an SQL value.
 pub(super) fn integer(value: u64) -> Value {
-    Value::Integer(i64::try_from(value).expect("values are small"))
+    Value::Integer(i64::try_from(value).expect("value fits in i64"))
 }
 
-/// A statement with positional arguments.
+/// Builds a statement with positional arguments.
 #[must_use]
 pub fn statement(sql: &str, arguments: &[u64], expect: Option<Expectation>) -> Statement {
     let arguments = Arguments::Positional(arguments.iter().copied().map(integer).collect());
     Statement { sql: sql.to_owned(), arguments, expect }
 }
 
-/// The operation that carries out an action and stores its token. If `files` is set, an uploaded database carries a
-/// file.
+/// Builds the operation that performs `action` and stores its token. If `files` is set, database uploads carry a blob.
 ///
 /// # Panics
-/// For reads, and for what a register cannot do.
+///
+/// Panics for reads and for actions that the register does not support.
 #[must_use]
 pub fn operation(register: Register, action: RegisterAction, token: u64, files: bool) -> Operation {
     let done = statement(TOKEN, &[token], None);
@@ -135,7 +132,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
         (Register::Database, RegisterAction::Write(value)) => Operation::Catalogue(CatalogueChange::Upload {
             name: name(TEMPORARY),
             owner: value.to_string(),
-            file_id: FileId::new(format!("image {value}")).expect("a file id that is well formed"),
+            file_id: FileId::new(format!("image {value}")).expect("invalid file ID"),
             blob: files.then(|| blob(value)),
             mode: InsertMode::Replace,
         }),
@@ -146,18 +143,18 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
         (Register::Accounts, _)
         | (Register::File(_) | Register::Database | Register::SetUp(_), RegisterAction::Swap { .. })
         | (Register::SetUp(_), RegisterAction::Delete)
-        | (_, RegisterAction::Read) => panic!("{action:?} is no operation on {register:?}"),
+        | (_, RegisterAction::Read) => panic!("{register:?} does not support {action:?}"),
     }
 }
 
-/// An operation that kills the processes that apply it. See [`POISON`].
+/// Builds a poison operation. See [`POISON`].
 #[must_use]
 pub fn poison(victim: u64) -> Operation {
     let statements = vec![statement(POISON, &[victim], None)];
     Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media: None }
 }
 
-/// A step of creating [`DATABASE`] with its tables. The last one is only for the real engine.
+/// One step in setting up [`DATABASE`]. The last step is only used with the real engine.
 fn set_up(step: usize) -> Operation {
     if step == 2 {
         return Operation::KeepChanges { db: name(DATABASE), keep: true };
@@ -173,7 +170,7 @@ fn set_up(step: usize) -> Operation {
     Operation::Catalogue(CatalogueChange::Upload {
         name: name(DATABASE),
         owner: "1".to_owned(),
-        file_id: FileId::new("kv").expect("a file id that is well formed"),
+        file_id: FileId::new("kv").expect("invalid file ID"),
         blob: None,
         mode: InsertMode::Replace,
     })

@@ -1,4 +1,4 @@
-//! An agreed log with tiny databases, and how a restore rebuilds them.
+//! A model of the replicated log with tiny databases, and of rebuilding them in a restore.
 
 use std::collections::HashMap;
 
@@ -10,17 +10,17 @@ use crate::rng::Random;
 
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// The first byte is the content of its media file, or 0. The others are a digest of its entries.
+/// The first byte is the content of the database's media file, or 0. The rest is a digest of its entries.
 pub(super) type TinyDatabase = [u8; 32];
 
 #[derive(Clone)]
 pub(super) struct AgreedLog {
-    /// From slot 1 on. An entry has the number of its database, the content of a new media file or 0, and a seed.
+    /// Entries, starting at slot 1. Each holds a database index, the content of a new media file or 0, and a seed.
     pub entries: Vec<LoggedEntry>,
-    /// The databases after each slot, from 0 on.
+    /// The databases after each slot, starting at slot 0.
     pub states: Vec<[TinyDatabase; 3]>,
     pub voided: Vec<u64>,
-    /// The first slot that the replicas have.
+    /// The first slot that the replicas still have.
     pub base: u64,
     pub settled: u64,
     pub term: u64,
@@ -49,7 +49,7 @@ impl AgreedLog {
         self.entries.len() as u64
     }
 
-    /// The last slot that is not after a time.
+    /// The last slot at or before the given time.
     pub fn slot_at(&self, time_ms: u64) -> u64 {
         self.entries.partition_point(|entry| entry.time_ms <= time_ms) as u64
     }
@@ -70,7 +70,7 @@ impl AgreedLog {
         self.entries.push(LoggedEntry { time_ms, bytes: bytes.into(), files: file.into_iter().collect() });
     }
 
-    /// The content of a media file, if the log or a database names it.
+    /// The content of a media file, if the log or a database refers to it.
     pub fn file(&self, blob: &BlobReference) -> Option<u8> {
         let logged = self.entries[self.base as usize - 1..].iter().map(|entry| entry.bytes[1]);
         let stored = self.states[self.base as usize].map(|database| database[0]);
@@ -78,7 +78,7 @@ impl AgreedLog {
     }
 }
 
-/// The restored databases. One that lacks its media file is `None`.
+/// Rebuilds the databases from a restore plan. A database whose media file is missing is `None`.
 pub(super) fn rebuild(plan: &RestorePlan) -> Result<[Option<TinyDatabase>; 3], ApiError> {
     let mut log = Vec::new();
     let mut contents = HashMap::<Digest, Vec<u8>>::new();

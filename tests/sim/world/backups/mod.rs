@@ -1,12 +1,15 @@
-//! Weeks of continuous backups: the shipped shipper, keeper and restore, with a bad [`store`] and a made-up log ([`history`]).
+//! Simulates weeks of continuous backups: the production shipper, retention task and restore run against an unreliable
+//! [`store`] and a synthetic log ([`history`]).
 //!
-//! Their calls block, and a run has one thread. So a request to the store pauses by running the next steps of all other actors inside
-//! the call. Meanwhile days may pass, and the leader may change. The checks:
+//! These components make blocking calls, but a run is single-threaded. A slow store request is therefore simulated by
+//! running the other actors' steps from inside the call, during which days may pass and the leader may change. The
+//! invariants:
 //!
-//! * A restore gives the agreed state, or refuses. Nothing that it reads is deleted.
-//! * The slot in the status can be restored, unless the store has lost an object since the keeper last looked.
-//! * When the faults have ended, every slot within `keep` can be restored, unless the replicas gave up log or files that it needs.
-//! * Old objects go away. If leaders only die, no entry is stored twice.
+//! * A restore either produces the agreed state or fails. No object is deleted while a restore is reading it.
+//! * The slot reported in the status is restorable, unless the store has lost an object since the last retention round.
+//! * Once faults stop, every slot within `keep` is restorable, unless the replicas discarded log entries or files that
+//!   it needs.
+//! * Expired objects are deleted. If the only faults are leader crashes, no entry is stored twice.
 
 mod history;
 mod store;
@@ -19,29 +22,30 @@ use bytes::Bytes;
 use d3b::restore::RestorePoint;
 use d3b::{ApiError, BlobReference, Code};
 use d3b_backup::archive::{ArchivedDatabase, FORMAT, Header, LogRange};
-use d3b_backup::keeper::{BaseSnapshot, DatabaseSource, Keeper, READER_MS, SETTLE_MS, SnapshotUpload};
 use d3b_backup::repository::{LoggedEntry, Repository};
 use d3b_backup::restore::{Inventory, RestorePlan};
+use d3b_backup::retention::{BaseSnapshot, DatabaseSource, READER_MS, RetentionTask, SETTLE_MS, SnapshotUpload};
 use d3b_backup::shipper::{LogSource, Shipper};
 use d3b_backup::store::{Bucket, FolderListing};
 use history::{AgreedLog, NAMES, blob_of, media_of, rebuild};
-use store::{BadStore, failure};
+use store::{FaultyStore, failure};
 
 use super::{RunFailure, RunReport};
 use crate::rng::Random;
 
 const HOUR_MS: u64 = 3_600_000;
-/// How many steps have faults.
+/// Number of steps during which faults are injected.
 const STEPS: u64 = 600;
 
-/// Runs a seed. [`RunReport::answered`] counts the restores that have succeeded.
+/// Runs one seed. [`RunReport::completed`] counts the successful restores.
 ///
 /// # Errors
-/// A check has failed.
-pub fn run(seed: u64, tell: bool) -> Result<RunReport, RunFailure> {
+///
+/// Returns the first violated invariant.
+pub fn run(seed: u64, record_trace: bool) -> Result<RunReport, RunFailure> {
     let mut random = Random::new(seed);
     let is_plain = random.percent(10);
-    let mut store = BadStore::default();
+    let mut store = FaultyStore::default();
     store.fault_rate = if is_plain { 0 } else { *random.pick(&[2, 15, 50]) };
     let sim = BackupSim(Arc::new(Mutex::new(BackupWorld {
         keep_ms: *random.pick(&[1, 6, 72]) * HOUR_MS,
@@ -54,22 +58,22 @@ pub fn run(seed: u64, tell: bool) -> Result<RunReport, RunFailure> {
         uploaders: Default::default(),
         restores: Vec::new(),
         bases: Vec::new(),
-        given_up: Vec::new(),
+        discarded: Vec::new(),
         steps: 0,
-        tell,
+        record_trace,
         report: RunReport { seed, ..RunReport::default() },
         failure: None,
     })));
     sim.world().write(0);
     while sim.step() {}
-    while sim.end_restore() {}
+    while sim.finish_restore() {}
     if is_plain {
-        let segments = sim.observer().repository().segments(0, u64::MAX).expect("the observer meets no fault");
+        let segments = sim.observer().repository().segments(0, u64::MAX).expect("the observer is exempt from faults");
         if let Some(pair) = segments.windows(2).find(|pair| pair[0].last >= pair[1].first) {
             sim.world().fail(format!("slot {} is stored twice", pair[1].first));
         }
     }
-    // A fork needs an operator.
+    // Resolving a fork requires an operator.
     if sim.world().logs.len() == 1 {
         sim.finish();
     }
@@ -81,37 +85,39 @@ pub fn run(seed: u64, tell: bool) -> Result<RunReport, RunFailure> {
 
 struct BackupWorld {
     random: Random,
-    store: BadStore,
+    store: FaultyStore,
     keep_ms: u64,
-    /// How many of a hundred chances to change the leader, and to let hours pass, are taken.
+    /// Probability, in percent, of taking an opportunity to change the leader (`change_rate`) or skip hours
+    /// (`jump_rate`).
     change_rate: u64,
     jump_rate: u64,
     may_fork: bool,
-    /// Of the cluster, and of its clone.
+    /// The cluster's log and, after a fork, its clone's.
     logs: Vec<AgreedLog>,
     uploaders: [SimUploader; 2],
     restores: Vec<PlannedRestore>,
-    /// The snapshots that the store has had durably.
+    /// Snapshots that were durably stored at some point.
     bases: Vec<BaseSnapshot>,
-    /// After which slot, and up to which one, the replicas have given up entries or files that had not settled.
-    given_up: Vec<(u64, u64)>,
+    /// Slot ranges (exclusive start, inclusive end) in which the replicas discarded entries or files before they
+    /// settled.
+    discarded: Vec<(u64, u64)>,
     steps: u64,
-    tell: bool,
+    record_trace: bool,
     report: RunReport,
     failure: Option<RunFailure>,
 }
 
-/// One term of a leader.
+/// Uploader state for one leader term.
 #[derive(Default)]
 struct SimUploader {
     shipper: Option<Shipper>,
-    keeper: Option<Keeper>,
+    retention: Option<RetentionTask>,
     is_shipping: bool,
-    is_keeping: bool,
-    /// What the shipper has shipped and skipped.
+    is_retention_running: bool,
+    /// The shipper's `shipped` and `skipped` slots.
     progress: Option<(u64, u64)>,
     base: Option<BaseSnapshot>,
-    /// The losses of the store that the keeper must have seen.
+    /// Number of object losses that the retention task must have noticed.
     losses_seen: u64,
 }
 
@@ -119,21 +125,21 @@ struct PlannedRestore {
     plan: RestorePlan,
     db: Option<&'static str>,
     actor: Arc<StoreUser>,
-    began_ms: u64,
+    started_ms: u64,
 }
 
 impl BackupWorld {
     fn note(&mut self, event: &str) {
         self.report.events += 1;
         self.report.digest = event.bytes().fold(self.report.digest, |sum, it| sum.wrapping_mul(31) ^ u64::from(it));
-        if self.tell {
-            self.report.story.extend([&self.store.now_ms.to_string(), " ms: ", event, "\n"]);
+        if self.record_trace {
+            self.report.trace.extend([&self.store.now_ms.to_string(), " ms: ", event, "\n"]);
         }
     }
 
     fn fail(&mut self, violation: String) {
-        let RunReport { seed, events, story, .. } = self.report.clone();
-        self.failure.get_or_insert(RunFailure { seed, time_us: self.store.now_ms * 1_000, events, violation, story });
+        let RunReport { seed, events, trace, .. } = self.report.clone();
+        self.failure.get_or_insert(RunFailure { seed, time_us: self.store.now_ms * 1_000, events, violation, trace });
     }
 
     fn write(&mut self, cluster: usize) {
@@ -148,7 +154,7 @@ impl BackupWorld {
         self.write(cluster);
     }
 
-    /// Lets time pass, or a fault strike.
+    /// Advances time or injects a fault.
     fn disturb(&mut self, cluster: usize) {
         let BackupWorld { random, store, .. } = self;
         let log = &mut self.logs[cluster];
@@ -158,12 +164,12 @@ impl BackupWorld {
             55..75 if random.percent(self.change_rate) => self.change_leader(cluster),
             75..92 => log.base = log.base.max(log.settled),
             _ if store.fault_rate == 0 => {}
-            92 => store.away_until_ms = store.now_ms + random.around(self.keep_ms * self.jump_rate / 400),
+            92 => store.unavailable_until_ms = store.now_ms + random.around(self.keep_ms * self.jump_rate / 400),
             93 => store.full_until_ms = store.now_ms + random.around(SETTLE_MS),
             94 | 95 => store.power_cut_ms = store.now_ms + random.below(SETTLE_MS),
             96 => {
                 log.base = random.between(log.base, log.chosen());
-                self.given_up.push((log.settled, log.base));
+                self.discarded.push((log.settled, log.base));
             }
             _ => {}
         }
@@ -175,7 +181,7 @@ struct BackupSim(Arc<Mutex<BackupWorld>>);
 
 impl BackupSim {
     fn world(&self) -> MutexGuard<'_, BackupWorld> {
-        self.0.lock().expect("no panic while held")
+        self.0.lock().expect("mutex poisoned")
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -183,7 +189,9 @@ impl BackupSim {
     }
 
     fn actor(&self, role: StoreRole, cluster: usize) -> Arc<StoreUser> {
-        let (has_put, has_lease, protected_until_ms) = Default::default();
+        let has_put = AtomicBool::new(false);
+        let has_lease = AtomicBool::new(false);
+        let protected_until_ms = AtomicU64::new(0);
         let term = self.world().logs[cluster].term;
         Arc::new(StoreUser { sim: self.clone(), role, cluster, term, has_put, has_lease, protected_until_ms })
     }
@@ -192,7 +200,7 @@ impl BackupSim {
         self.actor(StoreRole::Observer, 0)
     }
 
-    /// Returns false when the time of faults is over.
+    /// Runs one step. Returns false once the fault phase is over.
     fn step(&self) -> bool {
         let (steps, clusters) = {
             let mut world = self.world();
@@ -207,17 +215,17 @@ impl BackupSim {
         };
         let cluster = self.below(clusters) as usize;
         match self.below(100) {
-            // Every fourth stretch is idle.
+            // Every fourth period has no writes.
             0..22 if steps / 60 % 4 != 3 => self.world().write(cluster),
             22..42 => self.ship(cluster),
             42..56 => {
-                self.keep(cluster);
+                self.run_retention(cluster);
                 if clusters < self.world().logs.len() as u64 {
-                    self.begin_restore();
+                    self.start_restore();
                 }
             }
-            56..61 => self.begin_restore(),
-            61..64 => _ = self.end_restore(),
+            56..61 => self.start_restore(),
+            61..64 => _ = self.finish_restore(),
             _ => self.world().disturb(cluster),
         }
         true
@@ -250,69 +258,69 @@ impl BackupSim {
         }
     }
 
-    fn keep(&self, cluster: usize) {
-        let (mut keeper, shipped, losses, is_shipping) = {
+    fn run_retention(&self, cluster: usize) {
+        let (mut retention, shipped, losses, is_shipping) = {
             let world = &mut *self.world();
             let uploader = &mut world.uploaders[cluster];
-            let Some((shipped, _)) = uploader.progress.filter(|_| !uploader.is_keeping) else { return };
-            uploader.is_keeping = true;
-            let new = Keeper::new(world.keep_ms, world.logs[cluster].settled);
-            (uploader.keeper.take().unwrap_or(new), shipped, world.store.losses, uploader.is_shipping)
+            let Some((shipped, _)) = uploader.progress.filter(|_| !uploader.is_retention_running) else { return };
+            uploader.is_retention_running = true;
+            let new = RetentionTask::new(world.keep_ms, world.logs[cluster].settled);
+            (uploader.retention.take().unwrap_or(new), shipped, world.store.losses, uploader.is_shipping)
         };
-        let actor = self.actor(StoreRole::Keeper, cluster);
-        let done = keeper.round(&actor.repository(), &*actor, shipped);
+        let actor = self.actor(StoreRole::RetentionTask, cluster);
+        let done = retention.round(&actor.repository(), &*actor, shipped);
         if let Ok(mut world) = actor.in_term() {
-            world.note(&format!("round up to {shipped}: {:?}, {keeper:?}", done.as_ref().map_err(|it| &it.detail)));
+            world.note(&format!("round up to {shipped}: {:?}, {retention:?}", done.as_ref().map_err(|it| &it.detail)));
             if done.is_ok() && world.store.losses == losses && world.store.doomed.keys().all(|it| it.contains("/log/"))
             {
-                world.bases.extend(keeper.base);
+                world.bases.extend(retention.base);
             }
-            world.logs[cluster].settled = keeper.settled;
+            world.logs[cluster].settled = retention.settled;
             let uploader = &mut world.uploaders[cluster];
-            // The keeper cannot notice a lost file of a segment that is still on its way.
+            // The retention task cannot notice a lost file of a segment that is still being uploaded.
             if !is_shipping && (done.is_ok() || actor.has_put.load(Relaxed)) {
                 uploader.losses_seen = losses;
             }
-            uploader.base = keeper.base;
-            uploader.keeper = Some(keeper);
-            uploader.is_keeping = false;
+            uploader.base = retention.base;
+            uploader.retention = Some(retention);
+            uploader.is_retention_running = false;
         }
         self.check_status();
     }
 
-    /// Restores the slot that the status names, and returns it.
+    /// Checks that the slot reported in the status is restorable, and returns it.
     fn check_status(&self) -> Option<u64> {
         let world = self.world();
         let SimUploader { base, progress, losses_seen, .. } = world.uploaders[0];
         let (shipped, skipped) = progress.filter(|_| world.logs.len() == 1 && losses_seen == world.store.losses)?;
         drop(world);
         base.filter(|base| base.restores(shipped, skipped))?;
-        self.demand([shipped], "in the status");
+        self.check_restorable([shipped], "in the status");
         Some(shipped)
     }
 
-    fn demand(&self, slots: impl IntoIterator<Item = u64>, why: &str) {
-        let inventory = Inventory::read(&self.observer().repository()).expect("the observer meets no fault");
+    fn check_restorable(&self, slots: impl IntoIterator<Item = u64>, why: &str) {
+        let inventory = Inventory::read(&self.observer().repository()).expect("the observer is exempt from faults");
         for slot in slots {
             let plan = inventory.plan(RestorePoint::Slot(slot), None, 0);
-            if let Err(problem) = plan.and_then(|plan| self.restore(&plan, None)) {
-                self.world().fail(format!("slot {slot} is {why}, and cannot be restored: {}", problem.detail));
+            if let Err(error) = plan.and_then(|plan| self.restore(&plan, None)) {
+                self.world().fail(format!("slot {slot} is {why} but cannot be restored: {}", error.detail));
             }
         }
     }
 
-    fn begin_restore(&self) {
+    fn start_restore(&self) {
         let actor = self.actor(StoreRole::Restore, 0);
         let Ok(inventory) = Inventory::read(&actor.repository()) else { return };
-        let began_ms = actor.now_ms();
+        let started_ms = actor.now_ms();
         let keep_ms = self.world().keep_ms;
         let point = match self.below(5) {
             0 => RestorePoint::End,
             1 | 2 => RestorePoint::Slot(actor.range().1.saturating_sub(self.below(25))),
-            _ => RestorePoint::Time(began_ms - self.below(began_ms.min(keep_ms))),
+            _ => RestorePoint::Time(started_ms - self.below(started_ms.min(keep_ms))),
         };
         let db = NAMES.get(self.below(9) as usize).copied();
-        let Ok(plan) = inventory.plan(point, db, began_ms) else { return };
+        let Ok(plan) = inventory.plan(point, db, started_ms) else { return };
         let end = inventory.spans().iter().map(|span| span.last_slot).fold(plan.slot, u64::max);
         let mut world = self.world();
         let wanted = match point {
@@ -321,18 +329,18 @@ impl BackupSim {
             RestorePoint::Time(time_ms) => world.logs[0].slot_at(time_ms).min(end),
         };
         if plan.slot != wanted && world.logs.len() == 1 {
-            world.fail(format!("{point:?} gives slot {} instead of {wanted}", plan.slot));
+            world.fail(format!("{point:?} resolved to slot {} instead of {wanted}", plan.slot));
         }
-        world.restores.push(PlannedRestore { plan, db, actor, began_ms });
+        world.restores.push(PlannedRestore { plan, db, actor, started_ms });
     }
 
-    /// Returns false if none has begun.
-    fn end_restore(&self) -> bool {
-        let Some(PlannedRestore { plan, db, actor, began_ms }) = self.world().restores.pop() else { return false };
+    /// Completes a pending restore. Returns false if there is none.
+    fn finish_restore(&self) -> bool {
+        let Some(PlannedRestore { plan, db, actor, started_ms }) = self.world().restores.pop() else { return false };
         if actor.has_lease.load(Relaxed) {
-            actor.protected_until_ms.store(began_ms + READER_MS, Relaxed);
+            actor.protected_until_ms.store(started_ms + READER_MS, Relaxed);
         }
-        let done = self.restore(&plan, db).map_err(|problem| problem.detail);
+        let done = self.restore(&plan, db).map_err(|error| error.detail);
         self.world().note(&format!("restore of slot {}: {done:?}", plan.slot));
         true
     }
@@ -342,18 +350,18 @@ impl BackupSim {
         let mut world = self.world();
         let mut agreed = world.logs.iter().filter_map(|log| log.states.get(plan.slot as usize));
         if !agreed.any(|it| restored == [0, 1, 2].map(|at| db.is_none_or(|db| db == NAMES[at]).then_some(it[at]))) {
-            world.fail(format!("the restore of slot {} gives a state that was never agreed", plan.slot));
+            world.fail(format!("restoring slot {} produced a state that was never agreed", plan.slot));
         }
-        world.report.answered += 1;
+        world.report.completed += 1;
         Ok(())
     }
 
-    /// Ends the faults, and checks what the store has then, and much later.
+    /// Stops injecting faults, then checks the store's contents immediately and after retention periods have passed.
     fn finish(&self) {
         let keep_ms = {
             let BackupWorld { store, keep_ms, .. } = &mut *self.world();
             store.fault_rate = 0;
-            store.away_until_ms = 0;
+            store.unavailable_until_ms = 0;
             store.full_until_ms = 0;
             store.power_cut_ms = 0;
             *keep_ms
@@ -361,29 +369,29 @@ impl BackupSim {
         let round = |pause_ms| {
             self.world().store.pass(pause_ms);
             self.ship(0);
-            self.keep(0);
+            self.run_retention(0);
         };
         [SETTLE_MS, 1, 1, SETTLE_MS].into_iter().for_each(round);
         let claimed = self.check_status();
         let mut world = self.world();
         let chosen = world.logs[0].chosen();
         if claimed != Some(chosen) || world.logs[0].settled != chosen {
-            world.fail(format!("without faults, the backup does not settle at slot {chosen}"));
+            world.fail(format!("backup did not settle at slot {chosen} after faults stopped"));
         }
-        let is_given_up = |from: u64, slot: u64| world.given_up.iter().any(|it| from.max(it.0) < slot.min(it.1));
+        let is_discarded = |from: u64, slot: u64| world.discarded.iter().any(|it| from.max(it.0) < slot.min(it.1));
         let due = (world.logs[0].slot_at(world.store.now_ms.saturating_sub(keep_ms))..=chosen)
-            .filter(|slot| world.bases.iter().any(|base| base.slot <= *slot && !is_given_up(base.from, *slot)));
+            .filter(|slot| world.bases.iter().any(|base| base.slot <= *slot && !is_discarded(base.from, *slot)));
         let due: Vec<u64> = due.collect();
         drop(world);
-        self.demand(due, "within keep");
-        // An operator deletes the newest file, long after its upload.
+        self.check_restorable(due, "within the retention period");
+        // An operator deletes the newest file long after it was uploaded.
         let newest = self.world().store.objects.keys().rfind(|key| key.contains("/files/")).cloned();
         self.world().store.doomed.extend(newest.map(|key| (key, 0)));
         [1, 1, SETTLE_MS].into_iter().for_each(round);
         if self.check_status().is_none() {
-            self.world().fail("the backup does not recover from a deleted file".to_owned());
+            self.world().fail("backup did not recover from a deleted file".to_owned());
         }
-        // A full store takes no new snapshot, and only deletions make room.
+        // A full store rejects new snapshots, so only deletions can free space.
         self.world().write(0);
         [keep_ms + READER_MS; 2].into_iter().for_each(round);
         self.world().write(0);
@@ -391,16 +399,16 @@ impl BackupSim {
         self.world().store.full_until_ms = u64::MAX;
         round(keep_ms + READER_MS);
         if self.observer().list("c/snapshots").is_ok_and(|left| left.objects.iter().any(|it| *it != left.objects[0])) {
-            self.world().fail("expired snapshots stay in a full store".to_owned());
+            self.world().fail("expired snapshots remain in a full store".to_owned());
         }
         self.world().store.full_until_ms = 0;
         [keep_ms + READER_MS; 3].into_iter().for_each(round);
         let mut world = self.world();
-        // The files are three databases and their media.
+        // At most six files: three databases and their media.
         for (folder, most) in [("/snapshots/", 1), ("/log/", 1), ("/expired/", 1), ("/readers/", 0), ("/files/", 6)] {
             let left = world.store.objects.keys().filter(|key| key.contains(folder)).count();
             if left > most {
-                world.fail(format!("{left} objects stay in {folder}"));
+                world.fail(format!("{left} objects remain in {folder}"));
             }
         }
     }
@@ -409,21 +417,22 @@ impl BackupSim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StoreRole {
     Shipper,
-    Keeper,
+    RetentionTask,
     Restore,
-    /// Makes the checks. It meets no fault and writes nothing.
+    /// Runs the checks. It is exempt from faults and never writes.
     Observer,
 }
 
-/// The store and the replica, as one step sees them.
+/// One actor's view of the store and the replica during a step.
 struct StoreUser {
     sim: BackupSim,
     role: StoreRole,
     cluster: usize,
     term: u64,
-    /// Whether it has tried an upload. Announcements do not count: a keeper also makes them after it has failed to look for losses.
+    /// Whether it has attempted an upload. Expiry announcements are excluded, because the retention task writes them
+    /// even after a failed check for losses.
     has_put: AtomicBool,
-    /// Whether its last upload is durable. That of a restore is its lease.
+    /// Whether its last upload is durable. For a restore, that upload is its lease.
     has_lease: AtomicBool,
     protected_until_ms: AtomicU64,
 }
@@ -443,7 +452,7 @@ impl StoreUser {
         Some(self.sim.world()).filter(|it| it.logs[self.cluster].term == self.term).ok_or_else(|| failure("deposed"))
     }
 
-    /// The way of a request to the store, with a pause in some of a thousand cases.
+    /// Simulates a request's trip to the store, pausing with probability `pause_rate / 1000`.
     fn travel(&self, pause_rate: u64) -> Result<MutexGuard<'_, BackupWorld>, ApiError> {
         if self.role == StoreRole::Observer {
             return Ok(self.sim.world());
@@ -458,10 +467,10 @@ impl StoreUser {
         world.store.pass(1);
         let rate = world.store.fault_rate;
         let is_deposed = world.logs[self.cluster].term != self.term;
-        // Without other faults, a leader only ends by its death.
+        // In otherwise fault-free runs, a deposed leader has crashed.
         let is_dead = rate == 0 && is_deposed && self.role != StoreRole::Restore;
-        if is_dead || world.store.now_ms < world.store.away_until_ms || world.random.per_mille(rate / 2) {
-            return Err(failure("the store is away"));
+        if is_dead || world.store.now_ms < world.store.unavailable_until_ms || world.random.per_mille(rate / 2) {
+            return Err(failure("the store is unavailable"));
         }
         Ok(world)
     }
@@ -513,11 +522,11 @@ impl LogSource for StoreUser {
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
-        // A paused leader may take a while to learn that it is deposed.
+        // A paused leader may not learn right away that it was deposed.
         let world = if self.term.is_multiple_of(2) { self.sim.world() } else { self.in_term()? };
         let log = &world.logs[self.cluster];
         if first < log.base {
-            return Err(failure("the log is cut"));
+            return Err(failure("the log is compacted"));
         }
         Ok(log.entries[first as usize - 1..last.min(first + 7) as usize].to_vec())
     }
@@ -526,8 +535,8 @@ impl LogSource for StoreUser {
         let world = &mut *self.sim.world();
         let log = &world.logs[self.cluster];
         if world.random.per_mille(world.store.fault_rate) {
-            world.given_up.push((log.settled, log.chosen()));
-            world.note(&format!("{self:?} gets no file"));
+            world.discarded.push((log.settled, log.chosen()));
+            world.note(&format!("{self:?} cannot read the file"));
             return Ok(None);
         }
         Ok(log.file(blob).map(|content| Box::new(Cursor::new([content])) as _))
@@ -547,7 +556,7 @@ impl DatabaseSource for StoreUser {
         let lag = if self.in_term()?.steps < STEPS { 4 } else { 0 };
         let from = self.range().1.saturating_sub(self.sim.below(lag)).max(self.range().0);
         let mut databases = Vec::new();
-        // The worst moment for a clone: the store gets the copies of one history, and the log of the other.
+        // The worst time to fork: the store receives database copies from one history and the log from the other.
         if self.sim.below(4) == 0 && std::mem::take(&mut self.sim.world().may_fork) {
             self.sim.world().logs.extend_from_within(..);
             [0, 1, 0, 1].into_iter().for_each(|cluster| self.sim.world().write(cluster));
@@ -556,11 +565,12 @@ impl DatabaseSource for StoreUser {
         for (db, name) in NAMES.into_iter().enumerate() {
             let slot = from + self.sim.below(self.range().1 + 1 - from);
             let copy = self.sim.world().logs[self.cluster].states[slot as usize][db];
-            upload.add(Some(name), (blob_of(&copy), &mut copy.as_slice()), media_of(copy[0]).as_slice())?;
-            let (id, fingerprint, damage) = Default::default();
+            upload.add(Some(name), blob_of(&copy), &mut copy.as_slice(), media_of(copy[0]).as_slice())?;
+            let id = Default::default();
+            let fingerprint = Default::default();
             let name = name.to_owned();
             let file = blob_of(&copy).into();
-            databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, damage, file });
+            databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, damage: None, file });
         }
         let slot = self.range().1;
         Ok(Header {

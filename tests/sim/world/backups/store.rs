@@ -1,31 +1,31 @@
-//! A store that behaves as badly as the worst real one.
+//! An object store with every failure mode seen in real ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use d3b::{ApiError, Code};
-use d3b_backup::keeper::SETTLE_MS;
+use d3b_backup::retention::SETTLE_MS;
 use d3b_backup::store::FolderListing;
 
 use crate::rng::Random;
 
 #[derive(Default)]
-pub(super) struct BadStore {
+pub(super) struct FaultyStore {
     pub objects: BTreeMap<String, Bytes>,
-    /// Empty folders stay, as in a directory.
+    /// Empty directories are retained, as in a file system.
     folders: BTreeSet<String>,
     pub deleted: BTreeSet<String>,
-    /// The objects that will be lost, and when.
+    /// Objects that will be lost, and when.
     pub doomed: BTreeMap<String, u64>,
-    /// Requests that are still on their way, and when they arrive. One without bytes deletes.
+    /// Delayed requests and their arrival times. A request without a body is a delete.
     late: Vec<(u64, String, Option<Bytes>)>,
-    /// How many objects were lost.
+    /// Number of objects lost so far.
     pub losses: u64,
-    /// How often each fault strikes, in a thousand requests.
+    /// Probability of each fault, per 1,000 requests.
     pub fault_rate: u64,
-    pub away_until_ms: u64,
+    pub unavailable_until_ms: u64,
     pub full_until_ms: u64,
-    /// A power cut at this time loses the new objects of the minutes before.
+    /// A power failure at this time loses the objects created in the preceding minutes.
     pub power_cut_ms: u64,
     pub now_ms: u64,
 }
@@ -34,7 +34,7 @@ pub(super) fn failure(cause: &str) -> ApiError {
     ApiError::new(Code::NotReady, cause)
 }
 
-impl BadStore {
+impl FaultyStore {
     pub fn pass(&mut self, ms: u64) {
         self.now_ms += ms;
         self.doomed.retain(|key, at_ms| {
@@ -61,7 +61,7 @@ impl BadStore {
         }
     }
 
-    /// Puts or deletes. No fault takes an object that is durable.
+    /// Puts or deletes an object. Faults never destroy an object that is already durable.
     pub fn write(&mut self, random: &mut Random, key: &str, bytes: Option<Bytes>) -> Result<(), ApiError> {
         if bytes.is_some() && self.now_ms < self.full_until_ms {
             return Err(failure("the store is full"));
@@ -70,12 +70,12 @@ impl BadStore {
         if random.per_mille(2 * self.fault_rate) {
             self.late.push((self.now_ms + random.around(SETTLE_MS), key.to_owned(), bytes.clone()));
             if random.percent(50) {
-                return Err(failure("the request is late"));
+                return Err(failure("the request was delayed"));
             }
         }
         if is_new && random.per_mille(self.fault_rate) {
             self.apply(key, bytes.map(|bytes| bytes.slice(..bytes.len() / 2)));
-            return Err(failure("half of the object has arrived"));
+            return Err(failure("the upload was truncated"));
         }
         self.apply(key, bytes);
         if is_new && self.now_ms < self.power_cut_ms {
@@ -83,10 +83,10 @@ impl BadStore {
         } else if is_new && random.per_mille(2 * self.fault_rate) {
             self.doomed.insert(key.to_owned(), self.now_ms + random.below(SETTLE_MS));
         }
-        if random.per_mille(self.fault_rate) { Err(failure("the answer is lost")) } else { Ok(()) }
+        if random.per_mille(self.fault_rate) { Err(failure("the response was lost")) } else { Ok(()) }
     }
 
-    /// Lists in any order, and one name twice.
+    /// Lists objects in random order, with one duplicate.
     pub fn list(&self, random: &mut Random, folder: &str) -> FolderListing {
         let prefix = format!("{folder}/");
         let name = |key: &String| key.strip_prefix(&prefix).map(str::to_owned);

@@ -1,4 +1,4 @@
-//! A client that keeps a live copy of some rows. It asks whichever replica has just answered a stale read.
+//! A shape subscriber that maintains a local copy of some rows, polling whichever replica just served a stale read.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,26 +11,27 @@ use d3b_engine::reader::shape::ShapeReader;
 
 use super::workload::{self, DATABASE};
 
-/// The query whose rows the copy must have.
+/// The query that the copy must match.
 pub const LIVE_ROWS: &str = "SELECT k, v FROM kv WHERE v % 3";
-/// After this many comparisons the client begins anew, so that copies are also made among faults.
+/// The subscriber resyncs after this many comparisons, so that the initial sync is also exercised under faults.
 const COMPARISONS_MAX: u32 = 8;
 
 #[derive(Debug, Default)]
 pub struct SimCopy {
-    /// `None` before the first part.
+    /// `None` until the first page has been read.
     offset: Option<ShapeOffset>,
-    /// The values by the keys, as the lines of [`LIVE_ROWS`].
+    /// Rows by key, formatted like the results of [`LIVE_ROWS`].
     rows: BTreeMap<String, String>,
-    /// How often the copy had rows, and equalled the table.
+    /// Number of successful comparisons of a non-empty copy with the table.
     pub compared: u32,
 }
 
 impl SimCopy {
-    /// Reads one row of the copy, or all changes. `table` has the rows on the same replica.
+    /// Reads one row of the initial sync, or all pending changes. `table` holds the rows on the same replica.
     ///
     /// # Errors
-    /// A change does not fit the copy, or the copy differs from the table at the same slot.
+    ///
+    /// Fails if a change is inconsistent with the copy, or if the copy differs from the table at the same slot.
     pub fn step(&mut self, readers: &Readers, mut table: Vec<String>) -> Result<(), String> {
         let db = workload::name(DATABASE);
         let token = CancelToken::until(Instant::now() + Duration::from_secs(60));
@@ -57,7 +58,7 @@ impl SimCopy {
             let fits = change.old.iter().all(|old| self.rows.remove(&old.key) == Some(line(&old.values)))
                 && change.new.iter().all(|new| self.rows.insert(new.key.clone(), line(&new.values)).is_none());
             if !fits {
-                return Err(format!("{change:?} does not fit the live copy"));
+                return Err(format!("{change:?} is inconsistent with the subscriber's copy"));
             }
         }
         if *self.offset.insert(page.next) != ShapeOffset::Following(page.newest) {
@@ -67,11 +68,12 @@ impl SimCopy {
         rows.sort();
         table.sort();
         if rows != table {
-            return Err(format!("after slot {}, the live copy has {rows:?} and the table {table:?}", page.newest));
+            return Err(format!("at slot {}, the subscriber has {rows:?} but the table has {table:?}", page.newest));
         }
         self.compared += u32::from(!rows.is_empty());
         if self.compared.is_multiple_of(COMPARISONS_MAX) {
-            (self.offset, self.rows) = Default::default();
+            self.offset = None;
+            self.rows.clear();
         }
         Ok(())
     }
