@@ -1,52 +1,52 @@
-//! The rules of the house that the compiler does not hold: who may know of whom, and what a file may hold.
+//! Source tree lints that the compiler cannot enforce: crate layering, forbidden constructs and documentation links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Methods of one type, over all its files. A type with more is several types.
+/// Maximum number of methods per type, across all files. A larger type should be split.
 const METHODS_MAX: usize = 44;
 
-/// The types that have yet to be split, with their limits. These only go down.
+/// Existing exceptions, with limits that may only be lowered.
 const LARGE_TYPES: &[(&str, usize)] = &[("World", 135), ("Generator", 63)];
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crate directory has a parent")
 }
 
-/// A file of the source tree.
+/// A file in the source tree.
 struct SourceFile {
-    /// Below the root, with slashes.
+    /// Relative to the repository root, with forward slashes.
     path: String,
     text: String,
 }
 
 impl SourceFile {
-    /// The lines that are code, with their numbers: neither comments nor docs.
+    /// The non-comment lines, with their line numbers.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.text.lines().enumerate().map(|(index, line)| (index + 1, line));
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 
-    /// The code that ships: up to the tests at the end of a file.
+    /// The non-test code, which ends at the file's `#[cfg(test)]` section.
     fn shipped(&self) -> impl Iterator<Item = (usize, &str)> {
         self.code().take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
     }
 
-    /// Whether it ships at all.
+    /// Whether the whole file is test code.
     fn is_test(&self) -> bool {
         self.path.starts_with("tests/") || self.path.contains("/tests/") || self.path.ends_with("/tests.rs")
     }
 }
 
-/// Every file below a directory, in order, without what is built or is git's.
+/// All text files under a directory, sorted, excluding `target` and `.git`.
 fn files(directory: &str) -> Vec<SourceFile> {
     let mut paths = Vec::new();
     walk(&root().join(directory), &mut paths);
     paths.sort();
     let sources = paths.into_iter().filter_map(|path| {
-        // What is no text, such as a database, has no rules here.
+        // Skip binary files.
         let text = std::fs::read_to_string(&path).ok()?;
-        let path = path.strip_prefix(root()).expect("below the root").to_string_lossy().replace('\\', "/");
+        let path = path.strip_prefix(root()).expect("path is under the root").to_string_lossy().replace('\\', "/");
         Some(SourceFile { path, text })
     });
     sources.collect()
@@ -54,7 +54,7 @@ fn files(directory: &str) -> Vec<SourceFile> {
 
 fn walk(directory: &Path, paths: &mut Vec<PathBuf>) {
     let entries = std::fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    for path in entries.map(|entry| entry.expect("a directory can be read").path()) {
+    for path in entries.map(|entry| entry.expect("failed to read directory entry").path()) {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // In a linked worktree .git is a file.
         if matches!(name.as_ref(), "target" | ".git") {
@@ -72,7 +72,7 @@ fn rust(directory: &str) -> Vec<SourceFile> {
     files(directory).into_iter().filter(|source| source.path.ends_with(".rs")).collect()
 }
 
-/// Whether a text holds a word, not as a part of a longer one.
+/// Whether `text` contains `word` as a whole word.
 fn has_word(text: &str, word: &str) -> bool {
     let part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     text.match_indices(word)
@@ -80,31 +80,31 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 #[track_caller]
-fn check(complaints: Vec<String>) {
-    assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+fn check(violations: Vec<String>) {
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// Demands that no shipped code below a directory holds any of some words, once what is allowed has been taken out.
+/// Asserts that no non-test code under `directory` contains any of `words`, ignoring the `allowed` strings.
 #[track_caller]
-fn check_never_says(directory: &str, words: &[&str], allowed: &[&str]) {
-    let mut complaints = Vec::new();
+fn check_forbidden_words(directory: &str, words: &[&str], allowed: &[&str]) {
+    let mut violations = Vec::new();
     let sources = rust(directory);
-    assert!(!sources.is_empty(), "there is nothing in {directory}");
+    assert!(!sources.is_empty(), "no source files in {directory}");
     for source in sources.iter().filter(|source| !source.is_test()) {
         for (number, line) in source.shipped() {
             let rest = allowed.iter().fold(line.to_owned(), |line, allowed| line.replace(allowed, ""));
             for word in words.iter().filter(|word| has_word(&rest, word)) {
-                complaints.push(format!("{}:{number}: {word} has no place here", source.path));
+                violations.push(format!("{}:{number}: {word} is not allowed here", source.path));
             }
         }
     }
-    check(complaints);
+    check(violations);
 }
 
-/// The packages that a crate depends on, also for its tests.
+/// A crate's dependencies, including dev and build dependencies.
 fn dependencies(manifest: &str) -> BTreeSet<String> {
-    let text = std::fs::read_to_string(root().join(manifest)).expect("a manifest");
-    let manifest: toml::Table = text.parse().expect("a manifest is TOML");
+    let text = std::fs::read_to_string(root().join(manifest)).expect("failed to read manifest");
+    let manifest: toml::Table = text.parse().expect("invalid manifest");
     let sections = ["dependencies", "dev-dependencies", "build-dependencies"].into_iter();
     let tables = sections.filter_map(|section| manifest.get(section)?.as_table());
     tables.flat_map(|table| table.keys().cloned()).collect()
@@ -120,7 +120,7 @@ fn check_depends_on_none_of(manifest: &str, forbidden: &[&str]) {
 const RUNTIMES: &[&str] = &["tokio", "tokio-util", "hyper", "hyper-util", "warp", "ureq"];
 
 #[test]
-fn the_core_depends_on_nothing_that_acts() {
+fn paxos_has_only_pure_dependencies() {
     let allowed = ["bytes", "d3b", "postcard", "serde", "thiserror"];
     let wrong: Vec<_> =
         dependencies("d3bd/paxos/Cargo.toml").into_iter().filter(|name| !allowed.contains(&name.as_str())).collect();
@@ -128,7 +128,7 @@ fn the_core_depends_on_nothing_that_acts() {
 }
 
 #[test]
-fn the_core_knows_no_time_no_chance_and_no_input_or_output() {
+fn paxos_uses_no_clock_randomness_or_io() {
     let words = [
         "tokio",
         "rusqlite",
@@ -151,8 +151,8 @@ fn the_core_knows_no_time_no_chance_and_no_input_or_output() {
         "println",
         "eprintln",
     ];
-    check_never_says("d3bd/paxos/src", &words, &[]);
-    check_never_says(
+    check_forbidden_words("d3bd/paxos/src", &words, &[]);
+    check_forbidden_words(
         "d3bd/paxos/src",
         &["std::fs", "std::net", "std::io", "std::env", "std::process", "std::time"],
         &[],
@@ -160,10 +160,10 @@ fn the_core_knows_no_time_no_chance_and_no_input_or_output() {
 }
 
 #[test]
-fn the_engine_knows_nothing_of_consensus_and_sockets() {
+fn engine_is_independent_of_consensus_and_networking() {
     check_depends_on_none_of("d3bd/engine/Cargo.toml", &[RUNTIMES, &["d3b-paxos", "d3bd"]].concat());
     let words = ["ballot", "Ballot", "quorum", "Quorum", "leader", "tokio", "d3b_paxos", "TcpStream", "TcpListener"];
-    check_never_says("d3bd/engine/src", &words, &[]);
+    check_forbidden_words("d3bd/engine/src", &words, &[]);
 }
 
 /// Mutants must never be compiled into a release, either through a dependency or as a default feature.
@@ -175,89 +175,89 @@ fn only_dev_dependencies_enable_mutants() {
             list.iter().any(|it| *it == feature || it.as_str().is_some_and(|it| it.ends_with("/mutants")))
         })
     };
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for source in files("").iter().filter(|source| source.path.ends_with("Cargo.toml")) {
-        let manifest: toml::Table = source.text.parse().expect("a manifest is TOML");
+        let manifest: toml::Table = source.text.parse().expect("invalid manifest");
         let workspace = manifest.get("workspace").and_then(toml::Value::as_table);
         let tables = [manifest.get("dependencies"), manifest.get("build-dependencies")].into_iter();
         let tables = tables.chain([workspace.and_then(|workspace| workspace.get("dependencies"))]).flatten();
         for (name, dependency) in tables.filter_map(toml::Value::as_table).flatten() {
             if has(dependency.get("features")) {
-                complaints.push(format!("{}: {name} enables the mutants feature", source.path));
+                violations.push(format!("{}: {name} enables the mutants feature", source.path));
             }
         }
         if has(manifest.get("features").and_then(|features| features.get("default"))) {
-            complaints.push(format!("{}: the mutants feature is enabled by default", source.path));
+            violations.push(format!("{}: the mutants feature is enabled by default", source.path));
         }
     }
-    check(complaints);
+    check(violations);
 }
 
 #[test]
-fn the_vocabulary_depends_on_no_part_of_the_house() {
+fn shared_crate_has_no_server_dependencies() {
     check_depends_on_none_of(
         "shared/Cargo.toml",
         &["tokio", "hyper", "warp", "rusqlite", "d3b-paxos", "d3b-engine", "d3bd"],
     );
-    let text = std::fs::read_to_string(root().join("shared/Cargo.toml")).expect("a manifest");
-    let manifest: toml::Table = text.parse().expect("a manifest is TOML");
+    let text = std::fs::read_to_string(root().join("shared/Cargo.toml")).expect("failed to read manifest");
+    let manifest: toml::Table = text.parse().expect("invalid manifest");
     let client = &manifest["dependencies"]["ureq"];
-    assert_eq!(client.get("optional").and_then(toml::Value::as_bool), Some(true), "the client is behind a feature");
+    assert_eq!(client.get("optional").and_then(toml::Value::as_bool), Some(true), "the HTTP client must be optional");
 }
 
 #[test]
-fn the_command_line_knows_the_daemon_by_its_http_only() {
+fn cli_has_no_server_dependencies() {
     check_depends_on_none_of("d3bctl/Cargo.toml", &["d3bd", "d3b-paxos", "d3b-engine", "rusqlite", "tokio"]);
 }
 
 #[test]
-fn the_daemon_knows_the_replica_and_nothing_behind_it() {
+fn daemon_depends_only_on_replica_layer() {
     let behind = ["d3b-driver", "d3b-engine", "d3b-paxos", "rusqlite", "libsqlite3-sys"];
     check_depends_on_none_of("d3bd/Cargo.toml", &behind);
 }
 
 #[test]
-fn log_blobs_and_peer_know_no_insides_of_each_other() {
+fn log_blobs_and_peer_are_decoupled() {
     let above = ["crate::api", "crate::apply", "crate::tasks::event_loop", "crate::start"];
     let modules = ["storage::log", "storage::blobs", "net::peer"];
     for module in modules {
         let directory = format!("d3bd/replica/src/{}", module.replace("::", "/"));
-        check_never_says(&directory, &above, &[]);
-        let mut complaints = Vec::new();
+        check_forbidden_words(&directory, &above, &[]);
+        let mut violations = Vec::new();
         for source in rust(&directory) {
             for (number, line) in source.shipped() {
                 for other in modules.iter().filter(|other| **other != module) {
-                    // Its types may be named, its modules may not.
-                    let insides = line.split(&format!("crate::{other}::")).skip(1).any(|rest| {
+                    // Its types may be used, but not its submodules.
+                    let uses_submodule = line.split(&format!("crate::{other}::")).skip(1).any(|rest| {
                         let name: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
                         name.starts_with(|c: char| c.is_lowercase()) && rest[name.len()..].starts_with("::")
                     });
-                    if insides {
-                        complaints.push(format!("{}:{number}: an inside of {other}", source.path));
+                    if uses_submodule {
+                        violations.push(format!("{}:{number}: uses a submodule of {other}", source.path));
                     }
                 }
             }
         }
-        check(complaints);
+        check(violations);
     }
-    check_never_says("d3bd/replica/src/storage/log", &["crate::storage::blobs", "crate::net::peer", "tokio"], &[]);
+    check_forbidden_words("d3bd/replica/src/storage/log", &["crate::storage::blobs", "crate::net::peer", "tokio"], &[]);
 }
 
 #[test]
-fn the_driver_decides_and_does_not_act() {
+fn driver_does_no_io() {
     let allowed = ["bytes", "d3b", "d3b-paxos", "postcard", "serde", "thiserror", "tracing", "xxhash-rust"];
     let wrong: Vec<_> =
         dependencies("d3bd/driver/Cargo.toml").into_iter().filter(|name| !allowed.contains(&name.as_str())).collect();
     assert!(wrong.is_empty(), "d3b-driver depends on {wrong:?}");
     let words = ["Instant", "SystemTime", "TcpStream", "thread", "File", "std::fs", "std::net", "std::env"];
-    check_never_says("d3bd/driver/src", &words, &[]);
+    check_forbidden_words("d3bd/driver/src", &words, &[]);
 }
 
-/// The paths with `::` in a piece of code. `a::{b, c::{d, e}}` is `a::b`, `a::c::d` and `a::c::e`.
+/// Extracts the `::` paths from code, expanding `a::{b, c::{d, e}}` to `a::b`, `a::c::d` and `a::c::e`.
 fn paths(code: &str) -> Vec<String> {
     let mut paths = Vec::new();
     let mut word = String::new();
-    // What stands before each open brace.
+    // The path prefix of each open brace.
     let mut prefixes = vec![String::new()];
     for c in code.chars() {
         if c.is_alphanumeric() || matches!(c, '_' | ':') {
@@ -281,8 +281,7 @@ fn paths(code: &str) -> Vec<String> {
     paths
 }
 
-/// The files of a crate that each file uses, without the crate's root. A file may always use what stands in the file of
-/// its own folder: together they are one part.
+/// Maps each module of a crate to the modules it imports. The crate root and a module's own ancestors are excluded.
 fn imports(crate_directory: &str) -> BTreeMap<String, BTreeSet<String>> {
     let prefix = format!("{crate_directory}/src/");
     let module = |source: &SourceFile| {
@@ -322,15 +321,15 @@ fn imports(crate_directory: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn paths_are_found_in_groups() {
+fn expands_grouped_paths() {
     assert_eq!(paths("use a::{b, c::{d, e}}; x(f::g, 1) "), ["a::", "a::b", "a::c::", "a::c::d", "a::c::e", "f::g"]);
 }
 
-/// Only the roles of the consensus core know each other: a replica changes from one to the next.
+/// Only the Paxos roles may import each other, because a replica transitions between them.
 #[test]
-fn files_do_not_import_each_other_in_a_circle() {
+fn no_import_cycles() {
     let roles = ["candidate", "follower", "leader", "replica"];
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for directory in
         ["shared", "d3bctl", "d3bd", "d3bd/paxos", "d3bd/driver", "d3bd/sqlite", "d3bd/engine", "d3bd/replica"]
     {
@@ -345,14 +344,14 @@ fn files_do_not_import_each_other_in_a_circle() {
                 }
             }
             if reached.contains(module) {
-                complaints.push(format!("{directory}: {module} imports itself, by way of others"));
+                violations.push(format!("{directory}: {module} is part of an import cycle"));
             }
         }
     }
-    check(complaints);
+    check(violations);
 }
 
-/// The name that a line declares with one of some keywords.
+/// The name that a line declares with one of `keywords`.
 fn declared<'l>(line: &'l str, keywords: &[&str]) -> Option<&'l str> {
     let is_modifier = |word: &&str| word.starts_with("pub(") || matches!(*word, "pub" | "async" | "const" | "unsafe");
     let mut words = line.split_whitespace().skip_while(is_modifier);
@@ -364,7 +363,7 @@ fn leading_name(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-/// The type whose own methods follow a line. Methods of traits do not count.
+/// The type of an inherent `impl` block that starts on this line.
 fn implemented(line: &str) -> Option<&str> {
     let rest = line.strip_prefix("impl").filter(|rest| !rest.contains(" for "))?;
     let rest = if rest.starts_with('<') { rest.split_once("> ")?.1 } else { rest.strip_prefix(' ')? };
@@ -372,7 +371,7 @@ fn implemented(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn declarations_are_found() {
+fn parses_declarations() {
     assert_eq!(declared("    pub(super) async fn take<T>(self) {", &["fn"]), Some("take"));
     assert_eq!(declared("    pub alive: fn(),", &["fn"]), None);
     assert_eq!(implemented("impl<S: Storage> Replica<S> {"), Some("Replica"));
@@ -384,7 +383,8 @@ fn no_type_has_too_many_methods() {
     let sources = rust("");
     let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for source in &sources {
-        let (folder, _) = source.path.split_once("/src/").or(source.path.rsplit_once('/')).expect("a folder");
+        let (folder, _) =
+            source.path.split_once("/src/").or(source.path.rsplit_once('/')).expect("directory I/O failed");
         let mut owner = None;
         for (_, line) in source.code() {
             if line.starts_with("impl") || line == "}" {
@@ -402,35 +402,35 @@ fn no_type_has_too_many_methods() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_has_module_docs() {
     let silent = rust("").into_iter().filter(|source| !source.text.starts_with("//!"));
-    check(silent.map(|source| format!("{} does not begin with its purpose", source.path)).collect());
+    check(silent.map(|source| format!("{} does not start with a `//!` comment", source.path)).collect());
 }
 
 #[test]
-fn what_ships_never_unwraps() {
-    let mut complaints = Vec::new();
+fn no_unwrap_outside_tests() {
+    let mut violations = Vec::new();
     for source in rust("").iter().filter(|source| !source.is_test()) {
         let unwraps = source.shipped().filter(|(_, line)| line.contains(concat!(".unw", "rap()")));
-        complaints.extend(unwraps.map(|(number, _)| format!("{}:{number}", source.path)));
+        violations.extend(unwraps.map(|(number, _)| format!("{}:{number}", source.path)));
     }
-    check(complaints);
+    check(violations);
 }
 
-/// A user's table hides the table-valued function that has its name. No user can create a table in `temp`.
+/// A user table shadows a table-valued function of the same name, but users cannot create tables in `temp`.
 #[test]
-fn table_valued_functions_are_found_in_temp() {
+fn table_valued_functions_are_qualified_with_temp() {
     let sources = ["d3bd", "d3bctl/src", "shared/src"].into_iter().flat_map(rust).filter(|source| !source.is_test());
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for source in sources {
         let hidden = source.shipped().filter(|(_, line)| line.contains(" pragma_") && !line.contains(" pragma_name"));
-        complaints.extend(hidden.map(|(number, _)| format!("{}:{number}: write temp.pragma_...", source.path)));
+        violations.extend(hidden.map(|(number, _)| format!("{}:{number}: write temp.pragma_...", source.path)));
     }
-    check(complaints);
+    check(violations);
 }
 
 #[test]
-fn nothing_is_left_undone_or_switched_off() {
+fn no_todos_or_ignored_tests() {
     let words = [
         concat!("to", "do!"),
         concat!("unimpl", "emented!"),
@@ -440,51 +440,52 @@ fn nothing_is_left_undone_or_switched_off() {
         concat!("FIX", "ME"),
         concat!("XX", "X "),
     ];
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for source in rust("") {
         for (number, line) in source.text.lines().enumerate() {
             let found = words.iter().filter(|word| line.contains(**word));
-            complaints.extend(found.map(|word| format!("{}:{}: {word}", source.path, number + 1)));
+            violations.extend(found.map(|word| format!("{}:{}: {word}", source.path, number + 1)));
         }
     }
-    check(complaints);
+    check(violations);
 }
 
 #[test]
-fn tests_wait_on_conditions() {
+fn tests_do_not_sleep() {
     let pauses = rust("tests")
         .into_iter()
         .filter(|source| source.path != "tests/support/wait.rs" && source.text.contains(concat!("thread::", "sleep")));
-    check(pauses.map(|source| format!("{} lets time pass by itself", source.path)).collect());
+    check(pauses.map(|source| format!("{} sleeps; use the helpers in support/wait.rs", source.path)).collect());
 }
 
 #[test]
-fn no_file_names_a_place_of_one_machine() {
-    let places = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("..", "/shared/")];
-    let mut complaints = Vec::new();
+fn no_machine_specific_paths() {
+    let machine_paths =
+        [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("..", "/shared/")];
+    let mut violations = Vec::new();
     for source in files("").into_iter().filter(|source| source.path != "Cargo.lock") {
-        for place in places.iter().filter(|place| source.text.contains(**place)) {
-            complaints.push(format!("{} names {place}", source.path));
+        for prefix in machine_paths.iter().filter(|prefix| source.text.contains(**prefix)) {
+            violations.push(format!("{} contains the machine-specific path {prefix}", source.path));
         }
     }
-    check(complaints);
+    check(violations);
 }
 
 #[test]
-fn the_two_commands_of_the_readme_exist() {
-    let readme = std::fs::read_to_string(root().join("README.md")).expect("a README");
+fn readme_commands_exist() {
+    let readme = std::fs::read_to_string(root().join("README.md")).expect("failed to read README");
     let commands: Vec<&str> = readme.lines().filter(|line| line.starts_with("cargo ")).collect();
     assert!(commands.iter().any(|line| line.starts_with("cargo run --bin d3bd -- demo")), "{commands:?}");
     assert!(commands.iter().any(|line| line.starts_with("cargo test")), "{commands:?}");
-    let manifest = std::fs::read_to_string(root().join("d3bd/Cargo.toml")).expect("a manifest");
+    let manifest = std::fs::read_to_string(root().join("d3bd/Cargo.toml")).expect("failed to read manifest");
     assert!(manifest.contains("name = \"d3bd\"") && root().join("d3bd/src/main.rs").exists());
-    let cli = std::fs::read_to_string(root().join("d3bd/src/cli.rs")).expect("the command line");
-    assert!(has_word(&cli, "Demo"), "d3bd has no demo");
+    let cli = std::fs::read_to_string(root().join("d3bd/src/cli.rs")).expect("failed to read cli.rs");
+    assert!(has_word(&cli, "Demo"), "d3bd has no demo command");
 }
 
 #[test]
-fn every_path_in_the_architecture_exists() {
-    let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page");
+fn architecture_paths_exist() {
+    let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("failed to read page");
     let quoted = page.split('`').skip(1).step_by(2);
     let paths =
         quoted.filter(|text| text.contains('/') && !text.contains([' ', '<', '{', ':']) && !text.starts_with("DATA"));
@@ -492,10 +493,10 @@ fn every_path_in_the_architecture_exists() {
     check(missing.map(|path| format!("ARCHITECTURE.md names {path}, which does not exist")).collect());
 }
 
-/// Demands that every function exists that a page names as `FILE::FUNCTION`.
+/// Asserts that every `FILE::FUNCTION` reference in a page exists.
 #[track_caller]
 fn check_functions(page: &str, least: usize) {
-    let text = std::fs::read_to_string(root().join(page)).expect("the page");
+    let text = std::fs::read_to_string(root().join(page)).expect("failed to read page");
     let named: Vec<(&str, &str)> =
         text.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect();
     assert!(named.len() >= least, "{page} names {} functions as FILE::FUNCTION", named.len());
@@ -507,7 +508,7 @@ fn check_functions(page: &str, least: usize) {
 }
 
 #[test]
-fn functions_that_pages_name_exist() {
+fn functions_referenced_in_docs_exist() {
     check_functions("docs/internals/failure-modes.md", 50);
     check_functions("docs/internals/code-tour.md", 30);
     check_functions("docs/internals/invariants.md", 20);

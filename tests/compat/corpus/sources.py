@@ -1,4 +1,4 @@
-"""Fetches or makes the files of one source of files.toml, in the current directory: python3 sources.py NAME"""
+"""Fetches or generates the files of one source in files.toml, in the current directory: python3 sources.py NAME"""
 
 import random
 import sqlite3
@@ -87,12 +87,12 @@ def make_old_sqlite(source):
 
 
 def without_case(left, right):
-    """Stands in for the collations of Anki and Android. It gives their order for the texts of the corpus."""
+    """Emulates the Anki and Android collations, closely enough for the strings in the corpus."""
     return (left.casefold() > right.casefold()) - (left.casefold() < right.casefold())
 
 
 def make_calibre(source):
-    # Debian removes a revision when the next one comes. So the hash pins the schema, and the revision is free.
+    # Debian removes old package revisions, so pin the schema by hash instead of pinning the revision.
     install("apt-get", "download", source["debian"])
     subprocess.run("dpkg-deb --fsys-tarfile *.deb | tar x ./usr/share/calibre/metadata_sqlite.sql", shell=True, check=True)
     schema = Path("usr/share/calibre/metadata_sqlite.sql").read_bytes()
@@ -111,7 +111,7 @@ def make_calibre(source):
 def make_firefox(source):
     install("micromamba", "create", "-qy", "-p", Path("firefox").resolve(), "-c", "conda-forge", source["conda"])
     assert source["sha256"] in next(Path("firefox/conda-meta").glob("firefox-*.json")).read_text()
-    # Firefox needs GTK from the system. It runs without a network, because it would call its maker.
+    # Firefox needs the system's GTK. It runs without network access to keep it from phoning home.
     firefox = ["unshare", "-rn", "env", f"HOME={Path.cwd()}", "firefox/bin/firefox", "--headless"]
     install(*firefox, "--screenshot", "about:blank")
     Path("profile").mkdir()

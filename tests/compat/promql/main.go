@@ -1,4 +1,4 @@
-// Parses the expressions of packaging/alerts.yml and packaging/grafana.json with the parser of Prometheus.
+// Checks the expressions in packaging/alerts.yml and packaging/grafana.json with Prometheus's parser.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""A proxy before an S3 server that drops, delays and doubles. It also plays the metadata service of a machine with a role."""
+"""An S3 proxy that drops, delays and duplicates requests. It also emulates the instance metadata service."""
 
 import collections
 import http.server
@@ -20,12 +20,12 @@ class Proxy(http.server.ThreadingHTTPServer):
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.target, self.url = target, f"http{'s' if tls else ''}://127.0.0.1:{self.server_port}"
-        # `faults` says what happens to the next requests. `seen` counts those and the connections.
+        # `faults` lists the faults for the next requests. `seen` counts injected faults and connections.
         self.faults, self.seen = iter([]), collections.Counter()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def misbehave(self):
-        """Every seventh request meets a fault."""
+        """Injects a fault into every seventh request."""
         self.faults = itertools.cycle([step for fault in FAULTS for step in [fault] + [None] * 6])
 
     def handle_error(self, *_):

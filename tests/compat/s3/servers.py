@@ -15,7 +15,7 @@ import urllib.parse
 # Garage accepts only keys of this form.
 KEY, SECRET, REGION = "GK" + secrets.token_hex(12), secrets.token_hex(32), "eu-test-1"
 ENV = {name: value for name, value in os.environ.items() if not re.match("(?i)AWS_|D3B|.*_PROXY$", name)}
-# Below the ports that the system gives to outgoing connections.
+# Below the ephemeral port range.
 ports = iter(range(20_000 + os.getpid() % 100 * 100, 32_000))
 
 
@@ -49,11 +49,11 @@ def request(port, method, path, body=None, headers=()):
 
 
 class Server:
-    """A server, and the other processes of its test."""
+    """A server and the other processes that its test starts."""
 
-    # Whether it refuses a request for another region, and one from a clock that is 20 minutes off.
+    # Whether it rejects requests for the wrong region, and requests with 20 minutes of clock skew.
     checks_region, checks_clock = False, True
-    # Whether a write creates its bucket.
+    # Whether a write implicitly creates its bucket.
     creates_buckets = False
 
     def __init__(self, folder):
@@ -73,7 +73,7 @@ class Server:
             process.wait()
 
     def signed(self, method, path, query=()):
-        """A request without the code of d3b."""
+        """Sends a request directly, bypassing d3b's S3 client."""
         now, digest = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256().hexdigest()
         headers = {"host": self.address, "x-amz-content-sha256": digest, "x-amz-date": now}
         query, names = urllib.parse.urlencode(sorted(dict(query).items()), quote_via=urllib.parse.quote), ";".join(headers)

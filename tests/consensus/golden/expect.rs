@@ -3,29 +3,29 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::Role;
 use d3b_paxos::types::{Ballot, Epoch};
-use d3b_tests::oracle::demand;
+use d3b_tests::oracle::ensure;
 
+use super::format;
 use super::player::ScenePlayer;
 use super::script::{number, replica, slot};
-use super::words;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SceneExpectation {
-    /// `leader 1`: this replica leads, and no other leads at a higher ballot.
+    /// `leader 1`: replica 1 is the leader with the highest ballot.
     Leader(ReplicaId),
     /// `no leader`
     NoLeader,
     /// `follows 2 1`: replica 2 follows replica 1.
     Follows(ReplicaId, ReplicaId),
-    /// `follows 2 none`: replica 2 knows no leader.
+    /// `follows 2 none`: replica 2 has no leader.
     FollowsNone(ReplicaId),
-    /// `promised 2 1.1`: the promise, durable or not.
+    /// `promised 2 1.1`: replica 2's promised ballot, whether durable or not.
     Promised(ReplicaId, Ballot),
-    /// `durable 2 1.1`: the promise on the disk.
+    /// `durable 2 1.1`: replica 2's durably promised ballot.
     Durable(ReplicaId, Ballot),
     /// `applied 3 5`: the last applied slot.
     Applied(ReplicaId, Slot),
-    /// `holds 3 2 a=1 at 1.1`: the record on the disk of replica 3 in slot 2.
+    /// `holds 3 2 a=1 at 1.1`: the record in slot 2 on replica 3's disk.
     Holds(ReplicaId, Slot, String, Ballot),
     /// `holds 3 2 nothing`
     HoldsNothing(ReplicaId, Slot),
@@ -33,21 +33,21 @@ pub enum SceneExpectation {
     Chosen(Slot, String),
     /// `not chosen 2`
     NotChosen(Slot),
-    /// `answer a=1 2`: the client got this slot, where its command is or as of which it read.
-    Answer(String, Slot),
-    /// `no answer r1`: the client got an error, or nothing yet.
-    NoAnswer(String),
-    /// `refused r1`: the client got an error.
-    Refused(String),
-    /// `adopted 2 1`: the epoch of the configuration on the disk.
+    /// `response a=1 2`: the client received this slot, which is its command's slot or its read index.
+    Response(String, Slot),
+    /// `no response r1`: the client received an error or is still waiting.
+    NoResponse(String),
+    /// `rejected r1`: the client received an error.
+    Rejected(String),
+    /// `adopted 2 1`: the epoch of replica 2's persisted configuration.
     Adopted(ReplicaId, Epoch),
-    /// `begins 1 3`: the log base on the disk.
-    Begins(ReplicaId, Slot),
-    /// `superseded 3 1`: the driver has learnt of the configuration with this epoch.
+    /// `base 1 3`: the first slot in replica 1's log.
+    Base(ReplicaId, Slot),
+    /// `superseded 3 1`: replica 3's driver has learned of the configuration with this epoch.
     Superseded(ReplicaId, Epoch),
-    /// `behind 3 5`: the driver needs a snapshot, because another log begins at this slot.
+    /// `behind 3 5`: replica 3 needs a snapshot because a peer's log starts at this slot.
     Behind(ReplicaId, Slot),
-    /// `silent 3`: this replica has sent no message since it started.
+    /// `silent 3`: replica 3 has sent no messages since it started.
     Silent(ReplicaId),
 }
 
@@ -60,21 +60,23 @@ pub fn parse(words: &[&str]) -> Result<SceneExpectation, String> {
         ["promised", at, promised] => SceneExpectation::Promised(replica(at)?, ballot(promised)?),
         ["durable", at, promised] => SceneExpectation::Durable(replica(at)?, ballot(promised)?),
         ["applied", at, upto] => SceneExpectation::Applied(replica(at)?, slot(upto)?),
-        ["holds", at, place, "nothing"] => SceneExpectation::HoldsNothing(replica(at)?, slot(place)?),
-        ["holds", at, place, value, "at", by] => {
-            SceneExpectation::Holds(replica(at)?, slot(place)?, (*value).to_owned(), ballot(by)?)
+        ["holds", at, position, "nothing"] => SceneExpectation::HoldsNothing(replica(at)?, slot(position)?),
+        ["holds", at, position, value, "at", by] => {
+            SceneExpectation::Holds(replica(at)?, slot(position)?, (*value).to_owned(), ballot(by)?)
         }
-        ["chosen", place, value @ ..] if !value.is_empty() => SceneExpectation::Chosen(slot(place)?, value.join(" ")),
-        ["not", "chosen", place] => SceneExpectation::NotChosen(slot(place)?),
-        ["answer", name, place] => SceneExpectation::Answer((*name).to_owned(), slot(place)?),
-        ["no", "answer", name] => SceneExpectation::NoAnswer((*name).to_owned()),
-        ["refused", name] => SceneExpectation::Refused((*name).to_owned()),
+        ["chosen", position, value @ ..] if !value.is_empty() => {
+            SceneExpectation::Chosen(slot(position)?, value.join(" "))
+        }
+        ["not", "chosen", position] => SceneExpectation::NotChosen(slot(position)?),
+        ["response", name, position] => SceneExpectation::Response((*name).to_owned(), slot(position)?),
+        ["no", "response", name] => SceneExpectation::NoResponse((*name).to_owned()),
+        ["rejected", name] => SceneExpectation::Rejected((*name).to_owned()),
         ["adopted", at, epoch] => SceneExpectation::Adopted(replica(at)?, Epoch(number(epoch)?)),
-        ["begins", at, base] => SceneExpectation::Begins(replica(at)?, slot(base)?),
+        ["base", at, base] => SceneExpectation::Base(replica(at)?, slot(base)?),
         ["superseded", at, epoch] => SceneExpectation::Superseded(replica(at)?, Epoch(number(epoch)?)),
         ["behind", at, base] => SceneExpectation::Behind(replica(at)?, slot(base)?),
         ["silent", at] => SceneExpectation::Silent(replica(at)?),
-        _ => return Err("no such expectation".to_owned()),
+        _ => return Err("unknown expectation".to_owned()),
     })
 }
 
@@ -87,77 +89,77 @@ impl SceneExpectation {
     pub fn check(&self, player: &ScenePlayer) -> Result<(), String> {
         let leader = player.cluster.leader();
         match self {
-            SceneExpectation::Leader(at) => demand(leader == Some(*at), || format!("leader: {leader:?}")),
-            SceneExpectation::NoLeader => demand(leader.is_none(), || format!("leader: {leader:?}")),
+            SceneExpectation::Leader(at) => ensure(leader == Some(*at), || format!("leader: {leader:?}")),
+            SceneExpectation::NoLeader => ensure(leader.is_none(), || format!("leader: {leader:?}")),
             SceneExpectation::Follows(at, leader) => {
                 let status = player.status(*at)?;
                 let follows = status.role == Role::Follower && status.leader == Some(*leader);
-                demand(follows, || format!("{:?} of {:?}", status.role, status.leader))
+                ensure(follows, || format!("{:?} of {:?}", status.role, status.leader))
             }
             SceneExpectation::FollowsNone(at) => {
                 let status = player.status(*at)?;
-                demand(status.leader.is_none(), || format!("{:?} of {:?}", status.role, status.leader))
+                ensure(status.leader.is_none(), || format!("{:?} of {:?}", status.role, status.leader))
             }
             SceneExpectation::Promised(at, ballot) => {
                 let promised = player.status(*at)?.promised;
-                demand(promised == *ballot, || format!("promised {promised}"))
+                ensure(promised == *ballot, || format!("promised {promised}"))
             }
             SceneExpectation::Durable(at, ballot) => {
                 let promised = player.cluster.node(*at).log().promised();
-                demand(promised == *ballot, || format!("promised {promised}"))
+                ensure(promised == *ballot, || format!("promised {promised}"))
             }
             SceneExpectation::Applied(at, upto) => {
                 let applied = player.cluster.node(*at).applied;
-                demand(applied == *upto, || format!("applied {applied}"))
+                ensure(applied == *upto, || format!("applied {applied}"))
             }
             SceneExpectation::Holds(at, slot, value, ballot) => {
                 let record = player.cluster.node(*at).log().record(*slot);
-                let held = record.map(|record| (words::payload(&record.entry.payload), record.ballot));
-                demand(held == Some((value.clone(), *ballot)), || format!("holds {held:?}"))
+                let held = record.map(|record| (format::payload(&record.entry.payload), record.ballot));
+                ensure(held == Some((value.clone(), *ballot)), || format!("holds {held:?}"))
             }
             SceneExpectation::HoldsNothing(at, slot) => {
                 let record = player.cluster.node(*at).log().record(*slot);
-                demand(record.is_none(), || format!("holds {record:?}"))
+                ensure(record.is_none(), || format!("holds {record:?}"))
             }
             SceneExpectation::Chosen(slot, value) => {
                 let chosen = player.chosen(*slot);
-                demand(chosen.as_ref() == Some(value), || format!("chosen: {chosen:?}"))
+                ensure(chosen.as_ref() == Some(value), || format!("chosen: {chosen:?}"))
             }
             SceneExpectation::NotChosen(slot) => {
                 let chosen = player.chosen(*slot);
-                demand(chosen.is_none(), || format!("chosen: {chosen:?}"))
+                ensure(chosen.is_none(), || format!("chosen: {chosen:?}"))
             }
-            SceneExpectation::Answer(name, slot) => {
-                let answer = player.answer(name)?;
-                demand(answer == Some(Some(*slot)), || format!("answer: {answer:?}"))
+            SceneExpectation::Response(name, slot) => {
+                let response = player.response(name)?;
+                ensure(response == Some(Some(*slot)), || format!("response: {response:?}"))
             }
-            SceneExpectation::NoAnswer(name) => {
-                let answer = player.answer(name)?;
-                demand(!matches!(answer, Some(Some(_))), || format!("answer: {answer:?}"))
+            SceneExpectation::NoResponse(name) => {
+                let response = player.response(name)?;
+                ensure(!matches!(response, Some(Some(_))), || format!("response: {response:?}"))
             }
-            SceneExpectation::Refused(name) => {
-                let answer = player.answer(name)?;
-                demand(answer == Some(None), || format!("answer: {answer:?}"))
+            SceneExpectation::Rejected(name) => {
+                let response = player.response(name)?;
+                ensure(response == Some(None), || format!("response: {response:?}"))
             }
             SceneExpectation::Adopted(at, epoch) => {
                 let configuration = player.configuration(*at);
-                demand(configuration.epoch == *epoch, || words::members(&configuration))
+                ensure(configuration.epoch == *epoch, || format::members(&configuration))
             }
-            SceneExpectation::Begins(at, slot) => {
+            SceneExpectation::Base(at, slot) => {
                 let base = player.cluster.node(*at).log().base();
-                demand(base == *slot, || format!("begins at {base}"))
+                ensure(base == *slot, || format!("log starts at {base}"))
             }
             SceneExpectation::Superseded(at, epoch) => {
-                let told = player.notes[at].superseded;
-                demand(told == Some(*epoch), || format!("{told:?}"))
+                let reported = player.notes[at].superseded;
+                ensure(reported == Some(*epoch), || format!("{reported:?}"))
             }
             SceneExpectation::Behind(at, base) => {
-                let told = player.notes[at].behind;
-                demand(told == Some(*base), || format!("{told:?}"))
+                let reported = player.notes[at].behind;
+                ensure(reported == Some(*base), || format!("{reported:?}"))
             }
             SceneExpectation::Silent(at) => {
                 let sent = player.notes[at].sent;
-                demand(sent == 0, || format!("it has sent {sent} messages"))
+                ensure(sent == 0, || format!("sent {sent} messages"))
             }
         }
     }

@@ -11,63 +11,61 @@ use super::expect::{self, SceneExpectation};
 pub enum SceneCommand {
     /// `replicas 3`: forms a cluster and starts its replicas.
     Replicas(u32),
-    /// `elected 1`: makes this replica the leader and delivers every message. The trace shows only the result.
+    /// `elected 1`: elects replica 1 and delivers all messages. The trace shows only the result.
     Elected(ReplicaId),
-    /// `campaign 1`: lets time pass until the election timeout of this replica. The other replicas do not notice the
-    /// time.
+    /// `campaign 1`: advances time to replica 1's election timeout, without ticking the other replicas.
     Campaign(ReplicaId),
     /// `put 1 a=1`: a client sends a command to this replica.
     Put(ReplicaId, String),
     /// `read 2`: a client sends a read to this replica.
     Read(ReplicaId),
-    /// `deliver`: delivers all messages, and those that they cause. `deliver 1 2`: delivers the messages in flight from
-    /// 1 to
-    /// 2. `deliver 1 2 1`: delivers the first one.
+    /// `deliver`: delivers all messages, including those they cause. `deliver 1 2` delivers the in-flight messages from
+    /// replica 1 to replica 2, and `deliver 1 2 1` only the first.
     Deliver(Option<(Link, usize)>),
-    /// `drop 1 2`, `drop 1 2 1`: loses the messages in flight from 1 to 2, or the first one.
+    /// `drop 1 2`, `drop 1 2 1`: drops the in-flight messages from 1 to 2, or only the first.
     Drop(Link, usize),
-    /// `drop`: loses all messages in flight. The trace does not show them.
+    /// `drop`: drops all in-flight messages without showing them in the trace.
     DropAll,
     /// `double 1 2`: duplicates the messages in flight from 1 to 2.
     Double(Link),
-    /// `hold 1 2`: keeps present and future messages from 1 to 2 in flight.
+    /// `hold 1 2`: delays current and future messages from 1 to 2.
     Hold(Link),
-    /// `release 1 2`, `release`: ends `hold` for one link or for all.
+    /// `release 1 2`, `release`: ends `hold` for one link or all links.
     Release(Option<Link>),
-    /// `partition 3`, `partition 1 2`: loses every message between these replicas and the others.
+    /// `partition 3`, `partition 1 2`: drops all messages between these replicas and the others.
     Partition(Vec<ReplicaId>),
     /// `heal`: ends every partition.
     Heal,
-    /// `disk 2 slow`: batches are durable only after `sync 2`. `disk 2 fast`: they are durable at once.
+    /// `disk 2 slow`: batches become durable only on `sync 2`. `disk 2 fast`: they become durable immediately.
     Disk(ReplicaId, bool),
-    /// `sync 2`: makes the current batch of this disk durable.
+    /// `sync 2`: persists replica 2's in-flight batch.
     Sync(ReplicaId),
-    /// `crash 1`: ends the process. Its current batch is lost.
+    /// `crash 1`: kills the process, losing its in-flight batch.
     Crash(ReplicaId),
-    /// `wipe 3`: ends the process, and replaces its disk by an empty one.
+    /// `wipe 3`: kills the process and replaces its disk with an empty one.
     Wipe(ReplicaId),
-    /// `restart 1`: starts the process again. `restart 1 applied 2`: its databases have gone back to slot 2.
+    /// `restart 1`: restarts the process. `restart 1 applied 2`: also rolls its databases back to slot 2.
     Restart(ReplicaId, Option<Slot>),
-    /// `reset 1`: breaks the connections of this replica, which the others notice.
+    /// `reset 1`: resets replica 1's connections, which its peers notice.
     Reset(ReplicaId),
-    /// `transfer 1 2`: asks replica 1 to hand over to replica 2.
+    /// `transfer 1 2`: asks replica 1 to transfer leadership to replica 2.
     Transfer(ReplicaId, ReplicaId),
-    /// `add 1 4`, `promote 1 4`, `remove 1 3`: asks replica 1 for this change of the configuration. The text names it
-    /// in the trace.
+    /// `add 1 4`, `promote 1 4`, `remove 1 3`: requests a membership change from replica 1. The string labels it in the
+    /// trace.
     Change(ReplicaId, Change, String),
     /// `join 4 1`: starts a new replica with the configuration of replica 1.
     Join(ReplicaId, ReplicaId),
-    /// `cut 1 3`: cuts the log of replica 1 below slot 3.
+    /// `cut 1 3`: truncates replica 1's log below slot 3.
     Cut(ReplicaId, Slot),
-    /// `install 3 1`: installs a snapshot of replica 1 at replica 3, and restarts it.
+    /// `install 3 1`: installs replica 1's snapshot on replica 3 and restarts it.
     Install(ReplicaId, ReplicaId),
-    /// `tick 50`: lets this many milliseconds pass, without delivering messages.
+    /// `tick 50`: advances time by 50 ms without delivering messages.
     Tick(u64),
-    /// `run 50`: lets this many milliseconds pass, and delivers every message at once.
+    /// `run 50`: advances time by 50 ms, delivering messages immediately.
     Run(u64),
     /// `status`: prints the state of every replica.
     Status,
-    /// `expect …`: demands a fact.
+    /// `expect …`: asserts a condition.
     Expect(SceneExpectation),
 }
 
@@ -119,7 +117,7 @@ pub fn parse(line: &str) -> Result<SceneCommand, String> {
         ["run", ticks] => SceneCommand::Run(number(ticks)?),
         ["status"] => SceneCommand::Status,
         ["expect", ref rest @ ..] => SceneCommand::Expect(expect::parse(rest)?),
-        _ => return Err("no such command".to_owned()),
+        _ => return Err("unknown command".to_owned()),
     })
 }
 

@@ -1,10 +1,10 @@
-//! Counts the bytes that a thread has allocated, so that a test can demand a limit.
+//! An allocator that tracks memory per thread, so that tests can assert a bound.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 thread_local! {
-    /// What this thread has allocated and not freed. Each test has its own thread, and frees there what it allocates.
+    /// Live bytes allocated by this thread. Each test runs on its own thread and frees its allocations there.
     static ALLOCATED: Cell<isize> = const { Cell::new(0) };
 }
 
@@ -14,21 +14,21 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 fn count(bytes: usize, sign: isize) {
-    // A thread that ends still frees memory after its counter is gone.
+    // An exiting thread may free memory after its counter has been destroyed.
     let _ = ALLOCATED.try_with(|allocated| allocated.set(allocated.get() + sign * isize::try_from(bytes).unwrap_or(0)));
 }
 
-// SAFETY: every call goes to the system's allocator unchanged, and counting allocates nothing.
+// SAFETY: every call is forwarded unchanged to the system allocator, and counting does not allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 1);
-        // SAFETY: the caller keeps the contract, which is that of the system's allocator.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(layout.size(), -1);
-        // SAFETY: as above; the pointer came from the system's allocator.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, and the pointer came from the system allocator.
         unsafe { System.dealloc(pointer, layout) }
     }
 
@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// The bytes that this thread has allocated and not freed.
+/// Live bytes allocated by this thread.
 pub fn allocated() -> usize {
     usize::try_from(ALLOCATED.get()).unwrap_or(0)
 }

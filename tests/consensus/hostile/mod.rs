@@ -1,13 +1,13 @@
-//! Hostile peers: messages from a peer that knows the cluster's key and sends anything. The driver must not panic or
-//! stop, its memory must stay within a limit, it must never run out of ballots, and it must go on when the messages
-//! end.
+//! Tests with a malicious peer that has the cluster key and sends arbitrary messages. The driver must not panic, stop,
+//! use unbounded memory or run out of ballots, and it must recover once the messages stop.
 //!
-//! There are three kinds of messages. *Nonsense* cannot come from a correct replica: it has a wrong cluster or sender,
-//! or a number out of range. *Replays* are real messages that come again. Neither may change anything, so the replicas
-//! still agree. *Lies* say anything that a replica could say. They may break the agreement, but the receiver must
-//! survive them.
+//! There are three kinds of messages. *Nonsense* could not come from a correct replica: it has a wrong cluster or
+//! sender, or an out-of-range number. *Replays* are duplicates of real messages. Neither may have any effect, so
+//! replicas must still agree. *Lies* are plausible but false. They may break agreement, but the receiver must survive
+//! them.
 //!
-//! The tests print their seeds. `D3B_HOSTILE_ROUNDS` sets how many seeds run, and `D3B_HOSTILE_SEED` runs a single one.
+//! The tests print their seeds. `D3B_HOSTILE_ROUNDS` sets the number of seeds, and `D3B_HOSTILE_SEED` runs a single
+//! one.
 
 mod cluster;
 mod forge;
@@ -22,7 +22,7 @@ use d3b_tests::consensus::CLOCK_MS;
 use cluster::{DriverCluster, INFLIGHT_BYTES_MAX};
 use forge::Sent;
 
-/// Runs a test over seeds.
+/// Runs a test once per seed.
 fn over_seeds(rounds: u64, test: impl Fn(u64)) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     if let Some(seed) = number("D3B_HOSTILE_SEED") {
@@ -36,7 +36,7 @@ fn over_seeds(rounds: u64, test: impl Fn(u64)) {
     }
 }
 
-/// A random sender and another receiver.
+/// Picks a random sender and a different receiver.
 fn pair(cluster: &mut DriverCluster) -> (ReplicaId, ReplicaId) {
     let ids = cluster.ids();
     let to = *cluster.random.pick(&ids);
@@ -45,10 +45,10 @@ fn pair(cluster: &mut DriverCluster) -> (ReplicaId, ReplicaId) {
 }
 
 #[test]
-fn nonsense_and_replays_change_nothing() {
+fn nonsense_and_replays_have_no_effect() {
     over_seeds(40, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
-        cluster.calm(2_000);
+        cluster.run_without_faults(2_000);
         for _ in 0..1_500 {
             cluster.live();
             let (from, to) = pair(&mut cluster);
@@ -59,19 +59,19 @@ fn nonsense_and_replays_change_nothing() {
                 cluster.hear(from, to, message);
             }
         }
-        cluster.demand_agreement("under nonsense and replays");
-        cluster.demand_progress("after nonsense and replays");
-        cluster.demand_agreement("after nonsense and replays");
+        cluster.check_agreement("under nonsense and replays");
+        cluster.check_progress("after nonsense and replays");
+        cluster.check_agreement("after nonsense and replays");
     });
 }
 
 #[test]
-fn lies_are_survived_in_every_role() {
+fn survives_lies_in_every_role() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
         let mut roles = std::collections::BTreeSet::new();
         if seed % 3 > 0 {
-            cluster.calm(2_000);
+            cluster.run_without_faults(2_000);
         }
         for _ in 0..1_500 {
             cluster.live();
@@ -83,15 +83,15 @@ fn lies_are_survived_in_every_role() {
         }
         for id in cluster.ids() {
             let ballot = cluster.nodes[&id].driver.status().ballot;
-            assert!(ballot.round < Ballot::ROUND_MAX / 2, "replica {id} was lifted to {ballot}");
+            assert!(ballot.round < Ballot::ROUND_MAX / 2, "replica {id} was pushed to ballot {ballot}");
         }
-        cluster.demand_progress("after lies");
+        cluster.check_progress("after lies");
         assert!(roles.contains("follower"), "{roles:?}");
     });
 }
 
 #[test]
-fn a_cluster_forms_despite_lies() {
+fn bootstraps_despite_lies() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, false);
         for step in 0..300 {
@@ -102,31 +102,32 @@ fn a_cluster_forms_despite_lies() {
                 cluster.pass(20);
             }
         }
-        cluster.demand_progress("after lies during the formation");
+        cluster.check_progress("after lies during bootstrap");
     });
 }
 
 #[test]
-fn an_evicted_stays_silent_whatever_it_hears() {
+fn evicted_replica_stays_silent() {
     over_seeds(20, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
         let evicted = ReplicaId(3);
         cluster.make_evicted(evicted);
         for _ in 0..500 {
-            let from = ReplicaId(1 + u32::try_from(cluster.random.below(2)).expect("small"));
+            let from = ReplicaId(1 + u32::try_from(cluster.random.below(2)).expect("value out of range"));
             let lie = cluster.forge.lie(from, evicted);
             cluster.hear(from, evicted, lie);
             let sent = cluster.forge.has_sent(evicted, |message| matches!(message, PeerMessage::Paxos(_)));
-            assert!(!sent, "an evicted replica has sent a message of the protocol");
+            assert!(!sent, "an evicted replica sent a Paxos message");
             assert!(matches!(cluster.phase(evicted), Phase::Evicted { .. }));
         }
-        cluster.demand_progress("beside an evicted replica");
+        cluster.check_progress("with an evicted replica");
     });
 }
 
-/// A message with correct addresses.
+/// Wraps a message in a correctly addressed envelope.
 fn envelope(cluster: &DriverCluster, from: u32, to: u32, message: Message) -> PeerMessage {
-    let (cluster, epoch) = (cluster.configuration.cluster, cluster.configuration.epoch);
+    let epoch = cluster.configuration.epoch;
+    let cluster = cluster.configuration.cluster;
     PeerMessage::Paxos(Envelope { cluster, epoch, from: ReplicaId(from), to: ReplicaId(to), message })
 }
 
@@ -135,9 +136,9 @@ fn entry(length: usize) -> Entry {
     Entry { stamp, payload: Payload::Command(vec![0xaa; length].into()) }
 }
 
-/// After a message with the highest valid round, a replica must still have ballots to campaign with.
+/// After a message with the highest valid round, replicas must still have ballots left for elections.
 #[test]
-fn no_message_lifts_the_ballots_to_the_end_of_their_range() {
+fn no_message_exhausts_ballots() {
     let ballot = Ballot { round: Ballot::ROUND_MAX, replica: ReplicaId(3) };
     let messages = [
         Message::Prepare { ballot, from: Slot(1) },
@@ -164,27 +165,27 @@ fn no_message_lifts_the_ballots_to_the_end_of_their_range() {
     for message in messages {
         let what = format!("after {message:?}");
         let mut cluster = DriverCluster::new(1, true);
-        cluster.calm(2_000);
+        cluster.run_without_faults(2_000);
         for to in [1, 2] {
             for _ in 0..3 {
                 let message = envelope(&cluster, 3, to, message.clone());
                 cluster.hear(ReplicaId(3), ReplicaId(to), message);
             }
         }
-        // Without replica 3 the others need a new leader, with a ballot above all that they have seen.
+        // Without replica 3, the others must elect a leader at a ballot above any they have seen.
         cluster.remove(ReplicaId(3));
-        cluster.calm(5_000);
-        cluster.demand_progress(&what);
+        cluster.run_without_faults(5_000);
+        cluster.check_progress(&what);
         let round = cluster.nodes[&ReplicaId(1)].driver.status().ballot.round;
         assert!(round < Ballot::ROUND_MAX / 2, "{what}: round {round}");
     }
 }
 
-/// If one replica has promised a ballot far above the others, they reach it step by step.
+/// If one replica has promised a much higher ballot, the others catch up in bounded steps.
 #[test]
-fn replicas_catch_up_with_a_ballot_far_above_theirs() {
+fn replicas_catch_up_with_much_higher_ballot() {
     let mut cluster = DriverCluster::new(1, true);
-    cluster.calm(2_000);
+    cluster.run_without_faults(2_000);
     for step in 1..=5 {
         let ballot = Ballot { round: step * Ballot::LEAP_MAX, replica: ReplicaId(3) };
         let message = envelope(&cluster, 3, 1, Message::Prepare { ballot, from: Slot(1) });
@@ -192,12 +193,12 @@ fn replicas_catch_up_with_a_ballot_far_above_theirs() {
     }
     assert_eq!(cluster.nodes[&ReplicaId(1)].driver.status().ballot.round, 5 * Ballot::LEAP_MAX);
     cluster.remove(ReplicaId(3));
-    cluster.demand_progress("with a far higher ballot");
+    cluster.check_progress("with a far higher ballot");
 }
 
-/// A log time after the year 9999 would stop every engine that has to store it.
+/// A log time after the year 9999 would stop every engine that tried to store it.
 #[test]
-fn no_message_brings_an_impossible_time_into_the_log() {
+fn rejects_impossible_log_time() {
     let mut cluster = DriverCluster::new(1, true);
     let ballot = Ballot { round: 9, replica: ReplicaId(3) };
     let mut late = entry(1);
@@ -215,11 +216,11 @@ fn no_message_brings_an_impossible_time_into_the_log() {
     assert_eq!(cluster.nodes[&ReplicaId(1)].driver.status().last, Slot(0));
 }
 
-/// A replica could not send on an entry that is larger than a message, nor anything after it.
+/// An entry larger than a message could not be replicated, and would block all later entries.
 #[test]
-fn no_command_is_too_large_to_be_sent_on() {
+fn rejects_oversized_commands() {
     let mut cluster = DriverCluster::new(1, true);
-    cluster.calm(2_000);
+    cluster.run_without_faults(2_000);
     for id in cluster.ids() {
         let last = cluster.nodes[&id].driver.status().last;
         let from = ReplicaId(id.0 % 3 + 1);
@@ -239,10 +240,10 @@ fn no_command_is_too_large_to_be_sent_on() {
         cluster.hear(from, id, message);
         assert_eq!(cluster.nodes[&id].driver.status().last, last, "replica {id}");
     }
-    cluster.demand_progress("after commands that are too large");
+    cluster.check_progress("after oversized commands");
 }
 
-/// Floods a replica whose disk is stuck, and demands that its memory grows by less than `bound` bytes.
+/// Floods a replica whose disk is stuck, and asserts that its memory grows by less than `bound` bytes.
 #[track_caller]
 fn check_flood(what: &str, bound: usize, prepare: impl Fn(&mut DriverCluster), flood: impl Fn(u64) -> Vec<Message>) {
     let mut cluster = DriverCluster::new(1, true);
@@ -259,14 +260,14 @@ fn check_flood(what: &str, bound: usize, prepare: impl Fn(&mut DriverCluster), f
         cluster.forget_network();
     }
     let grown = memory::allocated().saturating_sub(before);
-    assert!(grown < bound, "{what}: {grown} bytes more are allocated");
+    assert!(grown < bound, "{what}: memory grew by {grown} bytes");
 }
 
-/// How much the memory of a flooded replica may grow: some times the limit for entries in flight.
+/// Maximum memory growth of a flooded replica: a small multiple of the in-flight limit.
 const HELD_MAX: usize = 8 * INFLIGHT_BYTES_MAX;
 
 #[test]
-fn a_flood_of_accepts_takes_bounded_memory() {
+fn accept_flood_uses_bounded_memory() {
     let accept = |round: u64, start: u64, entries: Vec<Entry>| Message::Accept {
         ballot: Ballot { round, replica: ReplicaId(3) },
         start: Slot(start),
@@ -281,9 +282,9 @@ fn a_flood_of_accepts_takes_bounded_memory() {
 }
 
 #[test]
-fn a_flood_of_requests_takes_bounded_memory() {
+fn request_flood_uses_bounded_memory() {
     let ballot = |turn| Ballot { round: 9 + turn, replica: ReplicaId(3) };
-    let led = |cluster: &mut DriverCluster| cluster.calm(2_000);
+    let led = |cluster: &mut DriverCluster| cluster.run_without_faults(2_000);
     check_flood("prepares", HELD_MAX, led, |turn| vec![Message::Prepare { ballot: ballot(turn), from: Slot(1) }]);
     let reads = |turn| {
         let read = |n| Message::ReadIndex { read: ReadId(turn * 10 + n), ballot: None };
@@ -293,9 +294,9 @@ fn a_flood_of_requests_takes_bounded_memory() {
 }
 
 #[test]
-fn a_flood_of_everything_takes_bounded_memory() {
+fn mixed_flood_uses_bounded_memory() {
     let mut cluster = DriverCluster::new(1, true);
-    cluster.calm(2_000);
+    cluster.run_without_faults(2_000);
     for node in cluster.nodes.values_mut() {
         node.is_stuck = true;
     }
@@ -307,5 +308,5 @@ fn a_flood_of_everything_takes_bounded_memory() {
         cluster.forget_network();
     }
     let grown = memory::allocated().saturating_sub(before);
-    assert!(grown < 3 * HELD_MAX, "{grown} bytes more are allocated");
+    assert!(grown < 3 * HELD_MAX, "memory grew by {grown} bytes");
 }

@@ -1,8 +1,8 @@
-//! A model checker runs the shipped core in small scenes, with every possible order of events.
+//! Model checking of the production core: explores every interleaving of events in small scenarios ("scenes").
 //!
-//! Each scene is explored completely. It must also reach what it is meant to show, or it would prove nothing. Each
-//! planted bug is found in one of the scenes. `cargo test --test consensus model -- --nocapture` prints the numbers of states,
-//! and `D3B_MODELS_LONG=1` adds larger scenes.
+//! Each scene is explored exhaustively, and must reach the states it is meant to cover so that it cannot pass
+//! vacuously. Mutants must be caught by one of the scenes. `cargo test --test consensus model -- --nocapture` prints
+//! state counts, and `D3B_MODELS_LONG=1` adds larger scenes.
 
 mod scene;
 mod state;
@@ -26,71 +26,71 @@ impl Model for ClusterModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<ModelState> {
-        let _mutant = self.0.planted.map(Mutant::enable);
+        let _mutant = self.0.mutant.map(Mutant::enable);
         vec![ModelState::new(&self.0)]
     }
 
     fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
-        let _mutant = self.0.planted.map(Mutant::enable);
+        let _mutant = self.0.mutant.map(Mutant::enable);
         state.actions(&self.0, actions);
     }
 
     fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
-        let _mutant = self.0.planted.map(Mutant::enable);
+        let _mutant = self.0.mutant.map(Mutant::enable);
         state.after(&self.0, action)
     }
 
     fn properties(&self) -> Vec<Property<ClusterModel>> {
-        let rules = vec![Property::always("no rule is broken", |_, state: &ModelState| state.violation.is_none())];
-        if self.0.planted.is_some() {
+        let rules = vec![Property::always("invariants hold", |_, state: &ModelState| state.violation.is_none())];
+        if self.0.mutant.is_some() {
             return rules;
         }
-        rules.into_iter().chain(self.purposes()).collect()
+        rules.into_iter().chain(self.coverage()).collect()
     }
 }
 
 impl ClusterModel {
-    /// What must happen somewhere in the scene.
-    fn purposes(&self) -> Vec<Property<ClusterModel>> {
+    /// Coverage properties: states that the scene must reach.
+    fn coverage(&self) -> Vec<Property<ClusterModel>> {
         let Scene { campaigns, replicas, reads, crashes, ref changes, .. } = self.0;
-        let mut purposes = vec![
+        let mut coverage = vec![
             Property::sometimes("all values are chosen", |model: &ClusterModel, state: &ModelState| {
                 state.cluster.oracle.commands() >= usize::from(model.0.proposals)
             }),
-            Property::sometimes("every campaign leads", |model: &ClusterModel, state: &ModelState| {
+            Property::sometimes("every campaign wins", |model: &ClusterModel, state: &ModelState| {
                 state.ballots_accepted() >= usize::from(model.0.campaigns)
             }),
         ];
         if !changes.is_empty() {
-            // A change that two rivals ask for is made once.
+            // A change requested by two competing leaders is applied once.
             let changed = |model: &ClusterModel, state: &ModelState| {
                 let mut changes = model.0.changes.clone();
                 changes.dedup();
                 state.leads_on(changes.len())
             };
-            purposes.push(Property::sometimes("the last configuration has a leader", changed));
+            coverage.push(Property::sometimes("the last configuration has a leader", changed));
         }
         if campaigns > 1 {
             let taken =
                 |_: &ClusterModel, state: &ModelState| state.has_successive_values(|earlier, later| earlier == later);
-            purposes.push(Property::sometimes("a later ballot takes an earlier value", taken));
+            coverage.push(Property::sometimes("a later ballot adopts an earlier value", taken));
         }
         if campaigns > 1 && replicas > 2 {
             let passed =
                 |_: &ClusterModel, state: &ModelState| state.has_successive_values(|earlier, later| earlier != later);
-            purposes.push(Property::sometimes("a later ballot has another value", passed));
+            coverage.push(Property::sometimes("a later ballot has a different value", passed));
         }
         if reads > 0 {
-            let answered =
-                |model: &ClusterModel, state: &ModelState| state.reads_answered() >= usize::from(model.0.reads);
-            purposes.push(Property::sometimes("all reads are answered", answered));
+            let reads_done =
+                |model: &ClusterModel, state: &ModelState| state.reads_completed() >= usize::from(model.0.reads);
+            coverage.push(Property::sometimes("all reads complete", reads_done));
         }
         if crashes > 0 {
-            purposes.push(Property::sometimes("a replica leads again after a crash", |_, state: &ModelState| {
-                state.went_on()
+            coverage.push(Property::sometimes("a crashed replica becomes leader again", |_, state: &ModelState| {
+                state.recovered()
             }));
         }
-        purposes
+        coverage
     }
 }
 
@@ -98,97 +98,103 @@ fn only(ids: &[u32]) -> BTreeSet<ReplicaId> {
     ids.iter().copied().map(ReplicaId).collect()
 }
 
-/// Explores the whole scene. No rule may be broken in it, and it must reach its purposes.
+/// Explores a scene exhaustively, checking its invariants and coverage properties.
 #[track_caller]
 fn check(name: &str, scene: Scene) {
-    let began = Instant::now();
+    let started = Instant::now();
     let checker = ClusterModel(scene).checker().threads(2).spawn_dfs().join();
-    println!("{name}: {} states, depth {}, {:.1?}", checker.unique_state_count(), checker.max_depth(), began.elapsed());
+    println!(
+        "{name}: {} states, depth {}, {:.1?}",
+        checker.unique_state_count(),
+        checker.max_depth(),
+        started.elapsed()
+    );
     checker.assert_properties();
 }
 
-/// Explores a scene with a planted bug, breadth first, until a rule is broken.
+/// Explores a scene with a mutant, breadth first, until an invariant is violated.
 #[track_caller]
-fn check_planted(planted: Mutant, scene: Scene) {
-    let began = Instant::now();
-    let model = ClusterModel(Scene { planted: Some(planted), ..scene });
+fn check_mutant(mutant: Mutant, scene: Scene) {
+    let started = Instant::now();
+    let model = ClusterModel(Scene { mutant: Some(mutant), ..scene });
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
     let Some(path) = checker.discoveries().into_values().next() else {
-        panic!("{planted:?} was not found in {states} states");
+        panic!("mutant {mutant:?} was not caught in {states} states");
     };
     let what = path.last_state().violation.clone().unwrap_or_default();
     let steps = path.into_actions().len();
-    println!("{planted:?}: {what}; {steps} steps, {states} states, {:.1?}", began.elapsed());
+    println!("{mutant:?}: {what}; {steps} steps, {states} states, {:.1?}", started.elapsed());
 }
 
 fn long() -> bool {
     std::env::var_os("D3B_MODELS_LONG").is_some()
 }
 
-// The scenes. Most have three replicas on fresh disks, two of which may campaign.
+// Scenes. Most have three replicas on empty disks, two of which may campaign.
 
-/// Two leaders, which propose values.
+/// Two leaders that both propose values.
 fn two_campaigns() -> Scene {
     Scene { campaigns: 2, proposals: 2, candidates: only(&[1, 2]), fast_disks: true, quiet: true, ..Scene::of(3) }
 }
 
-/// A third leader finds what two others have left. Replicas do not hear refusals, only that another one leads.
+/// A third leader recovers what two earlier ones left. Nacks are dropped, so replicas only learn of a new leader from
+/// its messages.
 fn three_campaigns() -> Scene {
-    Scene { campaigns: 3, proposals: 1, refusals: false, ..two_campaigns() }
+    Scene { campaigns: 3, proposals: 1, nacks: false, ..two_campaigns() }
 }
 
-/// Two leaders, and writes that take time.
+/// Two leaders, with asynchronous disk writes.
 fn slow_disks() -> Scene {
-    Scene { proposals: 1, fast_disks: false, refusals: false, ..two_campaigns() }
+    Scene { proposals: 1, fast_disks: false, nacks: false, ..two_campaigns() }
 }
 
-/// A replica crashes at any moment. It comes back with everything applied that it had applied, or with nothing.
+/// A replica crashes at any point, and restarts with either all or none of its applied state.
 fn crash() -> Scene {
     Scene { proposals: 0, crashes: 1, ..slow_disks() }
 }
 
 /// A crash between two proposals.
 fn crash_and_values() -> Scene {
-    Scene { proposals: 1, crashes: 1, refusals: false, ..two_campaigns() }
+    Scene { proposals: 1, crashes: 1, nacks: false, ..two_campaigns() }
 }
 
-/// Any replica reads while leaders change.
+/// Reads on any replica during leader changes.
 fn reads() -> Scene {
-    Scene { proposals: 1, reads: 1, refusals: false, ..two_campaigns() }
+    Scene { proposals: 1, reads: 1, nacks: false, ..two_campaigns() }
 }
 
-/// A replica loses its disk, and comes back on a fresh one.
+/// A replica loses its disk and restarts with an empty one.
 fn wiped() -> Scene {
     Scene { proposals: 1, wipes: 1, ..two_campaigns() }
 }
 
-/// A disk goes back to its state before the first start of its replica.
+/// A disk is rolled back to its state before the replica's first start.
 fn old_disk() -> Scene {
     Scene { wipes: 0, old_disks: 1, ..wiped() }
 }
 
-/// One leader, slow disks, and all messages: heartbeats and requests for missed entries, too.
-fn chatter() -> Scene {
+/// One leader with slow disks and all message types, including heartbeats and catch-up requests.
+fn all_messages() -> Scene {
     Scene { campaigns: 1, proposals: 0, heartbeats: 1, quiet: false, fast_disks: false, ..two_campaigns() }
 }
 
-/// Messages come again after they were answered, also after a crash.
+/// Messages are redelivered after they were handled, even across a crash.
 fn late() -> Scene {
-    Scene { proposals: 0, crashes: 1, late: true, refusals: false, ..two_campaigns() }
+    Scene { proposals: 0, crashes: 1, late: true, nacks: false, ..two_campaigns() }
 }
 
-/// Promises come in chunks, with other events in between.
+/// Promises arrive in chunks, interleaved with other events.
 fn chunks() -> Scene {
-    Scene { proposals: 1, crashes: 1, chunks: true, refusals: false, ..two_campaigns() }
+    Scene { proposals: 1, crashes: 1, chunks: true, nacks: false, ..two_campaigns() }
 }
 
-/// A leader is asked to hand over.
+/// A leadership transfer.
 fn transfer() -> Scene {
     Scene { proposals: 1, transfers: 1, ..two_campaigns() }
 }
 
-/// Pre-votes are lost, duplicated and late.
+/// Pre-votes are dropped, duplicated and delayed.
 fn pre_votes() -> Scene {
     Scene { campaigns: 1, proposals: 0, pre_votes: true, ..two_campaigns() }
 }
@@ -216,7 +222,7 @@ fn from_one_to_two() -> Scene {
 
 /// A third replica becomes a voter.
 fn from_two_to_three() -> Scene {
-    Scene { founders: 2, changes: vec![promote(3)], campaigns: 2, proposals: 1, refusals: false, ..two_campaigns() }
+    Scene { founders: 2, changes: vec![promote(3)], campaigns: 2, proposals: 1, nacks: false, ..two_campaigns() }
 }
 
 /// One of three voters is removed.
@@ -240,49 +246,49 @@ fn slow_disks_with_two_campaigns() {
 }
 
 #[test]
-fn a_crash_in_the_middle() {
+fn crashes() {
     check("a crash, slow disks", crash());
     check("a crash and a value", crash_and_values());
 }
 
 #[test]
-fn reads_while_leaders_change() {
+fn reads_during_leader_changes() {
     check("reads", reads());
 }
 
 #[test]
-fn a_lost_disk() {
+fn lost_disk() {
     check("a lost disk", wiped());
 }
 
 #[test]
-fn a_disk_that_went_back_in_time() {
+fn rolled_back_disk() {
     check("an old disk", old_disk());
     check("an old disk and a crash", Scene { proposals: 0, crashes: 1, ..old_disk() });
 }
 
 #[test]
-fn everything_that_one_leader_says() {
-    check("chatter", chatter());
+fn all_message_types() {
+    check("chatter", all_messages());
 }
 
 #[test]
-fn messages_that_come_late() {
+fn late_messages() {
     check("late messages", late());
 }
 
 #[test]
-fn promises_in_chunks() {
+fn chunked_promises() {
     check("chunks", chunks());
 }
 
 #[test]
-fn a_leader_that_hands_over() {
+fn leadership_transfer() {
     check("transfer", transfer());
 }
 
 #[test]
-fn pre_votes_that_come_late() {
+fn late_pre_votes() {
     check("pre-votes", pre_votes());
 }
 
@@ -293,7 +299,7 @@ fn one_and_two_replicas() {
 }
 
 #[test]
-fn a_change_of_members() {
+fn membership_changes() {
     check("from one to two", from_one_to_two());
     check("from two to three", from_two_to_three());
     check("from three to two", from_three_to_two());
@@ -306,22 +312,28 @@ fn a_change_of_members() {
 }
 
 #[test]
-fn a_change_of_members_among_crashes() {
+fn membership_changes_with_crashes() {
     check("from three to two, slow disks", Scene { proposals: 0, fast_disks: false, ..from_three_to_two() });
     check("from three to two, a crash", Scene { proposals: 0, crashes: 1, ..from_three_to_two() });
 }
 
-/// A replica that is told a configuration stores it like a new replica, however far behind it is.
+/// A replica that learns a configuration out of band stores it as a new replica would, however far behind it is.
 #[test]
-fn a_change_of_members_with_told_configurations() {
-    check("from one to two, told", Scene { configurations_told: 1, ..from_one_to_two() });
-    check("from two to three, told", Scene { proposals: 0, configurations_told: 1, ..from_two_to_three() });
-    check("from three to two, told", Scene { proposals: 0, configurations_told: 1, ..from_three_to_two() });
+fn membership_changes_learned_out_of_band() {
+    check("from one to two, learned out of band", Scene { configurations_learned: 1, ..from_one_to_two() });
+    check(
+        "from two to three, learned out of band",
+        Scene { proposals: 0, configurations_learned: 1, ..from_two_to_three() },
+    );
+    check(
+        "from three to two, learned out of band",
+        Scene { proposals: 0, configurations_learned: 1, ..from_three_to_two() },
+    );
 }
 
 /// Two leaders propose the next configuration in different slots.
 #[test]
-fn rivals_for_one_change() {
+fn competing_membership_changes() {
     check("rivals", Scene { proposals: 2, changes: vec![promote(3), promote(3)], ..from_two_to_three() });
 }
 
@@ -334,18 +346,18 @@ fn larger_scenes() {
     check("long: a crash and a value, slow disks", Scene { proposals: 1, ..crash() });
     check("long: two crashes", Scene { crashes: 2, ..crash_and_values() });
     check("long: three campaigns, two values", Scene { proposals: 2, ..three_campaigns() });
-    check("long: three campaigns, refusals heard", Scene { proposals: 0, refusals: true, ..three_campaigns() });
+    check("long: three campaigns, with Nacks", Scene { proposals: 0, nacks: true, ..three_campaigns() });
     check("long: three campaigns, slow disks", Scene { proposals: 0, fast_disks: false, ..three_campaigns() });
     check("long: any replica campaigns", Scene { candidates: only(&[1, 2, 3]), ..three_campaigns() });
-    check("long: chatter, two campaigns", Scene { campaigns: 2, heartbeats: 0, fast_disks: true, ..chatter() });
-    check("long: chatter, a value", Scene { proposals: 1, heartbeats: 0, ..chatter() });
+    check("long: chatter, two campaigns", Scene { campaigns: 2, heartbeats: 0, fast_disks: true, ..all_messages() });
+    check("long: chatter, a value", Scene { proposals: 1, heartbeats: 0, ..all_messages() });
     check("long: reads, slow disks", Scene { proposals: 0, fast_disks: false, ..reads() });
     check("long: two reads", Scene { proposals: 0, reads: 2, ..reads() });
-    check("long: five replicas", Scene { replicas: 5, proposals: 0, refusals: false, ..two_campaigns() });
+    check("long: five replicas", Scene { replicas: 5, proposals: 0, nacks: false, ..two_campaigns() });
 }
 
 #[test]
-fn larger_scenes_of_changes() {
+fn larger_membership_scenes() {
     if !long() {
         println!("larger scenes of changes: only with D3B_MODELS_LONG=1");
         return;
@@ -354,15 +366,15 @@ fn larger_scenes_of_changes() {
     check("long: from three to two, slow disks and a crash", slow.clone());
     check("long: from three to two, a value and a crash", Scene { crashes: 1, ..from_three_to_two() });
     check("long: from two to three, slow disks and a crash", Scene { founders: 2, changes: vec![promote(3)], ..slow });
-    let told = Scene { configurations_told: 1, crashes: 1, ..from_three_to_two() };
-    check("long: from three to two, told, and a crash", told);
+    let reported = Scene { configurations_learned: 1, crashes: 1, ..from_three_to_two() };
+    check("long: from three to two, learned out of band, with a crash", reported);
 }
 
-/// Each planted bug but one is found, which shows that the rules can be broken.
+/// Catching the mutants shows that the invariant checks can fail.
 #[test]
-fn every_planted_bug_is_found() {
-    for &planted in Mutant::PAXOS {
-        let scene = match planted {
+fn catches_mutants() {
+    for &mutant in Mutant::PAXOS {
+        let scene = match mutant {
             Mutant::NoPromiseCheck => two_campaigns(),
             Mutant::AckBeforeDurable => crash(),
             Mutant::AnyValueInPhaseOne
@@ -370,15 +382,15 @@ fn every_planted_bug_is_found() {
             | Mutant::ApplyBeyondDurableUpto
             | Mutant::LeaderCommitUnchecked => three_campaigns(),
             Mutant::ReadBeforeBarrier | Mutant::ReadWithoutRound => reads(),
-            // This one needs five replicas, which are too many states. The simulator finds it.
+            // Needs five replicas, which is too many states. The simulator catches it.
             Mutant::ReadIndexWithoutQuorum => continue,
             Mutant::BallotReusedAfterRestart => crash_and_values(),
             Mutant::SendBeforePersist => slow_disks(),
             Mutant::WipedDiskVotes => wiped(),
             Mutant::OldDiskVotes => old_disk(),
             Mutant::ConfigurationAdoptedUnchosen | Mutant::ProposalsAfterConfiguration => from_two_to_three(),
-            _ => panic!("no scene for {planted:?}"),
+            _ => panic!("no scene for {mutant:?}"),
         };
-        check_planted(planted, scene);
+        check_mutant(mutant, scene);
     }
 }

@@ -1,4 +1,4 @@
-//! The scenes of the model checker: what may happen in one, and how often.
+//! Model checker scenes: which events may happen, and how often.
 
 use std::collections::BTreeSet;
 
@@ -7,57 +7,57 @@ use d3b::mutants::Mutant;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::Change;
 
-/// Limits for what may happen. They make the number of states finite.
+/// Bounds on each kind of event, which keep the state space finite.
 #[derive(Debug, Clone)]
 pub struct Scene {
     pub replicas: u32,
-    /// How many replicas vote at the start. The others are learners.
+    /// Number of initial voters. The other replicas are learners.
     pub founders: u32,
-    /// The changes of the configuration, in order.
+    /// Membership changes, in order.
     pub changes: Vec<Change>,
-    /// How many times a replica may restart with a configuration that another one has adopted.
-    pub configurations_told: u8,
-    /// How many campaigns there may be.
+    /// Maximum number of restarts with a configuration adopted by another replica.
+    pub configurations_learned: u8,
+    /// Maximum number of campaigns.
     pub campaigns: u8,
     /// The replicas that may campaign after an election timeout.
     pub candidates: BTreeSet<ReplicaId>,
-    /// How many values clients may propose.
+    /// Maximum number of proposals.
     pub proposals: u8,
-    /// How many reads clients may send.
+    /// Maximum number of reads.
     pub reads: u8,
-    /// How many crashes there may be. After one, a replica has applied what it had applied before, or nothing.
+    /// Maximum number of crashes. A crashed replica keeps either all or none of its applied state.
     pub crashes: u8,
-    /// How many times a replica may lose its disk.
+    /// Maximum number of disk wipes.
     pub wipes: u8,
-    /// How many times a disk may go back to its state before the first start of its replica.
+    /// Maximum number of disk rollbacks to before the replica's first start.
     pub old_disks: u8,
-    /// How many heartbeats leaders may send, apart from those for reads.
+    /// Maximum number of heartbeats, excluding those for reads.
     pub heartbeats: u8,
-    /// How many times a leader may be asked to hand over.
+    /// Maximum number of leadership transfers.
     pub transfers: u8,
-    /// Whether pre-votes are messages that can be lost or late.
+    /// Whether pre-votes are real messages that can be dropped or delayed.
     pub pre_votes: bool,
-    /// Whether a Promise contains one record, and an Accept one entry.
+    /// Whether each Promise and Accept is limited to one entry.
     pub chunks: bool,
-    /// Whether heartbeats and requests for missed entries are lost.
+    /// Whether heartbeats and catch-up requests are dropped.
     pub quiet: bool,
-    /// Whether refusals are delivered.
-    pub refusals: bool,
-    /// Whether writes are durable at once.
+    /// Whether Nacks are delivered.
+    pub nacks: bool,
+    /// Whether writes become durable immediately.
     pub fast_disks: bool,
-    /// Whether messages may come again when they can no longer change anything.
+    /// Whether messages may be redelivered after they can no longer have an effect.
     pub late: bool,
-    pub planted: Option<Mutant>,
+    pub mutant: Option<Mutant>,
 }
 
 impl Scene {
-    /// A scene in which nothing happens yet.
+    /// A minimal scene with the given number of replicas.
     pub fn of(replicas: u32) -> Scene {
         Scene {
             replicas,
             founders: replicas,
             changes: Vec::new(),
-            configurations_told: 0,
+            configurations_learned: 0,
             campaigns: 0,
             candidates: (1..=replicas).map(ReplicaId).collect(),
             proposals: 0,
@@ -70,21 +70,21 @@ impl Scene {
             pre_votes: false,
             chunks: false,
             quiet: false,
-            refusals: true,
+            nacks: true,
             fast_disks: false,
             late: false,
-            planted: None,
+            mutant: None,
         }
     }
 
-    /// Whether the network delivers a message, or loses it.
+    /// Whether the network delivers this message.
     pub fn carries(&self, envelope: &Envelope) -> bool {
         match &envelope.message {
-            // The first heartbeat of a leader confirms no read.
+            // A leader's first heartbeat does not confirm any read.
             Message::Accept { entries, round, .. } => !self.quiet || !entries.is_empty() || *round > 1,
             Message::Nack { ballot, promised, .. } => {
                 if promised > ballot {
-                    self.refusals
+                    self.nacks
                 } else {
                     !self.quiet
                 }

@@ -1,9 +1,9 @@
-//! The rules of the consensus core one by one, and random schedules of faults. Each planted bug is found by them.
+//! Tests of individual Paxos core rules, and randomized fault schedules that must catch each mutant.
 
 mod changes;
-mod leading;
-mod one;
-mod planted;
+mod leader;
+mod mutants;
 mod random;
 mod rules;
 mod schedule;
+mod single_core;

@@ -1,5 +1,5 @@
-//! Random schedules of faults. The seed decides what happens, and in which order. Then all faults end, and the cluster
-//! must make progress.
+//! Randomized fault schedules. A seed determines the events and their order. Afterwards all faults stop, and the
+//! cluster must make progress.
 
 use d3b::ReplicaId;
 use d3b_paxos::Input;
@@ -7,13 +7,13 @@ use d3b_tests::oracle::Checked;
 
 use super::schedule::RandomSchedule;
 
-/// Does one random thing.
+/// Performs one random action.
 fn disturb(world: &mut RandomSchedule) -> Checked {
     let ids = world.cluster.ids();
     let id = *world.random.pick(&ids);
     let other = *world.random.pick(&ids);
     let leader = world.cluster.leader().unwrap_or(id);
-    // Some time without new faults, in which the others get ahead of a replica that is down, paused or cut off.
+    // A period without new faults, in which the others get ahead of any crashed, paused or partitioned replica.
     if world.random.percent(2) {
         for _ in 0..world.random.below(80) {
             world.pass()?;
@@ -22,12 +22,12 @@ fn disturb(world: &mut RandomSchedule) -> Checked {
             }
         }
     }
-    // Configurations change, and logs are cut, in some of the runs.
+    // Only some runs include membership changes and log compaction.
     let changes = if world.changes { 50 } else { 0 };
     match world.random.below(1_000 + changes) {
         0..420 => {
             if !world.network.is_empty() {
-                // Mostly in order.
+                // Usually deliver in order.
                 let span = if world.random.percent(30) { world.network.len() } else { 3.min(world.network.len()) };
                 let index = usize::try_from(world.random.below(span as u64)).unwrap();
                 let to = world.network[index].to;
@@ -121,7 +121,7 @@ fn disturb(world: &mut RandomSchedule) -> Checked {
     Ok(())
 }
 
-/// Runs a schedule of `steps` steps, then ends all faults and demands progress. Returns how many commands were chosen.
+/// Runs `steps` random steps, then stops all faults and checks for progress. Returns the number of chosen commands.
 pub fn run(world: &mut RandomSchedule, steps: usize, wipes: bool) -> Checked<usize> {
     for id in world.cluster.ids() {
         world.start(id)?;
@@ -137,16 +137,16 @@ pub fn run(world: &mut RandomSchedule, steps: usize, wipes: bool) -> Checked<usi
     }
     world.cluster.oracle.check_log_time()?;
     world.heal()?;
-    world.demand_progress()?;
+    world.check_progress()?;
     world.cluster.oracle.check_log_time()?;
     Ok(world.cluster.oracle.commands())
 }
 
-/// `D3B_SEEDS=1000-5000` runs these seeds instead of the usual ones.
+/// `D3B_SEEDS=1000-5000` overrides the default seed range.
 fn chosen_seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("D3B_SEEDS") else { return usual };
-    let (from, upto) = text.split_once('-').expect("D3B_SEEDS is two numbers with a dash between");
-    from.parse().expect("D3B_SEEDS begins with a number")..upto.parse().expect("D3B_SEEDS ends with a number")
+    let (from, upto) = text.split_once('-').expect("D3B_SEEDS must have the form FROM-TO");
+    from.parse().expect("invalid start in D3B_SEEDS")..upto.parse().expect("invalid end in D3B_SEEDS")
 }
 
 #[track_caller]
@@ -162,7 +162,7 @@ fn check(count: u32, seeds: std::ops::Range<u64>, steps: usize) {
     }
     assert!(violations.is_empty(), "{count} replicas:\n{}", violations.join("\n"));
     println!("{count} replicas: {commands} commands chosen");
-    assert!(commands > 0, "a test without chosen commands shows nothing");
+    assert!(commands > 0, "no command was chosen");
 }
 
 #[test]
@@ -190,16 +190,17 @@ fn nine_replicas_under_faults() {
     check(9, 0..20, 1_000);
 }
 
-/// Tries every set of dead links between three replicas, each direction by itself (`docs/faults.md`, 23). While two
-/// replicas hear each other, one replica leads, keeps leading, and gets commands chosen.
+/// Tries every combination of one-way link failures among three replicas (failure mode 23 in
+/// `docs/internals/failure-modes.md`). As long as two replicas can reach each other, there must be a stable leader that
+/// gets commands chosen.
 #[test]
-fn dead_links_neither_stop_nor_shake_a_connected_majority() {
+fn connected_majority_keeps_stable_leader() {
     let links = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)].map(|(from, to)| (ReplicaId(from), ReplicaId(to)));
     for dead in 0_u32..64 {
         let mut world = RandomSchedule::new(3, u64::from(dead));
         world.heal().unwrap();
-        // At first all links work, so the leader may be one that then loses its majority.
-        world.demand_progress().unwrap();
+        // All links work initially, so the leader may be one that then loses its majority.
+        world.check_progress().unwrap();
         world.blocked =
             links.iter().enumerate().filter(|(bit, _)| dead & (1 << bit) != 0).map(|(_, link)| *link).collect();
         let alive = |pair: usize| !world.blocked.contains(&links[pair]) && !world.blocked.contains(&links[pair + 1]);
@@ -227,10 +228,10 @@ fn dead_links_neither_stop_nor_shake_a_connected_majority() {
     }
 }
 
-/// The leader of five replicas is down, and the others hear only replica 5, whose log is the shortest. No other replica
-/// can get a majority, so they must vote for it.
+/// The leader of five replicas is down, and the others can only reach replica 5, which has the shortest log. No other
+/// replica can win a majority, so they must elect it.
 #[test]
-fn a_replica_that_is_behind_leads_if_no_other_can() {
+fn lagging_replica_leads_if_no_other_can() {
     let hub = ReplicaId(5);
     for seed in 0..20 {
         let mut world = RandomSchedule::new(5, seed);
@@ -253,14 +254,14 @@ fn a_replica_that_is_behind_leads_if_no_other_can() {
     }
 }
 
-/// Breaks random links of five replicas, each direction by itself. If one replica and a majority hear each other,
-/// commands are chosen.
+/// Breaks random one-way links among five replicas. Commands must be chosen as long as one replica can exchange
+/// messages with a majority.
 #[test]
-fn dead_links_do_not_stop_a_replica_with_a_majority() {
+fn replica_connected_to_majority_makes_progress() {
     for seed in 0..300 {
         let mut world = RandomSchedule::new(5, seed);
         world.heal().unwrap();
-        world.demand_progress().unwrap();
+        world.check_progress().unwrap();
         let dead = 20 + world.random.below(50);
         for from in world.cluster.ids() {
             for to in world.cluster.ids() {
@@ -283,13 +284,13 @@ fn dead_links_do_not_stop_a_replica_with_a_majority() {
 }
 
 #[test]
-fn disks_slower_than_an_election_timeout_do_not_stop_the_cluster() {
+fn progresses_with_disks_slower_than_election_timeout() {
     for count in [3, 5] {
         for (seed, sync_ticks) in (0..30).zip([400, 800, 1_600].into_iter().cycle()) {
             let mut world = RandomSchedule::new(count, seed);
             world.sync_ticks = sync_ticks;
             world.heal().unwrap();
-            if let Err(violation) = world.demand_progress() {
+            if let Err(violation) = world.check_progress() {
                 panic!("{count} replicas, syncs of {sync_ticks} ticks, seed {seed}: {violation:?}");
             }
         }
@@ -297,25 +298,25 @@ fn disks_slower_than_an_election_timeout_do_not_stop_the_cluster() {
 }
 
 #[test]
-fn a_leaders_disk_that_hangs_does_not_stop_the_cluster() {
+fn progresses_when_leader_disk_hangs() {
     for seed in 0..20 {
         let mut world = RandomSchedule::new(3, seed);
         world.heal().unwrap();
-        world.demand_progress().unwrap();
+        world.check_progress().unwrap();
         world.hung = world.cluster.leader();
         let done = world.choose_more(500);
         assert!(done.is_ok(), "seed {seed}: {done:?}");
     }
 }
 
-/// The promise of a long log comes in many chunks, which takes longer than an election timeout. The voters see the
-/// candidate ask for one chunk after the other, and do not campaign meanwhile.
+/// Promises for a long log arrive in many chunks, which takes longer than an election timeout. Voters must not campaign
+/// while the candidate keeps requesting chunks.
 #[test]
-fn a_long_phase_one_is_not_cut_short() {
+fn long_phase_one_is_not_interrupted() {
     for seed in 0..20 {
         let mut world = RandomSchedule::new(3, seed);
         world.heal().unwrap();
-        world.demand_progress().unwrap();
+        world.check_progress().unwrap();
         for _ in 0..300 {
             world.pass().unwrap();
             if let Some(leader) = world.cluster.leader() {
@@ -325,19 +326,19 @@ fn a_long_phase_one_is_not_cut_short() {
             }
         }
         assert!(world.cluster.oracle.commands() > 1_000, "seed {seed}");
-        // After a power cut no replica knows how much of the log is chosen.
+        // After a power failure, no replica knows how much of the log is chosen.
         for id in world.cluster.ids() {
             world.forget_applied(id).unwrap();
         }
         world.heal().unwrap();
-        if let Err(violation) = world.demand_progress() {
+        if let Err(violation) = world.check_progress() {
             panic!("seed {seed}: {violation:?}");
         }
     }
 }
 
 #[test]
-fn equal_seeds_give_equal_runs() {
+fn runs_are_deterministic() {
     let run = |seed| {
         let mut world = RandomSchedule::new(3, seed);
         run(&mut world, 600, false).unwrap();

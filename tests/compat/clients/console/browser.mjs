@@ -1,4 +1,4 @@
-// Drives a headless Chromium over its DevTools protocol, through pipes.
+// Drives headless Chromium through the DevTools protocol, over pipes.
 
 import { spawn } from "node:child_process";
 import { existsSync, mkdtempSync, rmSync } from "node:fs";
@@ -6,8 +6,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 
-// How long a page may take to reach a state that a test waits for, in milliseconds.
-const PATIENCE = 30_000;
+// Timeout for a page to reach an expected state, in milliseconds.
+const TIMEOUT_MS = 30_000;
 const KEYS = {
   Enter: [13, "\r"],
   Tab: [9],
@@ -25,7 +25,7 @@ export class Browser {
   #next = 1;
   #waiting = new Map();
   #session;
-  // What the page has complained about: exceptions, and what its security policy has blocked.
+  // Page errors: exceptions and Content Security Policy violations.
   complaints = [];
 
   static async open(url, { width = 1280, height = 800 } = {}) {
@@ -77,7 +77,7 @@ export class Browser {
     return new Promise((resolve, reject) => this.#waiting.set(id, { resolve, reject }));
   }
 
-  // The value of an expression in the page.
+  // Evaluates an expression in the page.
   async value(expression) {
     const { result, exceptionDetails } = await this.send("Runtime.evaluate", {
       expression,
@@ -91,21 +91,21 @@ export class Browser {
   // Waits until an expression is true in the page, or a function returns true.
   async until(expression) {
     const look = typeof expression === "function" ? expression : () => this.value(expression);
-    const end = Date.now() + PATIENCE;
+    const end = Date.now() + TIMEOUT_MS;
     while (!(await look())) {
       if (Date.now() > end) {
-        throw new Error(`never true: ${expression}\nThe page says:\n${await this.value("document.body.innerText")}`);
+        throw new Error(`timed out waiting for: ${expression}\nPage content:\n${await this.value("document.body.innerText")}`);
       }
       await new Promise((resolve) => setTimeout(resolve, 50));
     }
   }
 
-  // Waits until the page shows a text.
+  // Waits until the page contains the given text.
   see(text) {
     return this.until(`document.body?.innerText.includes(${JSON.stringify(text)})`);
   }
 
-  // Clicks the link or button with this text or label, in the dialog if there is one.
+  // Clicks the link or button with this text or label, inside the open dialog if there is one.
   async click(text) {
     const find = `[...(document.querySelector("dialog[open]") ?? document).querySelectorAll("a, button")]
       .filter((element) => element.checkVisibility() && !element.disabled)
@@ -114,7 +114,7 @@ export class Browser {
     await this.value(`${find}.click()`);
   }
 
-  // Presses a key, as a person would.
+  // Sends a key press.
   async press(key, { ctrl = false, shift = false } = {}) {
     const [windowsVirtualKeyCode, text] = KEYS[key];
     const event = { key, code: key, windowsVirtualKeyCode, modifiers: (ctrl ? 2 : 0) + (shift ? 8 : 0) };
@@ -126,7 +126,7 @@ export class Browser {
     return this.send("Input.insertText", { text });
   }
 
-  // Presses Tab until the focus is on the element with this text or label.
+  // Presses Tab until the element with this text or label has focus.
   async tabTo(text) {
     const focused = `(({ ariaLabel, labels, textContent }) =>
       ariaLabel ?? labels?.[0]?.textContent ?? textContent)(document.activeElement)`;
@@ -137,7 +137,7 @@ export class Browser {
     throw new Error(`Tab never reaches ${text}`);
   }
 
-  // Fills fields of the dialog, which are named by their labels, by keyboard.
+  // Fills in dialog fields, identified by label, using the keyboard.
   async fill(texts) {
     await this.until(`Boolean(document.querySelector("dialog[open]"))`);
     for (const [label, text] of Object.entries(texts)) {
@@ -146,7 +146,7 @@ export class Browser {
     }
   }
 
-  // Chooses an option of the list with this label.
+  // Selects an option in the list with this label.
   async select(label, text) {
     const find = `[...document.querySelectorAll("select")]
       .find(({ ariaLabel, labels }) => (ariaLabel ?? labels[0]?.textContent) === ${JSON.stringify(label)})`;
@@ -157,12 +157,12 @@ export class Browser {
     })(${find})`);
   }
 
-  // The texts of the elements that a selector finds.
+  // The text content of the elements that match a selector.
   texts(selector) {
     return this.value(`[...document.querySelectorAll(${JSON.stringify(selector)})].map((one) => one.textContent)`);
   }
 
-  // Waits until the elements that a selector finds have these texts.
+  // Waits until the elements that match a selector have the given text content.
   async shows(selector, texts) {
     let found;
     const isShown = async () => isDeepStrictEqual((found = await this.texts(selector)), texts);
@@ -178,7 +178,7 @@ export class Browser {
     return file;
   }
 
-  // Chooses files in the file field of the dialog.
+  // Selects files in the dialog's file input.
   async choose(...files) {
     const { root } = await this.send("DOM.getDocument");
     const { nodeId } = await this.send("DOM.querySelector", {

@@ -1,5 +1,5 @@
-// Uses the pages for operators as a person does: watches the curves while the leader dies, hands over, replaces the dead
-// replica, removes one, and finds a failed write in the timeline. The arguments are the URL of a database, and d3bd.
+// Exercises the operator pages: watches the charts during a leader failure, transfers leadership, replaces the dead
+// replica, removes one, and finds a failed write in the timeline. Arguments: a database URL and the path to d3bd.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -22,9 +22,9 @@ try {
   await browser.close();
 }
 
-// Only an address that the browser can reach is a link.
+// Only addresses that the browser can reach are links.
 async function links() {
-  await browser.see("this one");
+  await browser.see("current");
   for (const [other, own, page, isLink] of [
     ["http://127.0.0.1:8056", "http://127.0.0.1:8055", "http://localhost:8055/", true],
     ["https://db2.example:8055", "https://db1.example:8055", "https://10.0.0.1:8055/", true],
@@ -41,24 +41,24 @@ async function links() {
   }
 }
 
-// The death of the leader is marked, and the curves keep its past. Returns its id.
+// The charts mark the leader's failure and keep its history. Returns the failed leader's ID.
 async function curves() {
   const { leader } = await state();
   await browser.until(async () => {
     const { samples } = await (await fetch(`${server}/v1/cluster/history`)).json();
     return samples.some(({ leads }) => leads);
   });
-  // The script that runs this test ends the leader as soon as this table exists.
+  // The test runner kills the leader as soon as this table exists.
   await query("CREATE TABLE items(name UNIQUE)");
-  await browser.see("not reachable");
-  await browser.see("took over at");
+  await browser.see("unreachable");
+  await browser.see("became leader at");
   const next = (await state()).leader;
-  await browser.until(`${card("Lag in entries")}.querySelector("text.mark")?.textContent === "${next} leads"`);
-  assert.match(await browser.value(`${card("Free disk")}.innerText`), new RegExp(`replica ${leader}`));
-  assert.match(await browser.value(`${card("Newest backup")}.innerText`), /no continuous backup/);
+  await browser.until(`${card("Replication lag (entries)")}.querySelector("text.mark")?.textContent === "leader ${next}"`);
+  assert.match(await browser.value(`${card("Free disk space")}.innerText`), new RegExp(`replica ${leader}`));
+  assert.match(await browser.value(`${card("Latest backup")}.innerText`), /Continuous backup is off/);
 
-  // The arrow keys go back in time, to the step with the write.
-  const writes = card("Writes a second");
+  // The arrow keys move back in time to the interval that contains the write.
+  const writes = card("Writes/s");
   await browser.value(`${writes}.querySelector(".area").focus()`);
   await browser.until(async () => {
     await browser.press("ArrowLeft");
@@ -74,29 +74,29 @@ function card(title) {
 async function handOver() {
   const before = await state();
   const next = before.replicas.find(({ id, reachable }) => reachable && id !== before.leader).id;
-  await browser.click("Hand over");
-  await browser.see("No write is lost");
+  await browser.click("Transfer leadership");
+  await browser.see("No writes are lost");
   assert.equal((await state()).leader, before.leader);
-  await browser.click("Hand over");
-  await browser.see(`Replica ${next} leads.`);
+  await browser.click("Transfer");
+  await browser.see(`Replica ${next} is the leader.`);
 }
 
-// Starts a replica with the command that the dialog shows. Returns its id.
+// Starts a replica with the command shown in the dialog. Returns its ID.
 async function replace(dead) {
   const { replica, next_id: added } = await state();
   await clickOn(`Remove replica ${replica}`);
   await browser.see("cannot be removed now");
   await browser.click("Close");
-  await browser.click("Add a replica");
-  await browser.see("Afterwards 4 replicas vote.");
+  await browser.click("Add replica");
+  await browser.see("The cluster will have 4 voters.");
   await browser.click("Close");
 
   await clickOn(`Replace replica ${dead}`);
-  await browser.see("Afterwards 3 replicas vote. The cluster goes on if 1 replica fails.");
+  await browser.see("The cluster will have 3 voters. The cluster can tolerate 1 replica failure.");
   const command = await browser.value(`document.querySelector("dialog pre").textContent`);
   await browser.click("Replace");
   await browser.see(`Waiting for replica ${added} to start`);
-  // Other tests may have the ports of the command.
+  // The command's ports may be in use by other tests.
   const [, ...flags] = command.replace(/(listen [\d.]+):\d+/g, "$1:0").split(/[\s\\]+/);
   newcomer = spawn(d3bd, flags, { stdio: "inherit" });
   await browser.see(`Replica ${added} has replaced replica ${dead}.`);
@@ -107,14 +107,14 @@ async function replace(dead) {
 
 async function remove(id) {
   await clickOn(`Remove replica ${id}`);
-  await browser.see("Afterwards 2 replicas vote. If one more replica fails");
+  await browser.see("The cluster will have 2 voters. If one more replica fails");
   assert.equal((await state()).replicas.length, 3);
   await browser.click("Remove");
   await browser.see(`Removed replica ${id}.`);
   assert.equal((await state()).replicas.length, 2);
 }
 
-// A red bar leads to the entry that has failed, and the name of a lane to the entries of its database.
+// A red bar links to the failed entry, and a lane's name links to its database's entries.
 async function timeline() {
   await browser.click("Log");
   await browser.see("CREATE TABLE items");

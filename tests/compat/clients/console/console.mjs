@@ -1,5 +1,5 @@
-// Uses the web console as a person does: sees the databases, creates, uploads, queries, browses and deletes. Then
-// creates accounts, and uses it as an admin, as a reader, and after the session has ended.
+// Exercises the web console: lists, creates, uploads, queries, browses and deletes databases. Then creates accounts and
+// uses the console as an admin, as a reader and after session expiry.
 
 import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
@@ -31,7 +31,7 @@ try {
   await browser.close();
 }
 
-// Creates a database and a table, and reads it, without a mouse.
+// Creates and reads a database and a table using only the keyboard.
 async function byKeyboard() {
   await browser.tabTo("New database");
   await browser.press("Enter");
@@ -49,9 +49,9 @@ async function byKeyboard() {
   await browser.see("2 rows changed");
   await browser.tabTo("Tables");
   await browser.press("Enter");
-  // Every value is shown as it is, also a number that JavaScript cannot hold.
+  // Values are shown exactly, including integers that JavaScript numbers cannot represent.
   await browser.shows(".sheet tbody td:not(.open)", ["1", "9007199254740993", "1", "2", "1.0", "x'00ff'"]);
-  // A dialog gives the focus back to the cell that opened it.
+  // Closing a dialog returns focus to the cell that opened it.
   await browser.tabTo("1");
   for (const key of ["ArrowDown", "ArrowLeft", "Enter"]) await browser.press(key);
   await browser.see("2 B");
@@ -59,9 +59,9 @@ async function byKeyboard() {
   await browser.until(`!document.querySelector("dialog") && document.activeElement.parentElement.rowIndex === 2`);
 }
 
-// Downloads that database with many more rows, uploads the copy, and goes through its pages.
+// Adds many rows, downloads the database, uploads the copy and pages through it.
 async function upload() {
-  // The script that runs this test ends the leader as soon as this table exists. The console must not notice.
+  // The test runner kills the leader as soon as this table exists. The console must be unaffected.
   await query(shop, "CREATE TABLE items(name)");
   await query(
     "typed",
@@ -73,7 +73,7 @@ async function upload() {
   await browser.click("Databases");
   await browser.click("New database");
   await browser.choose(file);
-  // The name is that of the file.
+  // The database name defaults to the file name.
   await browser.click("Create");
   await browser.see("Created copy.");
   await browser.see("Rows 1 to 100 of 1,002");
@@ -83,16 +83,16 @@ async function upload() {
   await browser.see("Rows 1,001 to 1,002");
   await browser.click("Previous");
   await browser.see("Rows 901 to 1,000");
-  // A name that is taken is refused before the upload.
+  // A duplicate name is rejected before uploading.
   await browser.click("Databases");
   await browser.click("New database");
   await browser.choose(file);
   await browser.click("Create");
-  await browser.see("This name is taken");
+  await browser.see("Name already in use");
   await browser.click("Cancel");
   await browser.click("copy");
   await browser.click("Replace");
-  await browser.see("is lost");
+  await browser.see("will be lost");
   await browser.choose(file);
   await browser.click("Replace");
   await browser.see("Replaced copy.");
@@ -100,24 +100,24 @@ async function upload() {
 
 async function media() {
   await browser.click("Media");
-  await browser.see("There are no media files.");
+  await browser.see("No media files yet.");
   await browser.drop("page.html", "<script>document.title = 'ran'</script>");
   await browser.click("Upload");
-  await browser.see("Stored 1 file.");
+  await browser.see("Uploaded 1 file.");
   await browser.see("text/html");
 }
 
 async function cluster() {
   await browser.click("Cluster");
   await browser.see("leader");
-  await browser.see("this one");
+  await browser.see("current");
   const links = await browser.value(`[...document.querySelectorAll("td a")].map((a) => [a.origin, a.textContent])`);
-  // Behind a proxy, the addresses of the replicas are no links.
+  // Behind a proxy, replica addresses are not links.
   assert.equal(links.length > 0, new URL(server).pathname === "/");
   for (const [origin, text] of links) assert.equal(origin, text);
 }
 
-// The log shows a change as soon as it has happened.
+// The log view shows changes immediately.
 async function log() {
   await browser.click("Log");
   await browser.see("CREATE TABLE items(name)");
@@ -138,7 +138,7 @@ async function remove() {
   assert.ok(list.databases.every(({ name }) => name !== "copy" && name !== "typed"));
 }
 
-// Switches access control on, and creates a reader and a writer. Returns a token of the admin.
+// Enables access control and creates a reader and a writer. Returns an admin token.
 async function accounts() {
   await browser.click("Accounts");
   await browser.click("Create the first account");
@@ -159,7 +159,7 @@ async function accounts() {
   await browser.click("New token");
   await browser.fill({ "Your password": PASSWORD });
   await browser.click("Create");
-  await browser.see("Nobody can read it later.");
+  await browser.see("It will not be shown again.");
   const token = await browser.value(`document.querySelector("dialog input").value`);
   await browser.click("Close");
   assert.equal((await send(token, "GET", "/v1/accounts")).accounts.length, 3);
@@ -168,7 +168,7 @@ async function accounts() {
   return token;
 }
 
-// A writer may delete the databases that are its own.
+// A writer may delete the databases it owns.
 async function writer() {
   await browser.fill({ Account: "will", Password: PASSWORD });
   await browser.press("Enter");
@@ -191,11 +191,11 @@ function buttons() {
   return browser.value(`[...document.querySelectorAll("button")].map((button) => button.textContent)`);
 }
 
-// A reader sees no buttons that could only fail, and logs in again when the session has ended.
+// A reader sees no buttons for forbidden actions, and logs in again after session expiry.
 async function reader(token) {
   await browser.fill({ Account: "rita", Password: "a wrong password" });
   await browser.press("Enter");
-  await browser.see("account or its password is wrong");
+  await browser.see("wrong account name or password");
   await browser.value(`document.querySelector("dialog input[type=password]").value = ""`);
   await browser.fill({ Password: PASSWORD });
   await browser.press("Enter");
@@ -205,18 +205,18 @@ async function reader(token) {
   await browser.see("lamp");
   for (const text of ["Delete", "Add row", "Import"]) assert.ok(!(await buttons()).includes(text), text);
   await browser.click("Show row 1");
-  await browser.see("Row of items");
+  await browser.see("Row in items");
   assert.deepEqual(await browser.texts("dialog textarea, dialog button"), ["Close"]);
   await browser.click("Close");
   await browser.click("Media");
-  await browser.see("There are no media files.");
+  await browser.see("No media files yet.");
   assert.ok(!(await buttons()).includes("Upload files"));
   await browser.click("SQL");
   await browser.until(`document.activeElement.tagName === "TEXTAREA"`);
   await browser.type("SELECT count(*) FROM items; SELECT name || 's' FROM items");
   await browser.press("Enter", { ctrl: true });
   await browser.see("lamps");
-  // Logging out has cleared the statements of earlier users.
+  // Logging out cleared the previous users' statements.
   assert.equal(await browser.value("JSON.parse(Object.values(localStorage)[0]).length"), 1);
 
   const { tokens } = await send(token, "GET", "/v1/tokens");

@@ -1,4 +1,4 @@
-// Writes SQL in the database that tables.mjs has made: completion, errors, charts, plans and the history.
+// Exercises the SQL editor on the database created by tables.mjs: completion, errors, charts, plans and history.
 
 import assert from "node:assert/strict";
 
@@ -13,7 +13,7 @@ export async function useEditor(opened) {
   await completion();
   await errors();
   await results();
-  // The history outlasts the page.
+  // The history survives a page reload.
   await browser.value("window.isOld = true");
   await browser.send("Page.reload");
   await browser.until(() => browser.value("!window.isOld").catch(() => false));
@@ -59,10 +59,10 @@ async function results() {
 
   await write("DELETE FROM kinds WHERE id IN (SELECT n FROM many)");
   await browser.click("Explain");
-  await browser.shows(".plan li li code, .plan li li .slow", ["SCAN many", "reads all rows"]);
+  await browser.shows(".plan li li code, .plan li li .slow", ["SCAN many", "full table scan"]);
   await write("SELECT count(*) FROM kinds; EXPLAIN SELECT * FROM kinds WHERE id = 1");
   await browser.click("Run");
-  await browser.shows(".results td:last-child, .plan .fast", ["5", "looks up"]);
+  await browser.shows(".results td:last-child, .plan .fast", ["5", "index lookup"]);
 }
 
 async function write(sql) {

@@ -1,4 +1,4 @@
-// Filters, sorts, edits, imports and exports rows, in tables of all kinds. What a test expects of the data, it asks of the
+// Filters, sorts, edits, imports and exports rows in various kinds of tables. Expected data is checked against the
 // server.
 
 import assert from "node:assert/strict";
@@ -53,12 +53,12 @@ async function filterAndSort() {
   await filter("n", "≤", "10");
   await filter("rest", "≠", "1");
   await browser.shows(cells(1), ["8", "5", "2", "9", "6", "3"]);
-  // The address has the filters and the order.
+  // The URL encodes the filters and sort order.
   await browser.value("history.back()");
   await browser.see("10 rows");
   await filter("rest", "is NULL");
   await browser.shows(cells(1), ["9", "6", "3"]);
-  // The page follows what others write.
+  // The page updates when other clients write.
   await column("UPDATE many SET rest = 1 WHERE n = 6");
   await browser.shows(cells(1), ["9", "3"]);
 
@@ -80,7 +80,7 @@ async function edit() {
   await focus(1, 2);
   await browser.press("Delete");
   await write(2, 3, "cheap");
-  await browser.see("This is not a number");
+  await browser.see("Not a number");
   await browser.press("Escape");
   await write(2, 4, "-9223372036854775807");
   await write(3, 2, "it's");
@@ -106,20 +106,20 @@ async function edit() {
   ]);
 }
 
-// Another client changes a row while the user edits it. Then nothing is saved, also no other row.
+// If another client changes a row while the user edits it, none of the user's changes are saved.
 async function conflict() {
   await write(1, 4, "10");
   await write(3, 4, "30");
   await column("UPDATE kinds SET name = upper(name) WHERE stock = 3");
   await browser.click("Save");
-  await browser.see("Now name is 'IT''S'.");
+  await browser.see("name is now 'IT''S'.");
   assert.deepEqual(await column("SELECT stock FROM kinds WHERE stock > 0"), [1, 3, 5]);
   await browser.click("Keep my change");
   await browser.click("Save");
   await browser.shows(cells(7, "odd"), ["20", "60"]);
   await saved();
 
-  // The editor has all of a long text, and the check sees a change at its end.
+  // The editor loads the full value of a long string, and conflict detection covers a change at its end.
   await focus(1, 6);
   await browser.press("Enter");
   await browser.until("document.activeElement.value?.length === 5000");
@@ -130,27 +130,27 @@ async function conflict() {
   await browser.click("Undo my change");
   await saved();
 
-  // The same for a text with bytes that are not UTF-8.
+  // Likewise for a string that is not valid UTF-8.
   await column("UPDATE kinds SET note = CAST(x'ff41' AS TEXT) WHERE id = 1");
   await browser.shows(cells(6, "1"), ["\ufffdA"]);
   await write(1, 4, "11");
   await column("UPDATE kinds SET note = 'mended' WHERE id = 1");
   await browser.click("Save");
-  await browser.see("Now note is 'mended'.");
+  await browser.see("note is now 'mended'.");
   await browser.click("Undo my change");
   await saved();
 }
 
 async function foreignKeys() {
   await open("parts");
-  // Of two equal rows, only one changes.
+  // Only one of two identical rows is changed.
   await write(2, 1, "screw");
   await browser.click("Save");
   await saved();
   assert.deepEqual(await column("SELECT name FROM parts"), ["bolt", "screw", "nut"]);
-  await browser.click(`Show this row of A "B"/c?d%`);
+  await browser.click(`Show referenced row in A "B"/c?d%`);
   await browser.shows(cells(3), ["second"]);
-  // Changes of several tables are one transaction. The cascade of the first does not fail the second.
+  // Changes to several tables form one transaction. A cascade from the first must not make the second fail.
   await remove(1);
   await browser.click("Undo");
   await browser.until(`!document.querySelector("tr.delete")`);
@@ -197,21 +197,21 @@ async function importAndExport() {
     await browser.click("Cancel");
   }
   await browser.drop("mixed.csv", Buffer.concat([Buffer.from("town\nKöln\n"), Buffer.from("Genève\n", "latin1")]));
-  await browser.see("Line 3 is not UTF-8");
+  await browser.see("Line 3 is not valid UTF-8");
   await browser.drop("kinds.csv", "ID,name,data\n7,new,AP8=\n1,old,\n");
   await browser.see("INSERT INTO kinds (id, name, data)");
   await browser.click("Import");
   await browser.see("Line 3: UNIQUE constraint failed");
   assert.deepEqual(await column("SELECT name FROM kinds WHERE id = 7"), []);
-  await browser.tabTo("Skip rows whose key exists");
+  await browser.tabTo("Skip duplicate keys");
   await browser.press(" ");
   await browser.click("Import");
-  await browser.see("Imported 1 row, and skipped 1 row.");
+  await browser.see("Imported 1 row, skipped 1 row.");
 
   await browser.shows(".rows h2", ["kinds"]);
   await filter("name", "starts with", "NE");
   await browser.click("Export");
-  await browser.select("Format", "SQL, an INSERT for each row");
+  await browser.select("Format", "SQL (INSERT statements)");
   await browser.click("Export");
   assert.equal(
     readFileSync(await browser.downloaded("kinds.sql"), "utf8"),
@@ -219,7 +219,7 @@ async function importAndExport() {
   );
 }
 
-// The selector for a column of the table, from 1. `rows` is an argument of :nth-child().
+// Returns the selector for a table column (1-based). `rows` is an :nth-child() argument.
 function cells(column, rows = "n") {
   return `.sheet tbody tr:nth-child(${rows}) td:nth-child(${column + 1})`;
 }
@@ -257,7 +257,7 @@ async function remove(row) {
   await browser.click("Delete 1 row");
 }
 
-// Waits until no change is left, and the rows have been read again.
+// Waits until all changes are saved and the rows have been reloaded.
 function saved() {
   return browser.until(
     `document.querySelector(".edits").hidden && document.querySelector(".sheet").ariaBusy === "false"`,

@@ -1,4 +1,4 @@
-"""Django with the migrations and models of its own applications: python client.py ENGINE URL"""
+"""Django with its built-in apps' migrations and models: python client.py ENGINE URL"""
 
 import io
 import sys
@@ -33,22 +33,23 @@ with check.assertRaises(IntegrityError):
 with transaction.atomic():
     Group.objects.create(name="kept")
 
-# Over HTTP, django-libsql-backend keeps no stream, so neither a transaction nor a PRAGMA lasts. No block here is nested, because
-# libsql-client takes ROLLBACK TO for the end of the transaction. See docs/clients.md.
+# Over HTTP, django-libsql-backend does not keep a stream open, so neither transactions nor PRAGMAs persist. No blocks
+# are nested here, because libsql-client treats ROLLBACK TO as ending the transaction. See
+# docs/getting-started/clients.md.
 if url.startswith("ws"):
     with check.assertRaises(KeyError), transaction.atomic():
         Group.objects.create(name="rolled back")
         raise KeyError
     with check.assertRaises(IntegrityError), transaction.atomic():
         ann.groups.add(999)  # The foreign key is deferred, so the commit fails.
-    # These migrations rebuild tables that other rows refer to.
+    # These migrations rebuild tables that are referenced by foreign keys.
     call_command("migrate", "auth", "0007", verbosity=0)
     call_command("migrate", verbosity=0)
 check.assertEqual(dict(Group.objects.values_list("name", Count("user"))), {"staff": 1, "kept": 0})
 
 call_command("inspectdb", stdout=(models := io.StringIO()))
 check.assertIn("group = models.ForeignKey(AuthGroup", models.getvalue())
-# A known limit, see docs/clients.md: sqlite_schema shows the tables of d3b too.
+# Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables.
 others = ["django_migrations", "sqlite_d3b_changes", "sqlite_d3b_media", "sqlite_d3b_requests", "sqlite_d3b_state"]
 check.assertCountEqual(connection.introspection.table_names(), connection.introspection.django_table_names() + others)
 call_command("flush", interactive=False, verbosity=0)

@@ -1,4 +1,4 @@
-// drizzle-kit with the dialect turso: node client.mjs URL
+// drizzle-kit with the turso dialect: node client.mjs URL
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";

@@ -1,5 +1,5 @@
-// Electric's clients and TanStack DB keep live copies, in Node.js and in Chromium, while the leader is killed and the schema changes.
-// Arguments: d3bd, and docs/live.md, whose examples it runs.
+// Electric's clients and TanStack DB sync shapes, in Node.js and Chromium, through a leader failure and schema changes.
+// Arguments: the path to d3bd, and docs/guides/live-queries.md, whose examples it runs.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -36,7 +36,7 @@ await sql("CREATE TABLE todos(id INTEGER PRIMARY KEY, title TEXT, done BOOLEAN D
 await sql(`WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids LIMIT 30)
            INSERT INTO todos SELECT id, 'task ' || id, id % 2, printf('%.100000c', 'x') FROM ids`);
 
-// Each copy is a query, and a function that returns the rows which must equal those of the query.
+// Each copy is a query and a function that returns the synced rows, which must match the query's.
 const copies = new Map();
 const backoffOptions = { initialDelay: 20, maxDelay: 200, multiplier: 2 };
 const options = (params, more) => ({ url: `${db}/shape`, params: { table: "todos", ...params }, backoffOptions, ...more });
@@ -46,7 +46,7 @@ for (const [version, { Shape, ShapeStream }] of Object.entries({ newest, oldest 
     ["events", "1", options({ columns: ["title"] }, { liveSse: true })],
     ["a filter", "NOT done", options({ where: "done = $1", params: ["false"], replica: "full" })],
   ]) {
-    // 1.5.0 has events only in browsers.
+    // Version 1.5.0 supports server-sent events only in browsers.
     if (asked.liveSse && version === "oldest") continue;
     const shape = new Shape(new ShapeStream(asked));
     copies.set(`${name}, ${version} client`, [filter, () => shape.currentRows]);
@@ -105,7 +105,7 @@ async function write(rounds) {
 try {
   await write([0, 1, 2]);
   await compare("after the first writes");
-  // This waits until the write with the slot as its id has come back.
+  // Waits until the write, identified by its slot, has synced back.
   await collections.eager.insert({ id: 1000, title: "optimistic", done: false }).isPersisted.promise;
   await Promise.all([write([3, 4, 5, 6, 7, 8]), write([9]).then(cluster.killLeader)]);
   await compare("after the death of the leader");

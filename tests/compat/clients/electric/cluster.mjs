@@ -1,4 +1,4 @@
-// Three replicas behind a load balancer that gives each request to the next one.
+// Three replicas behind a round-robin load balancer.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -15,7 +15,7 @@ export async function until(what, holds) {
   for (const deadline = Date.now() + 60_000; Date.now() < deadline; await pause(20)) {
     if (await holds()) return;
   }
-  throw new Error(`not in time: ${what}`);
+  throw new Error(`timed out: ${what}`);
 }
 
 export async function startCluster(d3bd, origin) {

@@ -1,4 +1,4 @@
-// GORM on the Go client of libsql: go run . URL
+// GORM on the libsql Go client: go run . URL
 package main
 
 import (
@@ -88,8 +88,8 @@ func main() {
 	must(db.Model(&Author{}).Order("id").Pluck("name", &names).Error)
 	equal(names, "[Ann Bob]")
 
-	// GORM switches foreign keys off and rebuilds the parent table. The books must stay. This needs Connection:
-	// the Go client closes its stream whenever a connection returns to the pool, and the PRAGMA ends with the stream.
+	// GORM disables foreign keys and rebuilds the parent table, and the books must survive. This requires Connection: the
+	// Go client closes its stream whenever a connection returns to the pool, which resets the PRAGMA.
 	must(db.Connection(func(db *gorm.DB) error {
 		return db.Session(&gorm.Session{}).Migrator().AlterColumn(&Author{}, "Name")
 	}))
@@ -102,6 +102,6 @@ func main() {
 	must(db.Migrator().DropTable(&Author{}, &Book{}))
 	tables, err := db.Migrator().GetTables()
 	must(err)
-	// A known limit, see docs/clients.md: sqlite_schema shows the tables of d3b too.
+	// Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables.
 	equal(tables, "[sqlite_d3b_state sqlite_d3b_requests sqlite_d3b_media sqlite_d3b_changes sqlite_sequence]")
 }

@@ -12,7 +12,7 @@ const users = sqliteTable("users", {
   seen: integer({ mode: "timestamp" }),
 });
 
-// A migration that was applied is left out.
+// An already applied migration is skipped.
 await migrate(db, { migrationsFolder: "migrations" });
 await migrate(db, { migrationsFolder: "migrations" });
 const [ann] = await db.insert(users).values({ name: "Ann", seen: new Date(1000) }).returning();

@@ -33,7 +33,7 @@ await abandoned.execute("DELETE FROM birds");
 await abandoned.rollback();
 assert.equal(await count(), 5);
 
-// A migration replaces a table that others refer to, which needs foreign keys to be off.
+// A migration that replaces a referenced table needs foreign keys to be disabled.
 await db.batch(["CREATE TABLE sightings(bird REFERENCES birds)", "INSERT INTO sightings VALUES(1)"], "write");
 await db.migrate([
   "CREATE TABLE new_birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL)",

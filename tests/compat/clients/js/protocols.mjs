@@ -32,7 +32,7 @@ for (const [name, version, open] of [
   client.close();
 }
 
-// Hrana 1 has other paths.
+// Hrana 1 uses different paths.
 for (const address of [url, socketUrl]) {
   const old = createOldClient({ url: address });
   assert.equal((await old.execute({ sql: "SELECT ? AS n", args: [7] })).rows[0].n, 7);
@@ -41,7 +41,7 @@ for (const address of [url, socketUrl]) {
   old.close();
 }
 
-// More than 64 MiB, with a second step that asks `is_autocommit`.
+// More than 64 MiB, with a second step conditional on `is_autocommit`.
 const large = await connect({ url }).prepare(counting(7000, "hex(zeroblob(5000))"));
 assert.equal((await large.all()).length, 7000);
 
@@ -60,7 +60,7 @@ async function values(stream) {
 
 async function transaction(one, other) {
   const count = async (stream) => (await stream.queryValue("SELECT count(*) FROM things")).value;
-  // More requests at once than a WebSocket has places.
+  // More concurrent requests than the per-WebSocket limit.
   await Promise.all(["BEGIN", ...Array(200).fill("INSERT INTO things(x) VALUES(2)")].map((sql) => one.run(sql)));
   assert.deepEqual([await count(one), await count(other)], [201n, 1n]);
   await one.run("COMMIT");
@@ -84,7 +84,7 @@ async function storedTexts(owner, stream) {
   const sql = owner.storeSql("SELECT x FROM things WHERE id = :id");
   const { paramNames, columns, isReadonly } = await stream.describe(sql);
   assert.deepEqual([paramNames, columns, isReadonly], [[":id"], [{ name: "x", decltype: "BLOB" }], true]);
-  // The text is closed while its statement still waits.
+  // The stored SQL is closed while a statement that uses it is still queued.
   const results = Promise.all([stream.sequence("SELECT 1; UPDATE things SET x = 5"), stream.queryValue([sql, { id: -7n }])]);
   sql.close();
   assert.equal((await results)[1].value, 5n);

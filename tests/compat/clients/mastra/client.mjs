@@ -1,4 +1,4 @@
-// The vector store and the storage of Mastra: node client.mjs URL
+// Mastra's vector store and storage: node client.mjs URL
 import assert from "node:assert/strict";
 import { LibSQLStore, LibSQLVector } from "@mastra/libsql";
 

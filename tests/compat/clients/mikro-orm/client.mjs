@@ -8,7 +8,8 @@ async function connect(isNameOptional) {
   const Author = new EntitySchema({ name: "Author", properties: { id: { ...id }, name, facts: { type: "json", nullable: true } } });
   const author = { kind: "m:1", entity: () => Author, deleteRule: "cascade" };
   const Book = new EntitySchema({ name: "Book", properties: { id: { ...id }, price: { type: "double" }, author } });
-  // A known limit, see docs/clients.md: sqlite_schema shows the tables of d3b too, and MikroORM stops at them.
+  // Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables, which
+  // MikroORM fails on.
   const schemaGenerator = { skipTables: [/^sqlite_/] };
   const orm = await MikroORM.init({ dbName: process.argv[2], entities: [Author, Book], schemaGenerator });
   // schema.update() would delete child rows: libsql closes its stream after `PRAGMA foreign_keys = off`. A script is one request.
@@ -38,7 +39,7 @@ async function connect(isNameOptional) {
   await orm.close();
 }
 
-// This schema makes MikroORM rebuild the parent table, with foreign keys off. The books must stay.
+// This schema makes MikroORM rebuild the parent table with foreign keys disabled. The books must survive.
 const { orm, em, Author, Book } = await connect(true);
 assert.equal(await em.count(Book), 2);
 assert.equal(await em.nativeDelete(Author, { name: "Ann" }), 1);

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# d3bctl, the clients of libsql and the console through nginx, with the settings of docs/clients.md: client.sh URL D3BCTL <LOCATION
+# d3bctl, the libsql clients and the console behind nginx, configured as in docs/getting-started/clients.md.
+# Usage: client.sh URL D3BCTL <LOCATION
 set -eu
 server=${1%/v1/db/*} d3bctl=$2
 port=$(node -e 'const s = net.createServer().listen(0, "127.0.0.1", () => { console.log(`${s.address().port}`); s.close(); })')
-# The cluster has no accounts, so it would refuse a request that says that it was forwarded.
+# The cluster has no accounts, so it would reject requests with forwarding headers.
 cat >nginx.conf <<END
 daemon off; master_process off; pid nginx.pid; error_log stderr; events {}
 http {
@@ -25,7 +26,8 @@ node --input-type=module -e '
   if (new URL(stored.headers.get("location"), stored.url).href !== stored.url) throw new Error("a wrong Location");
 ' "$proxy/v1/db/shop/media/pets%2Fcat"
 curl -sSf -X DELETE "$proxy/v1/db/shop/media/pets%2Fcat"
-# 10 says that a replica could not be verified: the leader is killed while this runs.
+# Exit code 10 means that a replica could not be verified, which is expected because the leader is killed during this
+# run.
 "$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
 node protocols.mjs "$proxy/v1/db/shop/"
 if command -v chromium; then node console.mjs "$proxy/v1/db/shop"; fi

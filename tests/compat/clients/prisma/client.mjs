@@ -11,7 +11,7 @@ await db.$executeRaw`CREATE TABLE Post(
 const posts = { create: [{ title: "a" }, { title: "b" }] };
 const ann = await db.user.create({ data: { name: "Ann", posts }, include: { posts: true } });
 assert.equal(ann.posts.length, 2);
-// The adapter does not tell which constraint it was: it expects a number, which the remote client of libsql never has.
+// The adapter cannot identify the constraint: it expects a numeric code, which the remote libsql client never provides.
 await assert.rejects(db.user.create({ data: { name: "Ann" } }), /UNIQUE constraint failed/);
 await db.$transaction(async (tx) => {
   await tx.post.deleteMany();

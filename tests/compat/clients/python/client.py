@@ -1,4 +1,4 @@
-"""The package libsql: python client.py URL"""
+"""The libsql package: python client.py URL"""
 
 import sys
 
@@ -8,7 +8,7 @@ db = libsql.connect(database=sys.argv[1], auth_token="")
 db.execute("CREATE TABLE nests(id INTEGER PRIMARY KEY, name TEXT UNIQUE, picture BLOB)")
 db.commit()
 
-# As in the module sqlite3, the first write begins a transaction.
+# As with the sqlite3 module, the first write starts a transaction.
 cursor = db.execute("INSERT INTO nests(name, picture) VALUES(?, ?)", ("heron", b"\x00\xff"))
 assert cursor.lastrowid == 1, cursor.lastrowid
 db.executemany("INSERT INTO nests(name) VALUES(?)", [("wren",), ("tern",)])
@@ -28,5 +28,5 @@ except ValueError as error:
 other.executescript("INSERT INTO nests(name) VALUES('wren'); DELETE FROM nests WHERE name = 'heron';")
 assert other.execute("SELECT name FROM nests").fetchall() == [("wren",)]
 
-# This client cannot read 1e999, so it gets the greatest finite number.
+# This client cannot parse 1e999, so it receives the largest finite number.
 assert db.execute("SELECT 1e999, char(8232)").fetchall() == [(sys.float_info.max, "\u2028")]

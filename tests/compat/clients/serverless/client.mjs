@@ -25,7 +25,7 @@ await assert.rejects(db.batch(batch, "immediate"), { batchIndex: 1 });
 assert.ok(!db.inTransaction);
 assert.deepEqual((await select.all()).map(({ name }) => name), ["wren", "tern", "heron"]);
 
-// A result of 70 MB. The client adds a second step to each statement, which asks `is_autocommit`.
+// A 70 MB result. The client appends a step conditional on `is_autocommit` to every statement.
 const large = await db.all("WITH c(n) AS (SELECT 1 UNION SELECT n + 1 FROM c LIMIT 1000) SELECT hex(zeroblob(35000)) AS text FROM c");
 assert.equal(large.reduce((bytes, { text }) => bytes + text.length, 0), 70e6);
 await db.close();

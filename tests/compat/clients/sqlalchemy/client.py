@@ -66,7 +66,8 @@ with Session(engine) as session:
 
 # Alembic copies the table and drops the old one. With foreign keys on, that would delete the books.
 with engine.connect() as db:
-    # The driver closes its stream after a PRAGMA that stands alone. BEGIN keeps the stream, and so the PRAGMA, until the commit.
+    # The driver closes its stream after a standalone PRAGMA. BEGIN keeps the stream, and therefore the PRAGMA, alive
+    # until the commit.
     db.connection.executescript("PRAGMA foreign_keys = OFF; BEGIN")
     with Operations(MigrationContext.configure(db)).batch_alter_table("authors") as table:
         table.alter_column("name", nullable=True)

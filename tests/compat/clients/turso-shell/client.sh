@@ -1,4 +1,4 @@
-# The shell of Turso (libsql-shell-go): bash client.sh URL
+# The Turso shell (libsql-shell-go): bash client.sh URL
 set -eu
 url=$1
 says() { # says INPUT PATTERN: the output, as one line, must match the pattern
@@ -19,6 +19,7 @@ says "INSERT INTO birds(name) VALUES('wren')" '*UNIQUE constraint failed: birds.
 says .tables birds
 says '.indexes birds' names
 says .schema '*CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT);*'
-# A known limit, see docs/clients.md: d3b makes no dump for this shell, and must say what to use.
+# Known limitation (see docs/getting-started/clients.md): d3b does not serve dumps to this shell, and must suggest an
+# alternative.
 says .dump '*d3bctl dump*'
 says 'DROP TABLE birds' ''

@@ -1,4 +1,4 @@
-//! A single core. The test plays its peers, its disk and its clock.
+//! A harness for a single core, in which the test acts as its peers, disk and clock.
 
 use bytes::Bytes;
 use d3b::{ReplicaId, Slot};
@@ -11,13 +11,13 @@ use d3b_tests::consensus::{CLOCK_MS, MemoryLog, disk_of, founding, start};
 
 use super::schedule::settings;
 
-pub struct One {
+pub struct SingleCore {
     pub replica: Replica<MemoryLog>,
     pub now: Now,
     count: u32,
-    /// The batch that is being written.
+    /// The in-flight batch.
     pub writing: Option<PersistBatch>,
-    /// The messages to send when it is durable.
+    /// Messages to send once the batch is durable.
     after: Vec<Envelope>,
 }
 
@@ -30,7 +30,7 @@ pub fn entry(text: &'static str) -> Entry {
     Entry { stamp, payload: Payload::Command(Bytes::from_static(text.as_bytes())) }
 }
 
-/// An entry whose log time rises with the slot.
+/// An entry whose log time increases with its slot.
 fn dated(slot: u64, text: &'static str) -> Entry {
     let mut entry = entry(text);
     entry.stamp.time_ms += slot;
@@ -57,12 +57,12 @@ pub fn promise(ballot: Ballot, commit: u64, from: u64, records: Vec<Record>) -> 
     Message::Promise { ballot, commit, log_start: Slot(1), from, records, next: None, clock_ms: CLOCK_MS }
 }
 
-/// The log of replica 1 before its first start.
+/// Replica 1's log before its first start.
 pub fn empty_log() -> MemoryLog {
     MemoryLog::default()
 }
 
-/// A log on which a configuration was adopted when it was chosen.
+/// A log in which `configuration` was chosen and adopted.
 pub fn log_after(configuration: &Configuration) -> MemoryLog {
     let mut log = empty_log();
     let configuration = Some(configuration.clone());
@@ -70,25 +70,25 @@ pub fn log_after(configuration: &Configuration) -> MemoryLog {
     log
 }
 
-impl One {
+impl SingleCore {
     /// Replica 1 of a cluster of `count`, with an empty log.
-    pub fn new(count: u32) -> One {
-        One::on(count, empty_log(), 0, |_| {})
+    pub fn new(count: u32) -> SingleCore {
+        SingleCore::on(count, empty_log(), 0, |_| {})
     }
 
     /// Replica 1 of a cluster of `count`, with this log.
-    pub fn on(count: u32, log: MemoryLog, applied: u64, adjust: impl FnOnce(&mut CoreSettings)) -> One {
+    pub fn on(count: u32, log: MemoryLog, applied: u64, adjust: impl FnOnce(&mut CoreSettings)) -> SingleCore {
         let now = Now { ticks: Ticks(10_000), clock_ms: CLOCK_MS };
         let id = ReplicaId(1);
         let mut settings = settings(id, disk_of(id), 42);
         adjust(&mut settings);
         let replica = start(settings, log, &founding(count), Slot(applied), now);
-        One { replica, now, count, writing: None, after: Vec::new() }
+        SingleCore { replica, now, count, writing: None, after: Vec::new() }
     }
 
-    /// Restarts the process. What is not durable is lost.
-    pub fn restart(self, applied: u64) -> One {
-        One::on(self.count, self.replica.storage().clone(), applied, |_| {})
+    /// Restarts the process, losing anything that is not durable.
+    pub fn restart(self, applied: u64) -> SingleCore {
+        SingleCore::on(self.count, self.replica.storage().clone(), applied, |_| {})
     }
 
     pub fn step(&mut self, input: Input) {
@@ -102,7 +102,7 @@ impl One {
         Envelope { cluster, epoch, from: ReplicaId(from), to: ReplicaId(1), message }
     }
 
-    pub fn hear(&mut self, from: u32, message: Message) {
+    pub fn receive(&mut self, from: u32, message: Message) {
         let envelope = self.envelope(from, message);
         self.step(Input::Message(envelope));
     }
@@ -113,11 +113,11 @@ impl One {
         self.replica.tick(self.now).unwrap();
     }
 
-    /// What the core asks for. A batch is not durable until [`One::persist`].
+    /// Drains the core's output. A batch is not durable until [`SingleCore::persist`].
     pub fn ready(&mut self) -> Ready {
         let ready = self.replica.ready().unwrap();
         if let Some(batch) = &ready.persist {
-            assert!(self.writing.is_none(), "one batch at a time");
+            assert!(self.writing.is_none(), "two batches in flight");
             self.writing = Some(batch.clone());
             self.after = ready.send_after_persist.clone();
         } else {
@@ -126,68 +126,68 @@ impl One {
         ready
     }
 
-    /// The messages that may be sent now, with their receivers.
-    pub fn says(&mut self) -> Vec<(u32, Message)> {
+    /// The messages that are ready to send, with their recipients.
+    pub fn outgoing(&mut self) -> Vec<(u32, Message)> {
         self.ready().send_now.into_iter().map(|envelope| (envelope.to.0, envelope.message)).collect()
     }
 
-    /// Makes the current batch durable. Returns the messages that waited for it.
+    /// Persists the in-flight batch. Returns the messages that were waiting for it.
     pub fn persist(&mut self) -> Vec<(u32, Message)> {
-        let batch = self.writing.take().expect("a batch is being written");
+        let batch = self.writing.take().expect("no batch in flight");
         self.replica.storage_mut().write(&batch);
         self.step(Input::Persisted(batch.id));
         self.after.drain(..).map(|envelope| (envelope.to.0, envelope.message)).collect()
     }
 
-    /// Makes batches durable until nothing is left to write. Returns all messages.
+    /// Persists batches until none are left. Returns all messages.
     pub fn settle(&mut self) -> Vec<(u32, Message)> {
-        let mut said = self.says();
+        let mut sent = self.outgoing();
         while self.writing.is_some() {
-            said.extend(self.persist());
-            said.extend(self.says());
+            sent.extend(self.persist());
+            sent.extend(self.outgoing());
         }
-        said
+        sent
     }
 
     pub fn role(&self) -> Role {
         self.replica.status().role
     }
 
-    /// Lets the election timeout pass, and grants the pre-votes. The ballot is not durable yet.
+    /// Fires the election timeout and grants the pre-votes. The ballot is not durable yet.
     pub fn campaign(&mut self) -> Ballot {
         self.pass(700);
-        let nonce = self.says().into_iter().find_map(|(_, message)| match message {
+        let nonce = self.outgoing().into_iter().find_map(|(_, message)| match message {
             Message::PreVote { nonce, .. } => Some(nonce),
             _ => None,
         });
-        let nonce = nonce.expect("it asks for pre-votes");
+        let nonce = nonce.expect("expected a pre-vote request");
         for peer in 2..=self.count / 2 + 1 {
             let promised = Ballot::ZERO;
             let commit = Slot(0);
-            self.hear(peer, Message::PreVoteReply { nonce, granted: true, promised, commit });
+            self.receive(peer, Message::PreVoteReply { nonce, granted: true, promised, commit });
         }
         assert_eq!(self.role(), Role::Candidate);
         self.replica.promised()
     }
 
-    /// Makes it the leader, with promises of a bare majority that has accepted nothing. The barrier is not durable yet.
+    /// Elects the replica with empty promises from a minimal majority. The barrier is not durable yet.
     pub fn lead(&mut self) -> Ballot {
         let ballot = self.campaign();
         self.settle();
         let from = self.replica.status().commit.next();
         for peer in 2..=self.count / 2 + 1 {
-            self.hear(peer, promise(ballot, from.previous().0, from.0, Vec::new()));
+            self.receive(peer, promise(ballot, from.previous().0, from.0, Vec::new()));
         }
         assert_eq!(self.role(), Role::Leader);
         ballot
     }
 
-    /// Makes it the leader, with its barrier chosen.
+    /// Elects the replica and gets its barrier chosen.
     pub fn lead_with_barrier(&mut self) -> Ballot {
         let ballot = self.lead();
         self.settle();
         let last = self.replica.status().last;
-        self.hear(2, accepted(ballot, last.0, 0));
+        self.receive(2, accepted(ballot, last.0, 0));
         assert!(self.replica.status().barrier_chosen);
         self.settle();
         ballot
@@ -197,7 +197,7 @@ impl One {
         self.propose_after(id, text, 0)
     }
 
-    /// Proposes a command whose entry may not be earlier than a log time.
+    /// Proposes a command whose log time must be at least `earliest_ms`.
     pub fn propose_after(&mut self, id: u64, text: &'static str, earliest_ms: u64) -> Reply {
         self.step(Input::Propose(Proposal {
             id: ProposalId(id),
@@ -206,8 +206,8 @@ impl One {
             budget: None,
             earliest_ms,
         }));
-        // The messages of this round are lost.
-        self.ready().replies.pop().expect("a proposal gets a reply at once")
+        // This round's messages are dropped.
+        self.ready().replies.pop().expect("expected an immediate reply")
     }
 
     pub fn read(&mut self, id: u64) {

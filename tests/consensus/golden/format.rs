@@ -1,4 +1,4 @@
-//! Prints messages and records, in the words of `d3bd/paxos/src/lib.rs`.
+//! Formats messages and records, using the terminology of `d3bd/paxos/src/lib.rs`.
 
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::PersistBatch;
@@ -32,20 +32,20 @@ pub fn batch(batch: &PersistBatch) -> String {
     parts.join("; ")
 }
 
-/// The number and the members of a configuration. Learners are in brackets.
+/// Formats a configuration's epoch and members. Learners are in parentheses.
 pub fn members(configuration: &Configuration) -> String {
     let member = |(id, member): (&ReplicaId, &Member)| if member.votes { id.to_string() } else { format!("({id})") };
     let members: Vec<String> = configuration.members.iter().map(member).collect();
     format!("configuration {} of {}", configuration.epoch.0, members.join(" "))
 }
 
-/// A message without its heartbeat round, so that repeated messages are equal.
+/// Formats a message without its heartbeat round, so that repeated messages compare equal.
 pub fn message(message: &Message) -> String {
     match message {
         Message::PreVote { round, commit, nonce: _ } => format!("PreVote for round {round}, commit {commit}"),
         Message::PreVoteReply { nonce: _, granted, promised, commit } => {
-            let answer = if *granted { "granted" } else { "refused" };
-            format!("PreVoteReply {answer}, promised {promised}, commit {commit}")
+            let verdict = if *granted { "granted" } else { "rejected" };
+            format!("PreVoteReply {verdict}, promised {promised}, commit {commit}")
         }
         Message::Prepare { ballot, from } => format!("Prepare {ballot} from {from}"),
         Message::Promise { ballot, commit, log_start: _, from, records, next, clock_ms: _ } => {
@@ -62,7 +62,7 @@ pub fn message(message: &Message) -> String {
             format!("Accepted {ballot} upto {upto}")
         }
         Message::Nack { ballot, promised, want, round: _ } if promised > ballot => {
-            // `want` is meaningless if the ballot is refused for good.
+            // `want` is meaningless if the ballot has been superseded.
             let _ = want;
             format!("Nack {ballot}, promised {promised}")
         }
@@ -72,9 +72,9 @@ pub fn message(message: &Message) -> String {
         Message::ReadIndexReply { ballot, read: _, index: Some(index) } => {
             format!("ReadIndexReply {index}, confirmed by {ballot}")
         }
-        Message::ReadIndexReply { ballot: _, read: _, index: None } => "ReadIndexReply: does not lead".to_owned(),
+        Message::ReadIndexReply { ballot: _, read: _, index: None } => "ReadIndexReply: not the leader".to_owned(),
         Message::TimeoutNow { ballot } => format!("TimeoutNow {ballot}"),
-        Message::Behind { ballot, base } => format!("Behind {ballot}, the log begins at {base}"),
+        Message::Behind { ballot, base } => format!("Behind {ballot}, the log starts at {base}"),
         Message::Superseded { configuration } => format!("Superseded by {}", members(configuration)),
     }
 }
