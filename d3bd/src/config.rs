@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
 use crate::logging::LogFormat;
-use crate::server::{self, Addressing, AllowedPages, Proxies};
+use crate::server::{self, Addressing, CorsPolicy, Proxies};
 
 mod parse;
 
@@ -374,7 +374,7 @@ impl Merged {
         let http = server::HttpOptions {
             addressing: Addressing { domain, default_database },
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
-            pages: AllowedPages { hosts, origins: self.parse("http.origins", parse_origins)? },
+            cors: CorsPolicy { hosts, origins: self.parse("http.origins", parse_origins)? },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,

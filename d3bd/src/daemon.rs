@@ -82,7 +82,7 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let mut logged = false;
     let opened = loop {
         match OpenReplica::open(&mut settings.replica) {
-            Err(error) if d3b_replica::lacks_room(&settings.replica.data_dir) => {
+            Err(error) if d3b_replica::is_out_of_space(&settings.replica.data_dir) => {
                 if !std::mem::replace(&mut logged, true) {
                     tracing::error!(%error, "the disk is full; waiting for free space before starting");
                 }
@@ -180,7 +180,7 @@ async fn serve(
     systemd::notify(Notification::Ready);
     let cause = signals.wait(replica, settings).await;
     // systemd kills a process that keeps running after it has reported that it is stopping.
-    if cause == StopCause::Signal || !replica.starts_again() {
+    if cause == StopCause::Signal || !replica.is_restarting() {
         systemd::notify(Notification::Stopping);
         // Finish the backup upload first: the disk may be ephemeral, and if all replicas are stopping, no new leader
         // will upload it.
@@ -247,9 +247,9 @@ impl Signals {
                     reload_certificates(settings);
                     systemd::notify(Notification::Reloaded);
                 }
-                _ = expiry.tick() => settings.certificates().for_each(Certificates::warn_of_expiry),
+                _ = expiry.tick() => settings.certificates().for_each(Certificates::warn_if_expiring),
                 _ = poll.tick() => {
-                    if replica.must_end() {
+                    if replica.should_stop() {
                         return StopCause::Replica;
                     }
                     let summary = replica.handle().admin().summary();
@@ -269,7 +269,7 @@ fn reload_certificates(settings: &DaemonSettings) {
         match certificates.reload() {
             Ok(()) => {
                 tracing::info!(%file, "SIGHUP: reloaded the certificate for new connections");
-                certificates.warn_of_expiry();
+                certificates.warn_if_expiring();
             }
             Err(error) => tracing::warn!(%file, %error, "SIGHUP: cannot load the certificate; keeping the old one"),
         }

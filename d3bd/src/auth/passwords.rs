@@ -11,7 +11,7 @@ use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
 use d3b::fair_share::network;
 use d3b::{AccountName, ApiError, Client, Code, Digest, Identity};
-use d3b_replica::{Shares, blocking};
+use d3b_replica::{PermitPool, blocking};
 
 /// Minimum password length, in characters.
 const LENGTH_MIN: usize = 8;
@@ -33,7 +33,7 @@ const ADDRESSES_MAX: usize = 10_000;
 pub(crate) struct Passwords {
     /// Digests of verified (hash, password) pairs. Cached because clients send their password with every request.
     verified: Mutex<HashSet<Digest>>,
-    permits: Shares,
+    permits: PermitPool,
     /// For each address, the time at which its failed attempts will have expired.
     attempts: Mutex<HashMap<IpAddr, Instant>>,
 }
@@ -42,7 +42,7 @@ impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
             verified: Mutex::default(),
-            permits: Shares::new("password check permits", CHECKS_MAX),
+            permits: PermitPool::new("password check permits", CHECKS_MAX),
             attempts: Mutex::default(),
         }
     }

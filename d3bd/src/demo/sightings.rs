@@ -62,9 +62,9 @@ impl Sightings {
         let sent = self.client.send(&self.batch(statements).waiting(ATTEMPT_TIMEOUT, true));
         let message = match sent.and_then(|response| Ok((self.client.only(response.endpoint()), response.json()?))) {
             Ok((replica, body)) => self.acknowledged(&replica, &body),
-            Err(ClientError::ApiError { error: problem, .. }) if problem.code.retry() == Retry::Never => {
+            Err(ClientError::ApiError { error, .. }) if error.code.retry() == Retry::Never => {
                 let is_first = !std::mem::replace(&mut self.is_rejected, true);
-                is_first.then(|| format!("The demo cannot insert into sightings: {problem}"))
+                is_first.then(|| format!("The demo cannot insert into sightings: {error}"))
             }
             // The outcome may be unknown, so retry the same write.
             Err(_) => return None,
@@ -85,9 +85,9 @@ impl Sightings {
             || "The remaining replicas continue".to_owned(),
             |id| format!("Replica {id} is the leader now"),
         );
-        let kept = if body["results"][1]["rows"][0][0] == 1 { "is still there" } else { "is not in the table" };
+        let status = if body["results"][1]["rows"][0][0] == 1 { "is still there" } else { "is not in the table" };
         Some(format!(
-            "{leader_status}. Sighting {id} was written {took} ms later, and the earlier sighting {before} {kept}."
+            "{leader_status}. Sighting {id} was written {took} ms later, and the earlier sighting {before} {status}."
         ))
     }
 

@@ -288,28 +288,28 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
 }
 
 /// Returns the per-statement results of a write. Catalogue changes have none.
-pub(crate) fn results(answer: &OperationResult) -> &[StatementResult] {
-    if let OperationResult::Results(results) = answer { results } else { &[] }
+pub(crate) fn results(outcome: &OperationResult) -> &[StatementResult] {
+    if let OperationResult::Results(results) = outcome { results } else { &[] }
 }
 
 /// Writes the `results` field of a JSON object.
-pub(crate) fn write_results(out: &mut Vec<u8>, answer: &OperationResult, form: Form) {
+pub(crate) fn write_results(out: &mut Vec<u8>, outcome: &OperationResult, form: Form) {
     out.extend_from_slice(b"\"results\":");
-    write_list(out, results(answer), |out, result| write_result(out, result, form, None));
+    write_list(out, results(outcome), |out, result| write_result(out, result, form, None));
 }
 
 /// Encodes the response to a batch as one line of JSON.
-pub(crate) fn batch(answer: &OperationResult, form: Form, slot: Slot) -> Vec<u8> {
+pub(crate) fn batch(outcome: &OperationResult, form: Form, slot: Slot) -> Vec<u8> {
     let mut out = vec![b'{'];
-    write_results(&mut out, answer, form);
+    write_results(&mut out, outcome, form);
     out.extend_from_slice(format!(",\"slot\":{slot}}}\n").as_bytes());
     out
 }
 
 /// Encodes the response to a batch or a catalogue change.
-pub(crate) fn answer(answer: &OperationResult, slot: Slot) -> Vec<u8> {
-    let OperationResult::Catalogue { id, name, replaced } = answer else {
-        return batch(answer, Form::Json(Rows::Arrays, Integers::Numbers), slot);
+pub(crate) fn operation_result(outcome: &OperationResult, slot: Slot) -> Vec<u8> {
+    let OperationResult::Catalogue { id, name, replaced } = outcome else {
+        return batch(outcome, Form::Json(Rows::Arrays, Integers::Numbers), slot);
     };
     let name = serde_json::json!(name);
     format!("{{\"name\":{name},\"id\":\"{id}\",\"replaced\":{replaced},\"slot\":{slot}}}\n").into_bytes()
@@ -413,7 +413,7 @@ mod tests {
 
     #[test]
     fn encodes_batch_and_catalogue_responses() {
-        let out = answer(&OperationResult::Results(vec![result(), StatementResult::default()]), Slot(7));
+        let out = operation_result(&OperationResult::Results(vec![result(), StatementResult::default()]), Slot(7));
         let batch: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(batch["slot"], 7);
         assert_eq!(batch["results"][0]["last_insert_rowid"], 8);
@@ -421,7 +421,7 @@ mod tests {
 
         let name = d3b::DatabaseName::new("shop").unwrap();
         let id = d3b::DatabaseId::derive(&name, "k");
-        let out = answer(&OperationResult::Catalogue { id, name, replaced: true }, Slot(7));
+        let out = operation_result(&OperationResult::Catalogue { id, name, replaced: true }, Slot(7));
         let change: d3b::api::DatabaseChange = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             change,
@@ -431,8 +431,8 @@ mod tests {
 
     #[test]
     fn aborts_result_that_exceeds_limits() {
-        let shares = d3b_replica::Shares::new("KiB of memory", 64);
-        let memory = || crate::server::memory::Memory::new(&shares, d3b::Client::Host);
+        let pool = d3b_replica::PermitPool::new("KiB of memory", 64);
+        let memory = || crate::server::memory::Memory::new(&pool, d3b::Client::Host);
         let explained = |flag: &sink::Overflow| {
             let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| ApiError::new(code, ""));
             flag.explain(other, || too_large).code

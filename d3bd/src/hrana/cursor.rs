@@ -11,7 +11,7 @@ use warp::reply::Response;
 use super::decode;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
-use crate::api::context::{Call, json_line, set_header};
+use crate::api::context::{RequestContext, json_line, set_header};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::step_error;
@@ -24,9 +24,9 @@ use crate::server::streams;
 ///
 /// The baton is sent first, so every step that can change the stream state runs before the response starts. Any reads
 /// after the last such step are streamed, with no limit on the number of rows.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let (body, dialect) = decode::body(call, decode::cursor).await?;
-    let mut stream = Stream::open(call, db, body.baton.as_deref())?;
+pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let (body, dialect) = decode::body(ctx, decode::cursor).await?;
+    let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
     let steps = steps::from_batch(&mut stream, body.batch)?;
     let mut outcomes = Vec::new();
     loop {
@@ -47,8 +47,8 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     if outcomes.len() == steps.len() {
         return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory()));
     }
-    let no_memory = Memory::new(&call.shared.body_memory, call.caller.client());
-    let _body = std::mem::replace(&mut call.body_memory, no_memory);
+    let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
+    let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
     let reads = CursorReads { stream, steps, outcomes, dialect, running: None, _body };
     let rest = futures_util::stream::unfold(reads, |mut reads| async { Some((reads.next().await?, reads)) });
     let mut response = streams::response(futures_util::stream::iter([out.into()]).chain(rest).map(Ok));
@@ -111,7 +111,7 @@ impl CursorReads {
             // The statement looked like a read, but SQLite classified it as a write.
             Break(Executed::Write(written)) => {
                 let none = StatementResult::default();
-                self.stream.encode(encode::results(&written.answer).first().unwrap_or(&none), form).into()
+                self.stream.encode(encode::results(&written.result).first().unwrap_or(&none), form).into()
             }
         })
     }

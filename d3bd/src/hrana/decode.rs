@@ -9,7 +9,7 @@ use super::protocol::{
     Argument, BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count,
     missing, request_types,
 };
-use crate::api::context::Call;
+use crate::api::context::RequestContext;
 use crate::encode::dialect::Dialect;
 use crate::encode::protobuf::{WireMessage, WireValue};
 use crate::server::body::utf8;
@@ -20,14 +20,14 @@ const DEPTH_MAX: usize = 64;
 
 /// Decodes a request body in the encoding that the path selects. The response uses the same encoding.
 pub(super) async fn body<T: DeserializeOwned>(
-    call: &mut Call,
+    ctx: &mut RequestContext,
     protobuf: fn(&[u8]) -> Result<T, ApiError>,
 ) -> Result<(T, Dialect), ApiError> {
-    let body: Bytes = call.json_body().await?;
-    if call.uri.path().split('/').nth(4) == Some("v3-protobuf") {
+    let body: Bytes = ctx.json_body().await?;
+    if ctx.uri.path().split('/').nth(4) == Some("v3-protobuf") {
         return Ok((protobuf(&body)?, Dialect::Protobuf));
     }
-    Ok((json(&utf8(&body)?)?, Dialect::json_for(&call.headers)))
+    Ok((json(&utf8(&body)?)?, Dialect::json_for(&ctx.headers)))
 }
 
 pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {

@@ -14,7 +14,7 @@ use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, Name
 use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
-use crate::api::context::{self, Call};
+use crate::api::context::{self, RequestContext};
 use crate::api::statement::read;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::Error;
@@ -23,11 +23,11 @@ use crate::server::error::bad_request;
 use crate::server::streams;
 
 /// `POST /v1/db/{db}/v1/execute`.
-pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let ExecuteBody { stmt } = decode::json(&utf8(&call.json_body().await?)?)?;
-    let mut stream = Stream::open(call, db, None)?;
+pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let ExecuteBody { stmt } = decode::json(&utf8(&ctx.json_body().await?)?)?;
+    let mut stream = Stream::open(ctx, db, None)?;
     let steps = [steps::from_stmt(&mut stream, None, stmt)];
-    let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
+    let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
     match outcomes.remove(0).into_result() {
         // django-libsql-backend treats any other status as a server failure.
         Err(error) if matches!(error.code, Code::Constraint | Code::StatementDenied) => {
@@ -38,11 +38,11 @@ pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Respons
 }
 
 /// `POST /v1/db/{db}/v1/batch`.
-pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let CursorBody { batch, .. } = decode::json(&utf8(&call.json_body().await?)?)?;
-    let mut stream = Stream::open(call, db, None)?;
+pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let CursorBody { batch, .. } = decode::json(&utf8(&ctx.json_body().await?)?)?;
+    let mut stream = Stream::open(ctx, db, None)?;
     let steps = steps::from_batch(&mut stream, batch)?;
-    let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
+    let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
     Ok(respond(&HranaResponse::Batch(outcomes), stream))
 }
 
@@ -85,16 +85,16 @@ pub(crate) fn is_plain(body: &str) -> bool {
 }
 
 /// `POST /v1/db/{db}`.
-pub(crate) async fn plain(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let body = call.json_body().await?;
-    run_plain(db, &utf8(&body)?, call).await
+pub(crate) async fn plain(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let body = ctx.json_body().await?;
+    run_plain(db, &utf8(&body)?, ctx).await
 }
 
 /// Runs statements until one fails. As in libsql-server, they only form a transaction between BEGIN and COMMIT.
-pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Result<Response, ApiError> {
+pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
     let PlainBody { statements } = read(body)?;
     check_count("statements", statements.len())?;
-    let mut stream = Stream::open(call, db, None)?;
+    let mut stream = Stream::open(ctx, db, None)?;
     let mut steps = Vec::new();
     for (at, statement) in statements.into_iter().enumerate() {
         steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));

@@ -28,20 +28,20 @@ use self::protocol::{Condition, HranaRequest, STEPS_MAX, check_count, missing};
 use self::response::{HranaResponse, PipelineResponse};
 use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
-use crate::api::context::Call;
+use crate::api::context::RequestContext;
 use crate::server::error::bad_request;
 use crate::server::streams;
 
 /// `GET /v1/db/{db}/v3` and similar paths, which clients use to probe for version support.
-pub(crate) async fn version(_db: DatabaseName, _call: &mut Call) -> Result<Response, ApiError> {
+pub(crate) async fn version(_db: DatabaseName, _ctx: &mut RequestContext) -> Result<Response, ApiError> {
     Ok(StatusCode::OK.into_response())
 }
 
 /// `POST /v1/db/{db}/v3/pipeline` and its `v2` and `v3-protobuf` variants.
-pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let (body, dialect) = decode::body(call, decode::pipeline).await?;
+pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let (body, dialect) = decode::body(ctx, decode::pipeline).await?;
     check_count("requests", body.requests.len())?;
-    let mut stream = Stream::open(call, db, body.baton.as_deref())?;
+    let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
     let mut response = PipelineResponse::new(dialect);
     let encoding = Encoding::Results(dialect);
     let mut closed = false;

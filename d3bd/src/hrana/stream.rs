@@ -17,7 +17,7 @@ use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
-use crate::api::context::{Call, Shared, request_digest};
+use crate::api::context::{RequestContext, Shared, request_digest};
 use crate::api::parameters::{RESULT_BYTES_MAX, ReadParameters, Timeout};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
@@ -70,19 +70,19 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Resumes the stream described by `baton`, or opens a new one.
-    pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
-        let shared = Arc::clone(&call.shared);
+    pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
+        let shared = Arc::clone(&ctx.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
-        let memory = call.result_memory();
-        let client = call.caller.client();
-        let author = call.caller.author_for(&db);
+        let memory = ctx.result_memory();
+        let client = ctx.caller.client();
+        let author = ctx.caller.author_for(&db);
         let copies = Memory::new(&shared.body_memory, client.clone());
         Ok(Stream {
             shared,
             db,
             author,
             client,
-            timeout: call.options.timeout,
+            timeout: ctx.options.timeout,
             state,
             result_bytes: 0,
             memory,
@@ -537,7 +537,8 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
     let parameters = sql::parameters(sql);
     let mut values: Vec<Option<Value>> = positional.into_iter().map(Some).collect();
     if values.len() > parameters.len() {
-        let detail = format!("the statement has {} parameters, and {} arguments", parameters.len(), values.len());
+        let detail =
+            format!("the statement has {} parameters, but {} arguments were given", parameters.len(), values.len());
         return Err(bad_request(detail));
     }
     values.resize(parameters.len(), None);
@@ -556,7 +557,7 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
     }
     let values = values.into_iter().zip(&parameters).enumerate().map(|(index, (value, name))| {
         let label = || name.map_or_else(|| (index + 1).to_string(), str::to_owned);
-        value.ok_or_else(|| bad_request(format!("no argument was given for the parameter {}", label())))
+        value.ok_or_else(|| bad_request(format!("missing argument for parameter {}", label())))
     });
     values.collect()
 }
@@ -586,8 +587,8 @@ mod tests {
         check("SELECT :b, :a, ?1", &[], &[("a", 1), ("b", 2)], Ok(&[2, 1]));
         check("SELECT ?2, ?1", &[], &[("1", 1), ("?2", 2)], Ok(&[1, 2]));
         check("SELECT :a", &[], &[("a", 1), ("b", 2)], Err("no parameter \"b\""));
-        check("SELECT :a, :b", &[], &[("a", 1)], Err("for the parameter :b"));
-        check("SELECT :a, ?", &[], &[("a", 1)], Err("for the parameter 2"));
-        check("SELECT :a", &[1, 2], &[("a", 1)], Err("1 parameters, and 2 arguments"));
+        check("SELECT :a, :b", &[], &[("a", 1)], Err("for parameter :b"));
+        check("SELECT :a, ?", &[], &[("a", 1)], Err("for parameter 2"));
+        check("SELECT :a", &[1, 2], &[("a", 1)], Err("1 parameters, but 2 arguments"));
     }
 }

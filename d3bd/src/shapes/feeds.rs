@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{ApiError, Client, DatabaseName, Slot};
-use d3b_replica::{Handle, Level, ReadOptions, ShapePage, ShapePlan, Share, Shares, client};
+use d3b_replica::{Handle, Level, Permit, PermitPool, ReadOptions, ShapePage, ShapePlan, client};
 use tokio::sync::watch;
 
 use crate::encode::shape::{MessageFrame, MessageValues, write_messages};
@@ -58,16 +58,16 @@ pub(crate) struct FeedKey {
 #[derive(Clone)]
 pub(crate) struct Feeds {
     running: Arc<Mutex<HashMap<FeedKey, watch::Sender<RecentChanges>>>>,
-    permits: Shares,
-    memory: Shares,
+    permits: PermitPool,
+    memory: PermitPool,
 }
 
 impl Default for Feeds {
     fn default() -> Feeds {
         Feeds {
             running: Arc::default(),
-            permits: Shares::new("shape permits", FEEDS_MAX),
-            memory: Shares::new("KiB of memory for shape changes", KIB_MAX),
+            permits: PermitPool::new("shape permits", FEEDS_MAX),
+            memory: PermitPool::new("KiB of memory for shape changes", KIB_MAX),
         }
     }
 }
@@ -98,7 +98,7 @@ struct EncodedMessages {
 }
 
 /// Bytes that count against the memory limit until the last subscriber has received them.
-struct CountedBytes(Vec<u8>, #[expect(dead_code, reason = "released on drop")] Share);
+struct CountedBytes(Vec<u8>, #[expect(dead_code, reason = "released on drop")] Permit);
 
 impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
@@ -181,7 +181,7 @@ struct FeedTask {
     client: Client,
     key: FeedKey,
     recent: watch::Sender<RecentChanges>,
-    _permit: Share,
+    _permit: Permit,
 }
 
 impl FeedTask {
@@ -244,8 +244,8 @@ impl FeedTask {
                 let starts = write_messages(&mut bytes, plan, &page.changes, values, frame, &mut growing)?;
                 // A feed holds many small pages, so charge each for its exact size.
                 drop(growing);
-                let share = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
-                Ok::<_, ApiError>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
+                let permit = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
+                Ok::<_, ApiError>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, permit)), starts })
             };
             let elements = encode(MessageFrame::Element)?;
             let events = encode(MessageFrame::Event)?;

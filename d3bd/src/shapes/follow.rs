@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::{ApiError, Slot};
-use d3b_replica::Share;
+use d3b_replica::Permit;
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use crate::api::context::{Call, Head, draining};
+use crate::api::context::{Head, RequestContext, draining};
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::server::streams;
 
@@ -42,13 +42,13 @@ pub(crate) trait Lines: Send + 'static {
 /// # Errors
 ///
 /// Returns `overloaded` if the client has too many subscriptions.
-pub(crate) fn response(call: &Call, need: Permission, lines: impl Lines) -> Result<Response, ApiError> {
+pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines) -> Result<Response, ApiError> {
     let subscription = Subscription {
-        _permit: call.shared.followers.take(&call.caller.client(), 1)?,
+        _permit: ctx.shared.subscribers.take(&ctx.caller.client(), 1)?,
         lines,
-        auth: AuthGuard::new(call, need),
-        progress: call.handle().progress(),
-        drain: call.shared.drain.clone(),
+        auth: AuthGuard::new(ctx, need),
+        progress: ctx.handle().progress(),
+        drain: ctx.shared.drain.clone(),
     };
     Ok(streams::response(futures_util::stream::unfold(Some(subscription), |subscription| async {
         let mut subscription = subscription?;
@@ -65,7 +65,7 @@ struct Subscription<L> {
     auth: AuthGuard,
     progress: watch::Receiver<Slot>,
     drain: watch::Receiver<bool>,
-    _permit: Share,
+    _permit: Permit,
 }
 
 impl<L: Lines> Subscription<L> {
@@ -94,27 +94,27 @@ impl<L: Lines> Subscription<L> {
 
 /// The caller of a long-running request, whose access may be revoked while it runs.
 pub(crate) struct AuthGuard {
-    gate: Arc<Authenticator>,
+    authenticator: Arc<Authenticator>,
     need: Permission,
     head: Arc<Head>,
     caller: Caller,
 }
 
 impl AuthGuard {
-    pub fn new(call: &Call, need: Permission) -> AuthGuard {
+    pub fn new(ctx: &RequestContext, need: Permission) -> AuthGuard {
         AuthGuard {
-            gate: Arc::clone(&call.shared.gate),
+            authenticator: Arc::clone(&ctx.shared.authenticator),
             need,
-            head: Arc::clone(&call.head),
-            caller: call.caller.clone(),
+            head: Arc::clone(&ctx.head),
+            caller: ctx.caller.clone(),
         }
     }
 
     /// Returns the caller, re-authenticating first if the accounts changed or the token expired.
     pub async fn caller(&mut self) -> Result<&Caller, ApiError> {
-        if !self.caller.is_current_for(&*self.gate.accounts().await?) {
+        if !self.caller.is_current_for(&*self.authenticator.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;
-            self.caller = self.gate.admit(self.caller.sender(), self.need, uri, headers).await?;
+            self.caller = self.authenticator.admit(self.caller.sender(), self.need, uri, headers).await?;
         }
         Ok(&self.caller)
     }

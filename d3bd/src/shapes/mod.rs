@@ -20,7 +20,7 @@ use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
 use crate::api::changes;
-use crate::api::context::{Call, respond, set_header};
+use crate::api::context::{RequestContext, respond, set_header};
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
 use crate::server::error::bad_request;
 use crate::server::streams;
@@ -38,9 +38,9 @@ const LIVE: &str = "max-age=5, stale-while-revalidate=5";
 const CACHE_CURRENT: &str = "no-cache";
 
 /// `GET /v1/db/{db}/shape`, or `POST` with a subset in the body.
-pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let request = ShapeRequest::read(db, query, call).await?;
-    let result = serve(&request, call).await;
+pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let request = ShapeRequest::read(db, query, ctx).await?;
+    let result = serve(&request, ctx).await;
     match (result, &request.handle) {
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.
@@ -68,9 +68,9 @@ fn must_refetch(error: &ApiError) -> String {
     json!([{ "headers": { "control": "must-refetch", "reason": error.detail } }]).to_string()
 }
 
-async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError> {
+async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response, ApiError> {
     let ShapeRequest { db, shape, offset, values, .. } = request;
-    let cluster = call.handle().members().cluster();
+    let cluster = ctx.handle().members().cluster();
     let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
     let stale_handle = || ApiError::new(Code::SlotCompacted, "the table was altered, replaced or restored");
     let held = request.handle.as_ref().filter(|_| request.slot().is_some());
@@ -87,10 +87,10 @@ async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError
         _ => Level::Linearizable,
     };
     let key = held.map(|held| FeedKey { db: db.clone(), shape: shape.clone(), values: *values, digest: held.digest });
-    let feed = key.as_ref().filter(|_| request.live.is_some()).and_then(|key| call.shared.shapes.find(key));
+    let feed = key.as_ref().filter(|_| request.live.is_some()).and_then(|key| ctx.shared.shapes.find(key));
     let plan = match &feed {
         Some(feed) => Arc::clone(&feed.borrow().plan),
-        None => Arc::new(call.handle().databases().plan_shape(db.clone(), shape.clone(), options(level)).await?),
+        None => Arc::new(ctx.handle().databases().plan_shape(db.clone(), shape.clone(), options(level)).await?),
     };
     if held.is_some_and(|held| held.digest != plan.digest) {
         return Err(stale_handle());
@@ -98,19 +98,18 @@ async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError
     let mut response = match (request.live, offset, key) {
         (Some(frame), ShapeOffset::Following(slot), Some(key)) => {
             let handle = ShapeHandle::new(cluster, plan.digest, request, offset);
-            let mut response =
-                ShapeSubscriber::new(call, key, plan, feed, *slot).respond(frame, request.cursor).await?;
+            let mut response = ShapeSubscriber::new(ctx, key, plan, feed, *slot).respond(frame, request.cursor).await?;
             set_header(&mut response, "electric-handle", &handle.to_string());
             response
         }
-        _ => read(request, call, plan, cluster).await?,
+        _ => read(request, ctx, plan, cluster).await?,
     };
     if let Some(cache_control) =
         response.headers().get("cache-control").and_then(|cache_control| cache_control.to_str().ok())
     {
         // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the
         // cache key.
-        let is_public = call.caller.account().is_none() || request.has_url_token;
+        let is_public = ctx.caller.account().is_none() || request.has_url_token;
         let cache_control = format!("{}, {cache_control}", if is_public { "public" } else { "private" });
         set_header(&mut response, "cache-control", &cache_control);
     }
@@ -122,7 +121,7 @@ async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError
 /// Responds with a snapshot page, a subset, or the available changes. Planning has already waited for the slot.
 async fn read(
     request: &ShapeRequest,
-    call: &Call,
+    ctx: &RequestContext,
     plan: Arc<ShapePlan>,
     cluster: ClusterId,
 ) -> Result<Response, ApiError> {
@@ -131,17 +130,17 @@ async fn read(
     let is_copy = matches!(offset, ShapeOffset::Start | ShapeOffset::Copying { .. });
     let values = if is_copy { MessageValues::Copy } else { request.values };
     let read = || {
-        let mut memory = call.result_memory();
+        let mut memory = ctx.result_memory();
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut body = if is_subset { b"{\"data\":[".to_vec() } else { b"[".to_vec() };
             write_messages(&mut body, plan, &page.changes, values, MessageFrame::Element, &mut memory)?;
             Ok::<_, ApiError>((body, memory, page.next, page.newest))
         };
         let options = options(Level::AtLeast(Slot::ZERO));
-        call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
+        ctx.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
     let (mut body, mut memory, mut next, newest) =
-        read_with_capture(call, &request.db, request.slot().is_none(), read).await??;
+        read_with_capture(ctx, &request.db, request.slot().is_none(), read).await??;
 
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {
@@ -164,7 +163,7 @@ async fn read(
     let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
 
     let tag = format!("W/\"{handle}:{}:{}\"", offset_text(&offset), offset_text(&next));
-    let mut response = if !is_subset && call.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
+    let mut response = if !is_subset && ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         memory.grow(body.len())?;
@@ -193,27 +192,31 @@ async fn read(
 /// Runs a read. The first read of a snapshot enables change data capture on the database if the caller has write
 /// access.
 async fn read_with_capture<T, F: Future<Output = Result<T, ApiError>>>(
-    call: &Call,
+    ctx: &RequestContext,
     db: &DatabaseName,
     is_first: bool,
     read: impl Fn() -> F,
 ) -> Result<T, ApiError> {
     match read().await {
-        Err(error) if error.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
+        Err(error) if error.code == Code::Precondition && is_first && ctx.caller.check(Role::Writer, db).is_ok() => {}
         result => return result,
     }
-    let write = changes::write_options(db, true, call)?;
-    let slot = call.handle().databases().keep_changes(db.clone(), true, write).await?;
-    call.handle().wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
+    let write = changes::write_options(db, true, ctx)?;
+    let slot = ctx.handle().databases().keep_changes(db.clone(), true, write).await?;
+    ctx.handle().wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
     read().await
 }
 
 /// Validates the shapes for a new shape token and enables change data capture on their databases.
-pub(crate) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeGrant]) -> Result<(), ApiError> {
-    let accounts = call.handle().accounts().await?;
-    let databases = call.handle().databases();
+pub(crate) async fn prepare(
+    ctx: &RequestContext,
+    account: &AccountName,
+    grants: &[ShapeGrant],
+) -> Result<(), ApiError> {
+    let accounts = ctx.handle().accounts().await?;
+    let databases = ctx.handle().databases();
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
-        call.caller.check(Role::Reader, db)?;
+        ctx.caller.check(Role::Reader, db)?;
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {
             return Err(ApiError::new(
                 Code::Forbidden,
@@ -228,7 +231,7 @@ pub(crate) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeG
         let shape = Shape { table: table.clone(), grant: Some(grant.clone()), ..Shape::default() };
         let plan = Arc::new(databases.plan_shape(db.clone(), shape, options(Level::Linearizable)).await?);
         let immediate = options(Level::AtLeast(Slot::ZERO));
-        read_with_capture(call, db, true, || {
+        read_with_capture(ctx, db, true, || {
             databases.read_shape(db.clone(), Arc::clone(&plan), ShapeOffset::Start, immediate, |_, _| ())
         })
         .await?;

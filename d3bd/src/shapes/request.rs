@@ -11,7 +11,7 @@ use hyper::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::context::Call;
+use crate::api::context::RequestContext;
 use crate::api::parameters::Flag;
 use crate::auth::shape_token::{HistoryBound, ShapeAccess};
 use crate::encode::shape::{MessageFrame, MessageValues};
@@ -94,16 +94,20 @@ struct SubsetBody {
 }
 
 impl ShapeRequest {
-    pub async fn read(db: DatabaseName, mut query: ShapeQuery, call: &mut Call) -> Result<ShapeRequest, ApiError> {
+    pub async fn read(
+        db: DatabaseName,
+        mut query: ShapeQuery,
+        ctx: &mut RequestContext,
+    ) -> Result<ShapeRequest, ApiError> {
         let subset =
-            if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&mut query.other)? };
+            if ctx.method == Method::POST { Some(ctx.read_json().await?) } else { subset_in(&mut query.other)? };
         let table = table_name(query.table);
         let columns = query.columns.map_or(Some(Vec::new()), |list| names(&list));
         let columns = columns.ok_or_else(|| bad_request("columns must be a comma-separated list of names"))?;
         let index = |name: &str| Some(name.strip_prefix("params[")?.strip_suffix(']')?.to_owned());
         let arguments = query.other.iter().filter_map(|(name, value)| Some((index(name)?, value.clone()))).collect();
         let filter = ShapeFilter { sql: query.r#where.unwrap_or_default(), arguments };
-        let grant = call.caller.grant(&db, &table)?;
+        let grant = ctx.caller.grant(&db, &table)?;
         let subset = subset.map(SubsetBody::into_subset);
         let shape = Shape { table, columns, filter, grant, subset };
 
@@ -124,7 +128,7 @@ impl ShapeRequest {
         let cursor = query.other.get("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
         let expired_handle = query.other.remove("expired_handle");
         let has_url_token = query.token.is_some();
-        let access = call.caller.shape_access().cloned();
+        let access = ctx.caller.shape_access().cloned();
         let request =
             ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, has_url_token, access };
         if request.slot().is_some() && request.handle.is_none() {

@@ -17,7 +17,7 @@ use warp::reply::Response;
 use super::LIVE;
 use super::feeds::{FeedKey, RecentChanges, options};
 use super::follow::AuthGuard;
-use crate::api::context::{Call, Shared, draining, set_header};
+use crate::api::context::{RequestContext, Shared, draining, set_header};
 use crate::auth::access::Permission;
 use crate::encode::shape::{MessageFrame, up_to_date, write_messages};
 use crate::server::memory::{Memory, held};
@@ -40,14 +40,14 @@ pub(super) struct ShapeSubscriber {
 
 impl ShapeSubscriber {
     pub fn new(
-        call: &Call,
+        ctx: &RequestContext,
         key: FeedKey,
         plan: Arc<ShapePlan>,
         feed: Option<watch::Receiver<RecentChanges>>,
         slot: Slot,
     ) -> ShapeSubscriber {
-        let shared = Arc::clone(&call.shared);
-        let auth = AuthGuard::new(call, Permission::Shape);
+        let shared = Arc::clone(&ctx.shared);
+        let auth = AuthGuard::new(ctx, Permission::Shape);
         ShapeSubscriber { shared, auth, key, plan, feed, slot }
     }
 

@@ -200,16 +200,16 @@ impl Delivery {
         }
     }
 
-    fn set_error(&self, problem: Option<String>) {
+    fn set_error(&self, error: Option<String>) {
         let sink = self.sink.id;
         let db = &self.sink.db;
         let was_failing = self.progress.borrow().problem.is_some();
-        match &problem {
-            Some(problem) if !was_failing => tracing::warn!(sink, %db, problem, "webhook delivery failed; retrying"),
+        match &error {
+            Some(error) if !was_failing => tracing::warn!(sink, %db, error, "webhook delivery failed; retrying"),
             None if was_failing => tracing::info!(sink, %db, "webhook delivery recovered"),
             Some(_) | None => {}
         }
-        self.update(|progress| progress.problem = problem);
+        self.update(|progress| progress.problem = error);
     }
 
     fn update(&self, change: impl FnOnce(&mut SinkProgress)) {

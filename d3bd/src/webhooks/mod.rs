@@ -14,4 +14,4 @@ mod supervisor;
 mod webhook;
 
 pub(crate) use self::supervisor::run;
-pub(crate) use self::webhook::{Webhook, shown_url};
+pub(crate) use self::webhook::{Webhook, redact_url};

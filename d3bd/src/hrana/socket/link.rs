@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{ApiError, Client, Code, Role};
-use d3b_replica::Share;
+use d3b_replica::Permit;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, Request};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::message::SocketRequest;
 use crate::auth::access::Permission;
-use crate::server::service::Layer;
+use crate::server::service::HttpService;
 use crate::server::upgrade::Upgrade;
 
 /// Maximum length of a close frame's reason, in bytes.
@@ -31,10 +31,10 @@ pub(super) type ResponseReader = Pin<Box<dyn AsyncBufRead + Send + Sync>>;
 
 /// Held until a message's response is sent: one of the WebSocket's request permits and, except for a hello, a memory
 /// reservation.
-pub(super) type RequestPermit = (OwnedSemaphorePermit, Option<Share>);
+pub(super) type RequestPermit = (OwnedSemaphorePermit, Option<Permit>);
 
 pub(super) struct SocketLink {
-    pub layer: Arc<Layer>,
+    pub service: Arc<HttpService>,
     pub upgrade: Upgrade,
     pub socket: RawFd,
     pub outbox: mpsc::Sender<SocketOutput>,
@@ -62,7 +62,7 @@ impl SocketLink {
     pub async fn admit(&self, headers: HeaderMap) -> Result<Hello, ApiError> {
         let need = Permission::Database(Role::Reader);
         let uri = self.path().parse().expect("the database name is percent-encoded");
-        let caller = self.layer.shared.gate.admit(self.upgrade.sender, need, &uri, &headers).await?;
+        let caller = self.service.shared.authenticator.admit(self.upgrade.sender, need, &uri, &headers).await?;
         Ok(Hello { headers, client: caller.client() })
     }
 
@@ -82,7 +82,7 @@ impl SocketLink {
             .body(body)
             .expect("the database name is percent-encoded");
         request.headers_mut().clone_from(&hello.headers);
-        let (parts, body) = Box::pin(self.layer.answer_socket(request, sender, self.socket)).await.into_parts();
+        let (parts, body) = Box::pin(self.service.handle_websocket(request, sender, self.socket)).await.into_parts();
         if parts.status.is_success() {
             return Ok(Box::pin(StreamReader::new(body.into_data_stream().map_err(io::Error::other))));
         }

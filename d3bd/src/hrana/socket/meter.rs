@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use d3b::Client;
-use d3b_replica::Shares;
+use d3b_replica::PermitPool;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::server::memory::{Memory, SMALL};
@@ -39,22 +39,19 @@ impl MessageMeter {
 pub(super) struct MeteredReader<'m, R> {
     pub inner: R,
     pub meter: &'m MessageMeter,
-    pub shares: Shares,
+    pub pool: PermitPool,
     /// Covers the largest message so far, because the WebSocket read buffer never shrinks.
     pub memory: Option<Memory>,
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for MeteredReader<'_, R> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let MeteredReader { inner, meter, shares, memory } = &mut *self;
+        let MeteredReader { inner, meter, pool, memory } = &mut *self;
         let received = meter.received.load(Ordering::Relaxed);
         if received > SMALL {
             let client =
                 meter.client.get().ok_or_else(|| io::Error::other("the first message must be a small hello"))?;
-            memory
-                .get_or_insert_with(|| Memory::new(shares, client.clone()))
-                .grow(received)
-                .map_err(io::Error::other)?;
+            memory.get_or_insert_with(|| Memory::new(pool, client.clone())).grow(received).map_err(io::Error::other)?;
         }
         let before = buffer.filled().len();
         ready!(Pin::new(inner).poll_read(cx, buffer))?;

@@ -36,7 +36,7 @@ use crate::api::context::draining;
 use crate::server::body::JSON_BYTES_MAX;
 use crate::server::idle::Connection;
 use crate::server::memory::SMALL;
-use crate::server::service::Layer;
+use crate::server::service::HttpService;
 use crate::server::upgrade::Upgrade;
 
 /// How long a client has to send its hello message.
@@ -56,15 +56,15 @@ pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     early: Bytes,
     upgrade: Upgrade,
-    layer: Arc<Layer>,
+    service: Arc<HttpService>,
     connection: &Connection,
 ) {
     let meter = MessageMeter::default();
-    let shared = Arc::clone(&layer.shared);
+    let shared = Arc::clone(&service.shared);
     let (reader, writer) = tokio::io::split(stream);
     let inner = std::io::Cursor::new(early).chain(reader);
-    let shares = shared.socket_memory.clone();
-    let stream = tokio::io::join(MeteredReader { inner, meter: &meter, shares, memory: None }, writer);
+    let pool = shared.socket_memory.clone();
+    let stream = tokio::io::join(MeteredReader { inner, meter: &meter, pool, memory: None }, writer);
     let bytes_max = usize::try_from(JSON_BYTES_MAX).ok();
     let config = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);
     let config = config.read_buffer_size(SMALL).write_buffer_size(0).max_write_buffer_size(2 * FRAME_BYTES);
@@ -72,7 +72,7 @@ pub(crate) async fn serve(
 
     let kind = if upgrade.dialect.is_protobuf() { Data::Binary } else { Data::Text };
     let (outbox, outputs) = mpsc::channel(REQUESTS_MAX + 1);
-    let link = Arc::new(SocketLink { layer, upgrade, socket, outbox, ended: CancellationToken::new() });
+    let link = Arc::new(SocketLink { service, upgrade, socket, outbox, ended: CancellationToken::new() });
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     let reading = async {
         let mut session = SocketSession::new(Arc::clone(&link));

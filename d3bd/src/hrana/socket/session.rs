@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{ApiError, Client, Code};
-use d3b_replica::Share;
+use d3b_replica::Permit;
 use hyper::header::AUTHORIZATION;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
@@ -104,8 +104,8 @@ impl SocketSession {
         Ok(())
     }
 
-    fn memory(&self, hello: &Hello, kib: u64) -> Result<Share, ApiError> {
-        self.link.layer.shared.socket_memory.take(&hello.client, kib)
+    fn memory(&self, hello: &Hello, kib: u64) -> Result<Permit, ApiError> {
+        self.link.service.shared.socket_memory.take(&hello.client, kib)
     }
 
     /// Returns the queue of the stream that should run the request, or `None` if the request is already handled.

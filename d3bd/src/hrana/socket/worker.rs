@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{ApiError, Code};
-use d3b_replica::Share;
+use d3b_replica::Permit;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -32,7 +32,7 @@ pub(super) struct StreamJob {
 
 pub(super) struct StoredSql {
     pub sql: String,
-    pub memory: Share,
+    pub memory: Permit,
 }
 
 struct StreamWorker {
@@ -45,7 +45,7 @@ struct StreamWorker {
 }
 
 /// Runs jobs until the queue closes, then rolls back any open transaction.
-pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<StreamJob>>, _memory: Share) {
+pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<StreamJob>>, _memory: Permit) {
     let dialect = link.upgrade.dialect;
     let baton = Baton::new(&link.upgrade.db);
     let mut worker = StreamWorker { link: Arc::clone(&link), dialect, baton, cursor: None };
@@ -67,7 +67,7 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
 
 impl StreamWorker {
     async fn execute(&mut self, job: &StreamJob) -> Result<Bytes, ApiError> {
-        let memory = Memory::new(&self.link.layer.shared.result_memory, job.hello.client.clone());
+        let memory = Memory::new(&self.link.service.shared.result_memory, job.hello.client.clone());
         match job.request.r#type.as_str() {
             "close_stream" => self.close(&job.hello).await,
             "close_cursor" => self.cursor = None,
