@@ -1,4 +1,4 @@
-//! Routes for maintenance by operators: `/v1/admin/snapshot`, `compact`, `verify`, `rebuild`, `void`, `debug`.
+//! `/v1/admin`: maintenance operations.
 
 use d3b::api::{ClusterInfo, Compacted, DebugInfo, Rebuild, Snapshotted, Verified};
 use d3b::{ApiError, Slot};
@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{Call, json};
+use super::context::{RequestContext, json};
 use super::parameters::Flag;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
@@ -30,16 +30,16 @@ pub(super) fn routes(api: &mut Router) {
         .returns::<DebugInfo>();
 }
 
-/// Settings and recent log lines. Neither has secrets: settings name the files that have them.
-async fn debug(call: &mut Call) -> Result<Response, ApiError> {
-    let info = DebugInfo { settings: call.shared.settings.to_string(), log: logging::recent() };
+/// The response contains no secrets: settings only name the files that hold them.
+async fn debug(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let info = DebugInfo { settings: ctx.shared.settings.to_string(), log: logging::recent() };
     Ok(json(StatusCode::OK, &info))
 }
 
-/// Makes everything durable that is applied.
-async fn snapshot(call: &mut Call) -> Result<Response, ApiError> {
-    let slot = call.handle().admin().checkpoint(call.deadline()).await?;
-    Ok(json(StatusCode::OK, &Snapshotted { replica: call.handle().replica().0, slot: slot.0 }))
+/// Makes all applied entries durable.
+async fn snapshot(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let slot = ctx.handle().admin().checkpoint(ctx.deadline()).await?;
+    Ok(json(StatusCode::OK, &Snapshotted { replica: ctx.handle().replica().0, slot: slot.0 }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -48,11 +48,11 @@ struct CompactQuery {
     to_slot: Option<u64>,
 }
 
-/// Cuts the log as far as is safe.
-async fn compact(query: CompactQuery, call: &mut Call) -> Result<Response, ApiError> {
+/// Compacts the log as far as is safe, but not beyond `to_slot`.
+async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let upto = query.to_slot.map_or(Slot(u64::MAX), Slot);
-    let base = call.handle().admin().compact(upto, call.deadline()).await?;
-    Ok(json(StatusCode::OK, &Compacted { replica: call.handle().replica().0, base: base.0 }))
+    let base = ctx.handle().admin().compact(upto, ctx.deadline()).await?;
+    Ok(json(StatusCode::OK, &Compacted { replica: ctx.handle().replica().0, base: base.0 }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -62,9 +62,8 @@ struct VerifyQuery {
     log: Flag,
 }
 
-/// Compares this replica's data with what its peers report.
-async fn verify(query: VerifyQuery, call: &mut Call) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &call.handle().admin().verify(query.log.0).await?))
+async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &ctx.handle().admin().verify(query.log.0).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -73,9 +72,8 @@ struct VoidQuery {
     slot: u64,
 }
 
-/// Makes all replicas refuse an entry that stalls some of them.
-async fn void(VoidQuery { slot }: VoidQuery, call: &mut Call) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &call.handle().members().void(Slot(slot), call.deadline()).await?))
+async fn void(VoidQuery { slot }: VoidQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &ctx.handle().members().void(Slot(slot), ctx.deadline()).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -85,8 +83,7 @@ struct RebuildQuery {
     force: Flag,
 }
 
-/// Rebuilds a quarantined replica from a peer.
-async fn rebuild(query: RebuildQuery, call: &mut Call) -> Result<Response, ApiError> {
-    call.handle().admin().rebuild(query.force.0)?;
-    Ok(json(StatusCode::ACCEPTED, &Rebuild { replica: call.handle().replica().0, begun: true }))
+async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    ctx.handle().admin().rebuild(query.force.0)?;
+    Ok(json(StatusCode::ACCEPTED, &Rebuild { replica: ctx.handle().replica().0, begun: true }))
 }

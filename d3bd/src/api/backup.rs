@@ -1,4 +1,4 @@
-//! `/v1/backup` and `/v1/restore`: a backup of the whole cluster, and its restoration.
+//! `/v1/backup` and `/v1/restore`: cluster backup and restore.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply as _, Response};
 
-use super::context::{Call, json, request_digest, set_header, with_slot};
+use super::context::{RequestContext, json, request_digest, set_header, with_slot};
 use super::openapi::Binary;
 use super::parameters::Flag;
-use super::results::of_write;
+use super::results::with_write_headers;
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
@@ -25,7 +25,7 @@ use crate::server::streams;
 use d3b_backup::restore::Inventory;
 use d3b_replica::RestoreTarget;
 
-/// The default timeout of a restore, which waits until a majority holds all files and the databases are in place.
+/// Default timeout for a restore, which waits until a majority has all files and the databases are installed.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) fn routes(api: &mut Router) {
@@ -60,8 +60,8 @@ struct BackupQuery {
     whole: Flag,
 }
 
-async fn backup(query: BackupQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let backup = call.handle().backups().take(query.whole.0, call.deadline()).await?;
+async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let backup = ctx.handle().backups().take(query.whole.0, ctx.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
     let name = format!("d3b-{slot}.d3b");
     let mut response = streams::response(backup.into_stream());
@@ -70,12 +70,12 @@ async fn backup(query: BackupQuery, call: &mut Call) -> Result<Response, ApiErro
     Ok(with_slot(response, slot))
 }
 
-async fn check(call: &mut Call) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
+async fn check(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &ctx.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
 }
 
-async fn list(call: &mut Call) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
+async fn list(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &ctx.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -85,28 +85,29 @@ struct VerifyQuery {
     all: Flag,
 }
 
-async fn verify(query: VerifyQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let all = query.all.0;
     let verified =
-        call.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
+        ctx.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
     Ok(json(StatusCode::OK, &verified.await?))
 }
 
-async fn put_file(digest: Digest, call: &mut Call) -> Result<Response, ApiError> {
-    check_encoding(&call.headers)?;
-    // A database may have grown beyond the limit of uploads. The room on the disk bounds it.
-    let mut body = call.take_body();
-    let mut upload = call.handle().begin_blob(u64::MAX).await?.local();
-    while let Some(piece) = body.next().await? {
-        upload.write(piece).await?;
+async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    check_encoding(&ctx.headers)?;
+    // A database may have outgrown the upload limit, so only free disk space limits the size.
+    let mut body = ctx.take_body();
+    let mut upload = ctx.handle().begin_blob(u64::MAX).await?.local();
+    while let Some(chunk) = body.next().await? {
+        upload.write(chunk).await?;
     }
     check_digest(Some(digest), upload.finish().await?.digest)?;
-    keep_file(digest, call).await
+    keep_file(digest, ctx).await
 }
 
-async fn keep_file(digest: Digest, call: &mut Call) -> Result<Response, ApiError> {
-    let kept = call.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
-    kept.ok_or_else(|| ApiError::new(Code::NotFound, "this replica has no such file").with_hint("send it with PUT"))
+async fn keep_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let staged = ctx.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
+    staged
+        .ok_or_else(|| ApiError::new(Code::NotFound, "file not found on this replica").with_hint("upload it with PUT"))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -126,41 +127,41 @@ struct RestoreQuery {
     staged: Option<String>,
 }
 
-async fn restore(query: RestoreQuery, call: &mut Call) -> Result<Response, ApiError> {
-    call.refuse_preconditions()?;
-    check_encoding(&call.headers)?;
-    let wanted = match (query.slot, &query.time) {
+async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    ctx.reject_preconditions()?;
+    check_encoding(&ctx.headers)?;
+    let restore_point = match (query.slot, &query.time) {
         (None, None) => RestorePoint::End,
         (Some(slot), None) => RestorePoint::Slot(slot),
-        (None, Some(time)) => RestorePoint::Time(milliseconds(time)?),
+        (None, Some(time)) => RestorePoint::Time(parse_time(time)?),
         (Some(_), Some(_)) => {
-            return Err(bad_request("slot and time exclude each other: give only one of them"));
+            return Err(bad_request("slot and time are mutually exclusive"));
         }
     };
     let name = |name: Option<String>| name.map(DatabaseName::new).transpose();
     let database = match (name(query.db)?, name(query.r#as)?) {
-        (None, Some(_)) => return Err(bad_request("as is the new name of one database: give db, too")),
+        (None, Some(_)) => return Err(bad_request("the \"as\" parameter requires \"db\", the database to rename")),
         (old, new) => old.map(|old| (old.clone(), new.unwrap_or(old))),
     };
     let staged = query.staged.map(|digest| digest.parse()).transpose()?;
-    let wish = RestoreTarget { point: wanted, database };
-    let key = call.idempotency_key()?;
-    let mut intake =
-        call.handle().backups().begin_restore(wish, staged, query.log.0, key.as_ref(), call.deadline()).await?;
-    let mut body = call.take_body();
-    while let Some(piece) = body.next().await? {
+    let target = RestoreTarget { point: restore_point, database };
+    let key = ctx.idempotency_key()?;
+    let mut writer =
+        ctx.handle().backups().begin_restore(target, staged, query.log.0, key.as_ref(), ctx.deadline()).await?;
+    let mut body = ctx.take_body();
+    while let Some(chunk) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
-        if !intake.write(piece).await {
+        if !writer.write(chunk).await {
             break;
         }
     }
-    let handle = call.handle().clone();
+    let handle = ctx.handle().clone();
     let options = |manifest: &d3b::Digest| {
-        let mut options = call.write_options(&DatabaseName::catalogue(), request_digest(&[b"restore", &manifest.0]))?;
-        options.deadline = call.options.timeout.deadline_or(RESTORE_TIMEOUT);
+        let mut options = ctx.write_options(&DatabaseName::catalogue(), request_digest(&[b"restore", &manifest.0]))?;
+        options.deadline = ctx.options.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
-    let restored = handle.backups().finish_restore(intake, options).await?;
+    let restored = handle.backups().finish_restore(writer, options).await?;
     let body = Restore {
         slot: restored.write.slot.0,
         cluster: restored.cluster,
@@ -173,10 +174,10 @@ async fn restore(query: RestoreQuery, call: &mut Call) -> Result<Response, ApiEr
         left_out: restored.left_out,
         unverified: restored.unverified,
     };
-    Ok(of_write(json(StatusCode::OK, &body), &restored.write))
+    Ok(with_write_headers(json(StatusCode::OK, &body), &restored.write))
 }
 
-fn milliseconds(time: &str) -> Result<u64, ApiError> {
+fn parse_time(time: &str) -> Result<u64, ApiError> {
     d3b::time::parse(time)
-        .ok_or_else(|| bad_request(format!("time must be a moment such as 2026-11-24T08:15:00Z, not {time:?}")))
+        .ok_or_else(|| bad_request(format!("invalid time {time:?}: expected a timestamp such as 2026-11-24T08:15:00Z")))
 }

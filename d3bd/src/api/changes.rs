@@ -1,4 +1,4 @@
-//! `/v1/db/{db}/changes`: the rows that writes have changed in a database, for programs that follow them.
+//! `/v1/db/{db}/changes`: change data capture.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 use warp::reply::Response;
 
-use super::context::{Call, json as json_response, request_digest, set_header, with_slot};
+use super::context::{RequestContext, json as json_response, request_digest, set_header, with_slot};
 use super::parameters::IntegerFormat;
 use super::parameters::integers;
 use super::route::{EVENT_STREAM, NDJSON};
@@ -26,41 +26,44 @@ use crate::server::error::bad_request;
 use crate::server::memory::{self, Memory};
 use crate::shapes::follow::{self, Lines};
 
-/// How long this replica may take to read a page of changes.
+/// Timeout for reading one page of changes.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lines are encoded in pieces of about this many bytes. Each line repeats the column names, so the lines of one entry can be
-/// far larger than the entry.
-const PIECE_BYTES: usize = 1 << 20;
+/// Approximate size of a response chunk. Every line repeats the column names, so an entry's lines can be far larger
+/// than the entry itself.
+const CHUNK_BYTES: usize = 1 << 20;
 
 pub(super) fn routes(api: &mut DatabaseRouter) {
     api.get(path!("changes"), READ, follow, "Stream row changes")
         .returns_as::<String>(NDJSON)
         .returns_as::<String>(EVENT_STREAM);
-    api.put(path!("changes"), WRITE, set_kept, "Enable change data capture").timeout().returns::<SlotResponse>();
-    api.delete(path!("changes"), WRITE, set_kept, "Disable change data capture and discard captured changes")
+    api.put(path!("changes"), WRITE, set_capture, "Enable change data capture").timeout().returns::<SlotResponse>();
+    api.delete(path!("changes"), WRITE, set_capture, "Disable change data capture and discard captured changes")
         .timeout()
         .returns::<SlotResponse>();
 }
 
-async fn set_kept(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let keep = call.method == Method::PUT;
-    let options = write_options(&db, keep, call)?;
-    if !keep && has_sinks(&db, call).await? {
-        return Err(ApiError::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
-            .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
+async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let keep = ctx.method == Method::PUT;
+    let options = write_options(&db, keep, ctx)?;
+    if !keep && has_sinks(&db, ctx).await? {
+        return Err(ApiError::new(
+            Code::Precondition,
+            format!("cannot disable change data capture: database {db} has sinks"),
+        )
+        .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
     }
-    let slot = call.handle().databases().keep_changes(db, keep, options).await?;
+    let slot = ctx.handle().databases().keep_changes(db, keep, options).await?;
     Ok(with_slot(json_response(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
 }
 
-/// The options for the write that makes a database keep its changes, or drop them.
-pub(crate) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Result<WriteOptions, ApiError> {
-    call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
+/// Returns the write options for enabling (`keep`) or disabling change data capture.
+pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext) -> Result<WriteOptions, ApiError> {
+    ctx.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
 }
 
-async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, ApiError> {
-    let sinks = call.handle().sinks().list(call.read_options()).await?;
+async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool, ApiError> {
+    let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
     Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
 
@@ -76,51 +79,51 @@ struct FollowQuery {
     ints: Option<IntegerFormat>,
 }
 
-async fn follow(db: DatabaseName, query: FollowQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let FollowQuery { from, to, table, ints } = query;
     let to = to.map(Slot);
     let integers = integers(ints);
-    let as_events = call.accepted().any(|media_type| media_type == EVENT_STREAM);
-    // A browser that lost the connection says which event it has seen last.
-    let from = match call.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
+    let as_events = ctx.accepted().any(|media_type| media_type == EVENT_STREAM);
+    // A reconnecting browser sends the ID of the last event it received.
+    let from = match ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
         None => from,
-        Some(id) => Some(id.parse().map_err(|_| bad_request("this server did not send that Last-Event-ID"))?),
+        Some(id) => Some(id.parse().map_err(|_| bad_request("invalid Last-Event-ID header: expected a slot number"))?),
     };
-    let handle = call.handle().clone();
+    let handle = ctx.handle().clone();
     let next = from.map_or_else(|| handle.newest_slot().next(), Slot);
-    // If the changes are not there, the client gets an error status, because nothing was streamed yet.
+    // Read once before streaming starts, so that unavailable changes result in an error status.
     handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
-    let memory = call.shared.result_memory.clone();
+    let memory = ctx.shared.result_memory.clone();
     let feed = Feed { handle, memory, db, table, integers, next, to, as_events, unsent: None };
-    let mut response = follow::response(call, READ, feed)?;
+    let mut response = follow::response(ctx, READ, feed)?;
     set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
     set_header(&mut response, "cache-control", "no-store");
     Ok(response)
 }
 
-/// The changes that a client follows.
+/// A subscriber's position in the change stream.
 struct Feed {
     handle: Handle,
     memory: PermitPool,
     db: DatabaseName,
-    /// Only the changes of this table.
+    /// If set, changes to other tables are skipped.
     table: Option<String>,
     integers: Integers,
-    /// Everything before this slot was sent.
+    /// All changes before this slot have been sent.
     next: Slot,
-    /// The last slot that the client wants.
+    /// The last slot to send.
     to: Option<Slot>,
-    /// Whether the lines are server-sent events.
+    /// Whether to frame lines as server-sent events.
     as_events: bool,
     unsent: Option<Unsent>,
 }
 
-/// A page whose lines are partly sent.
+/// A partially sent page.
 struct Unsent {
     page: ChangesPage,
-    /// The index of the next line's entry.
+    /// Index of the entry that the next line belongs to.
     entry: usize,
-    /// How many lines of that entry are sent.
+    /// Number of that entry's lines already sent.
     line: usize,
 }
 
@@ -134,14 +137,14 @@ impl Lines for Feed {
                 None => {
                     let deadline = Instant::now() + READ_TIMEOUT;
                     let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
-                    // A deferred entry counts as applied, and may turn out to take long.
+                    // A deferred entry is reported as applied, but may still take a long time to execute.
                     if page.next <= self.next {
                         break;
                     }
                     Unsent { page, entry: 0, line: 0 }
                 }
             };
-            match self.write_piece(&mut lines, &mut unsent, &mut memory)? {
+            match self.write_chunk(&mut lines, &mut unsent, &mut memory)? {
                 Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
                 None => self.next = unsent.page.next,
             }
@@ -155,19 +158,19 @@ impl Lines for Feed {
 
     fn heartbeat(&self) -> Bytes {
         if self.as_events {
-            // An event without data is not shown to the page, but the browser remembers its id.
+            // Browsers do not dispatch an event without data, but they do record its ID.
             return format!("id: {}\n\n", self.next).into();
         }
         format!("{{\"next\":{}}}\n", self.next).into()
     }
 
-    fn last(&self, problem: Option<&ApiError>) -> Bytes {
-        let line = match problem {
-            Some(problem) => json!({ "error": problem.to_json(), "next": self.next.0 }),
+    fn last(&self, error: Option<&ApiError>) -> Bytes {
+        let line = match error {
+            Some(error) => json!({ "error": error.to_json(), "next": self.next.0 }),
             None => json!({ "end": true, "next": self.next.0 }),
         };
         if self.as_events {
-            // The browser connects again after the end, and is told the reason with an error status then.
+            // The browser reconnects after the stream ends, and then receives the cause as an error status.
             return format!("event: end\ndata: {line}\n\n").into();
         }
         format!("{line}\n").into()
@@ -175,8 +178,8 @@ impl Lines for Feed {
 }
 
 impl Feed {
-    /// Writes about [`PIECE_BYTES`] of lines. Returns the slot of the next line, or `None` at the end of the page.
-    fn write_piece(
+    /// Writes about [`CHUNK_BYTES`] of lines. Returns the next line's slot, or `None` at the end of the page.
+    fn write_chunk(
         &self,
         out: &mut Vec<u8>,
         unsent: &mut Unsent,
@@ -186,7 +189,7 @@ impl Feed {
         while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
             let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
             for item in items(entry, self.table.as_deref()).skip(unsent.line) {
-                if out.len() >= PIECE_BYTES {
+                if out.len() >= CHUNK_BYTES {
                     return Ok(Some(entry.slot));
                 }
                 if let FeedItem::Row(at) = item {
@@ -209,16 +212,16 @@ impl Feed {
     }
 }
 
-/// What one line says about an entry.
+/// One line of the change stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FeedItem {
-    /// Something else than a row, by its `op`.
+    /// An event other than a row change, identified by its `op`.
     Notice(&'static str),
-    /// The changed row at this place of the entry.
+    /// The changed row at this index in the entry.
     Row(usize),
 }
 
-/// The lines of an entry. With `table`, the rows of other tables are left out.
+/// Returns an entry's lines. If `table` is set, rows of other tables are skipped.
 pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
     let changes = &entry.changes;
     let notices = [("schema", changes.schema), ("left-out", changes.left_out)];
@@ -229,13 +232,13 @@ pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<
     notices.chain((0..changes.rows.len()).filter(is_wanted).map(FeedItem::Row))
 }
 
-/// Writes what an entry has changed as JSON.
+/// Encodes an entry's changes as JSON.
 pub(crate) struct EntryEncoder<'e> {
     entry: &'e ChangedEntry,
     style: Style,
-    /// The members that all objects begin with, without a closing brace.
+    /// The fields common to all of the entry's objects, without the closing brace.
     head: String,
-    /// The name of each table as JSON, and its columns.
+    /// Each table's JSON-encoded name and column keys.
     tables: Vec<(String, ObjectKeys)>,
 }
 
@@ -251,7 +254,7 @@ impl EntryEncoder<'_> {
         EntryEncoder { entry, style, head, tables: tables.collect() }
     }
 
-    /// Writes the object of one line.
+    /// Writes one line's JSON object.
     pub(crate) fn write(&self, out: &mut Vec<u8>, item: FeedItem) {
         out.extend_from_slice(self.head.as_bytes());
         let row = match item {
@@ -272,7 +275,7 @@ impl EntryEncoder<'_> {
         out.push(b'}');
     }
 
-    /// Writes a row of the table at a place of the entry, as an object.
+    /// Writes a row as a JSON object. `table` indexes the entry's tables.
     pub(crate) fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
         let stored =
             values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());

@@ -8,14 +8,14 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{Call, json};
+use super::context::{RequestContext, json};
 use super::parameters::Timestamp;
 use super::router::{Router, path};
 use super::sinks;
 use crate::auth::access::Permission::{Account, Admin};
 
-/// How many databases are shown at most with what SQLite finds wrong with them.
-const COMPLAINTS_MAX: usize = 100;
+/// Maximum number of databases listed with integrity check warnings.
+const WARNINGS_MAX: usize = 100;
 
 pub(super) fn routes(api: &mut Router) {
     api.get(path!("cluster"), Account, cluster, "Describe the cluster").returns::<ClusterInfo>();
@@ -37,22 +37,25 @@ pub(super) fn routes(api: &mut Router) {
         .returns::<Cancelled>();
 }
 
-pub(super) fn cluster_with_sinks(call: &Call) -> ClusterInfo {
-    let cluster = call.handle().cluster();
-    ClusterInfo { sinks: sinks::summary(&call.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
+pub(super) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
+    let cluster = ctx.handle().cluster();
+    ClusterInfo { sinks: sinks::summary(&ctx.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
 }
 
-async fn cluster(call: &mut Call) -> Result<Response, ApiError> {
-    let mut cluster = cluster_with_sinks(call);
-    let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
+async fn cluster(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let mut cluster = cluster_with_sinks(ctx);
+    let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| ctx.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
-    cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(COMPLAINTS_MAX).collect();
-    // A cause may name the operator's bucket and account.
-    if !call.caller.is_admin() {
-        cluster.media_problem = cluster.media_problem.map(|_| "an admin sees why".to_owned());
+    cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
+    // Error details may name the operator's bucket and account.
+    if !ctx.caller.is_admin() {
+        cluster.media_problem = cluster.media_problem.map(|_| "details are visible to admins only".to_owned());
         if let Some(backup) = &mut cluster.backup {
             "the store".clone_into(&mut backup.url);
-            backup.problem = backup.problem.take().map(|_| "a step fails; an admin sees which".to_owned());
+            backup.problem = backup
+                .problem
+                .take()
+                .map(|_| "a backup step is failing; details are visible to admins only".to_owned());
         }
     }
     Ok(json(StatusCode::OK, &cluster))
@@ -64,34 +67,34 @@ struct HistoryQuery {
     since: Option<Timestamp>,
 }
 
-/// It names no database, and tells no more than `/metrics`.
-async fn history(query: HistoryQuery, call: &mut Call) -> Result<Response, ApiError> {
+/// Any account may read the history: it names no databases and reveals no more than `/metrics`.
+async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let since_ms = query.since.map_or(0, |since| since.0);
-    Ok(json(StatusCode::OK, &call.handle().admin().history(since_ms)))
+    Ok(json(StatusCode::OK, &ctx.handle().admin().history(since_ms)))
 }
 
-async fn requests(call: &mut Call) -> Result<Response, ApiError> {
-    let requests = call.handle().admin().requests(|identity| call.caller.may_see_requests_of(identity));
+async fn requests(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let requests = ctx.handle().admin().requests(|identity| ctx.caller.may_see_requests_of(identity));
     Ok(json(StatusCode::OK, &requests))
 }
 
-async fn cancel(id: String, call: &mut Call) -> Result<Response, ApiError> {
-    call.handle().admin().cancel_request(&id, |identity| call.caller.may_see_requests_of(identity))?;
+async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    ctx.handle().admin().cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
     Ok(json(StatusCode::OK, &Cancelled { cancelled: id }))
 }
 
-async fn add(call: &mut Call) -> Result<Response, ApiError> {
-    let request: AddReplica = call.read_json().await?;
-    Ok(json(StatusCode::OK, &call.handle().members().add_replica(request, call.deadline()).await?))
+async fn add(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let request: AddReplica = ctx.read_json().await?;
+    Ok(json(StatusCode::OK, &ctx.handle().members().add_replica(request, ctx.deadline()).await?))
 }
 
-async fn remove(id: String, call: &mut Call) -> Result<Response, ApiError> {
-    let id = id.parse().map(ReplicaId);
-    let id = id.map_err(|_| ApiError::new(Code::BadRequest, "the id of a replica is a number"))?;
-    Ok(json(StatusCode::OK, &call.handle().members().remove_replica(id, call.deadline()).await?))
+async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
+    let id = id.parse().map(ReplicaId).map_err(invalid)?;
+    Ok(json(StatusCode::OK, &ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
 }
 
-async fn transfer(call: &mut Call) -> Result<Response, ApiError> {
-    let TransferRequest { to } = call.read_json().await?;
-    Ok(json(StatusCode::OK, &call.handle().members().transfer(to.map(ReplicaId), call.deadline()).await?))
+async fn transfer(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let TransferRequest { to } = ctx.read_json().await?;
+    Ok(json(StatusCode::OK, &ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
 }

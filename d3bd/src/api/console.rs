@@ -1,5 +1,5 @@
-//! The web console: `GET /` for a browser, and the files below `/console/`. They are part of the program, and load nothing
-//! from other servers.
+//! The web console: `GET /` and the assets under `/console/`. They are embedded in the binary and load nothing from
+//! other servers.
 
 use std::sync::LazyLock;
 
@@ -8,14 +8,14 @@ use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
 use warp::reply::{Reply, Response};
 
-use super::context::{Call, respond, set_header};
+use super::context::{RequestContext, respond, set_header};
 use super::openapi::Binary;
 use super::range;
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Nothing;
 
-/// Allows the page only what comes from this server. `blob:` is for images that a database holds.
+/// Content Security Policy: same-origin resources only. `blob:` is needed for images stored in a database.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; connect-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
@@ -29,12 +29,11 @@ pub(super) fn routes(api: &mut Router) {
         .returns_as::<Binary>(OCTET_STREAM);
 }
 
-/// A file of the console.
 struct ConsoleFile {
     name: &'static str,
     content_type: &'static str,
     content: &'static str,
-    /// Digest of the content, as an entity tag.
+    /// The entity tag, a digest of the content.
     tag: String,
 }
 
@@ -50,9 +49,9 @@ static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
         "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css" "tables.css";
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
-            "accounts.js" "api.js" "chart.js" "cluster.js" "completion.js" "csv.js" "curves.js" "database.js"
-            "databases.js" "dom.js" "editor.js" "edits.js" "export.js" "grid.js" "history.js" "import.js" "listing.js"
-            "log.js" "main.js" "media.js" "members.js" "mistake.js" "query.js" "results.js" "row.js" "rows.js"
+            "accounts.js" "api.js" "chart.js" "cluster.js" "completion.js" "csv.js" "database.js" "databases.js"
+            "diagnostics.js" "dom.js" "editor.js" "edits.js" "export.js" "grid.js" "history.js" "import.js" "listing.js"
+            "log.js" "main.js" "media.js" "members.js" "metrics.js" "query.js" "results.js" "row.js" "rows.js"
             "schema.js" "session.js" "sheet.js" "sql.js" "syntax.js" "tables.js" "timeline.js" "upload.js"
             "values.js";
     }
@@ -64,28 +63,31 @@ impl ConsoleFile {
     }
 }
 
-/// The page, if a browser asks. Other clients of this path want the original API, which has no GET.
-async fn page(call: &mut Call) -> Result<Response, ApiError> {
-    if !call.accepted().any(|media_type| media_type == "text/html") {
-        return Err(ApiError::new(Code::MethodNotAllowed, "this path has a page for browsers only")
-            .with_hint("open it in a browser; the API is below /v1, and /openapi.json describes it"));
+/// Serves the console to browsers. Other clients use this path for the original API, which does not support GET.
+async fn page(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    if !ctx.accepted().any(|media_type| media_type == "text/html") {
+        return Err(ApiError::new(
+            Code::MethodNotAllowed,
+            "GET / serves the web console and requires Accept: text/html",
+        )
+        .with_hint("open this URL in a browser; the API is under /v1 and is described by /openapi.json"));
     }
-    let mut response = file(PAGE.to_owned(), call).await?;
+    let mut response = file(PAGE.to_owned(), ctx).await?;
     set_header(&mut response, "vary", "accept");
     Ok(response)
 }
 
-async fn file(name: String, call: &mut Call) -> Result<Response, ApiError> {
+async fn file(name: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let file = FILES.iter().find(|file| file.name == name);
-    let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "the console has no such file"))?;
-    let known = call.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));
-    let mut response = if known {
+    let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "console asset not found"))?;
+    let is_cached = ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));
+    let mut response = if is_cached {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         respond(StatusCode::OK, file.content_type, file.content)
     };
     set_header(&mut response, "etag", &file.tag);
-    // The browser asks each time, so that the files of two versions are never mixed.
+    // Force revalidation so that assets from different versions are never mixed.
     set_header(&mut response, "cache-control", "no-cache");
     set_header(&mut response, "content-security-policy", POLICY);
     set_header(&mut response, "x-content-type-options", "nosniff");

@@ -1,4 +1,4 @@
-//! A request as handlers see it, and helpers that most handlers need.
+//! The request context passed to handlers, and common response helpers.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -17,7 +17,7 @@ use super::parameters::{ConsistencyQuery, Options, QuerySpec};
 use super::statement;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
-use crate::server::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, STRANGERS_BYTES_MAX, utf8};
+use crate::server::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, UNAUTHENTICATED_BYTES_MAX, utf8};
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
@@ -27,36 +27,36 @@ use d3b_replica::{Handle, Level, PermitPool, ReadOptions, WriteOptions};
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// What all requests share.
+/// State shared by all requests.
 pub(crate) struct Shared {
     pub(crate) handle: Handle,
-    pub(crate) gate: Arc<Authenticator>,
-    /// The largest file that may be uploaded.
+    pub(crate) authenticator: Arc<Authenticator>,
+    /// Maximum upload size, in bytes.
     pub(crate) upload_max: u64,
-    /// A description of all settings, for bug reports.
+    /// The effective settings, for bug reports.
     pub(crate) settings: String,
-    /// Becomes true when the daemon stops. Responses without an end, such as a followed log, then end.
+    /// Becomes true on shutdown, which ends long-lived streams such as log subscriptions.
     pub(crate) drain: watch::Receiver<bool>,
-    /// Places for connections, and for the streams of HTTP/2.
+    /// Permits for connections and HTTP/2 streams.
     pub(crate) connections: PermitPool,
-    /// KiB of memory for JSON bodies.
+    /// Memory budget for JSON bodies, in KiB.
     pub(crate) body_memory: PermitPool,
-    /// KiB of memory for buffered results. A result counts until its client has received it.
+    /// Memory budget for buffered results, in KiB. A result is charged until the client has received it.
     pub(crate) result_memory: PermitPool,
-    /// KiB of memory for what WebSockets hold: messages, streams and stored texts.
+    /// Memory budget for WebSocket messages, streams and stored SQL, in KiB.
     pub(crate) socket_memory: PermitPool,
-    /// Places for responses without an end.
-    pub(crate) followers: PermitPool,
-    /// The shapes that clients follow.
+    /// Permits for long-lived streaming responses.
+    pub(crate) subscribers: PermitPool,
+    /// Shapes with active subscribers.
     pub(crate) shapes: Feeds,
     pub(crate) requests: RequestCounters,
-    /// The sinks, as far as this replica has applied the log.
+    /// The sinks as of this replica's last applied entry.
     pub(crate) sinks: watch::Receiver<Vec<StoredSink>>,
 }
 
-/// Waits until the daemon stops.
+/// Waits until shutdown begins.
 pub(crate) async fn draining(mut drain: watch::Receiver<bool>) {
-    // A dropped sender means the same as the signal.
+    // A dropped sender also means shutdown.
     let _ = drain.wait_for(|draining| *draining).await;
 }
 
@@ -65,38 +65,38 @@ pub(crate) struct Head {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
-    /// The id of the request, for its answer and the log.
+    /// Included in the response and in log messages.
     pub(crate) request_id: String,
-    /// The default database of the replica to which the client has sent the request.
+    /// The default database on the replica that first received the request.
     pub(crate) default_database: Option<DatabaseName>,
     /// The JSON body, once a handler has read it.
     pub(crate) json: OnceLock<Bytes>,
 }
 
 impl Head {
-    /// Whether the client accepts old data.
+    /// Whether the request has `level=stale`.
     pub(crate) fn is_stale(&self) -> bool {
         let level = QuerySpec::default().parse(self.uri.query().unwrap_or_default()).and_then(ConsistencyQuery::level);
         matches!(level, Ok(Some(Level::Stale { .. })))
     }
 }
 
-/// A request that may be carried out.
-pub(crate) struct Call {
+/// An authorized request.
+pub(crate) struct RequestContext {
     pub(crate) shared: Arc<Shared>,
     pub(crate) head: Arc<Head>,
     pub(crate) caller: Caller,
     /// The shared query parameters. Set just before the handler runs.
     pub(crate) options: Options,
-    /// `None` once it was taken.
+    /// `None` once taken.
     pub(crate) body: Option<RelayedBody>,
-    /// The largest JSON body.
+    /// Maximum JSON body size.
     json_bytes_max: u64,
-    /// The memory of the body; released when the request is answered.
+    /// Memory charged for the body; released when the request completes.
     pub(crate) body_memory: Memory,
 }
 
-impl Deref for Call {
+impl Deref for RequestContext {
     type Target = Head;
 
     fn deref(&self) -> &Head {
@@ -104,21 +104,29 @@ impl Deref for Call {
     }
 }
 
-impl Call {
-    /// `need` is what the operation demands of the caller.
+impl RequestContext {
+    /// `permission` is the permission that the route requires.
     pub(crate) fn new(
         shared: Arc<Shared>,
         head: Arc<Head>,
         caller: Caller,
-        need: Permission,
+        permission: Permission,
         body: RelayedBody,
-    ) -> Call {
+    ) -> RequestContext {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
-        let json_bytes_max = if need == Permission::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
-        Call { shared, head, caller, options: Options::default(), body: Some(body), json_bytes_max, body_memory }
+        let json_bytes_max = if permission == Permission::Nothing { UNAUTHENTICATED_BYTES_MAX } else { JSON_BYTES_MAX };
+        RequestContext {
+            shared,
+            head,
+            caller,
+            options: Options::default(),
+            body: Some(body),
+            json_bytes_max,
+            body_memory,
+        }
     }
 
-    /// Memory for a result.
+    /// Returns an empty reservation against the result memory budget.
     pub(crate) fn result_memory(&self) -> Memory {
         Memory::new(&self.shared.result_memory, self.caller.client())
     }
@@ -127,47 +135,48 @@ impl Call {
         &self.shared.handle
     }
 
-    /// Takes the body. A second call returns an empty one.
+    /// Takes the body. Later calls return an empty body.
     pub(crate) fn take_body(&mut self) -> RequestBody {
         RequestBody::new(self.body.take().unwrap_or_default())
     }
 
-    /// Reads a whole body of JSON or protobuf. The memory of all such bodies together is bounded.
+    /// Buffers a JSON or protobuf body, charging it to the shared body memory budget.
     pub(crate) async fn json_body(&mut self) -> Result<Bytes, ApiError> {
         let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
-        // A second body is empty.
+        // Keep the first body; later calls read an empty one.
         let _ = self.head.json.set(body.clone());
         Ok(body)
     }
 
-    /// Reads the JSON object in the body. An empty body counts as `{}`.
+    /// Parses the body as a JSON object. An empty body is treated as `{}`.
     pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         let body = self.json_body().await?;
         statement::read(&if body.is_empty() { "{}".into() } else { utf8(&body)? })
     }
 
-    /// The last slot that this replica has given to its engine. A later read with `level=at-least` and this slot sees no older
-    /// state.
+    /// Returns the last slot handed to this replica's engine. A later read with `level=at-least` and this slot never
+    /// sees an older state.
     pub(crate) fn newest_slot(&self) -> Slot {
         self.handle().newest_slot()
     }
 
-    /// The text of a header.
+    /// Returns a header's value as a string.
     pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, ApiError> {
         let text = self.headers.get(name).map(HeaderValue::to_str).transpose();
-        text.map_err(|_| bad_request(format!("the header {name} is not plain text")))
+        text.map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))
     }
 
     pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, ApiError> {
         Ok(self.header(&IDEMPOTENCY_KEY)?.map(IdempotencyKey::new).transpose()?)
     }
 
-    /// The options of a write to a database. The timeout runs from now, so the body must have been read.
+    /// Returns the options for a write. The timeout starts now, so read the body first.
     pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, ApiError> {
         Ok(WriteOptions { request, ..self.make_write_options(db, move || request)?() })
     }
 
-    /// The same for SQL, which may turn out to write. `request` computes the digest if it does, and has an idempotency key.
+    /// Lazy variant of [`Self::write_options`] for SQL that may turn out to be read-only. `request` computes the
+    /// digest, and is called only for a write with an idempotency key.
     pub(crate) fn make_write_options<F: FnOnce() -> Digest + Send + 'static>(
         &self,
         db: &DatabaseName,
@@ -182,7 +191,7 @@ impl Call {
         })
     }
 
-    /// The form of the result, chosen by the `Accept` header.
+    /// Negotiates the result format from the `Accept` header.
     pub(crate) fn form(&self) -> Form {
         for media_type in self.accepted() {
             match media_type.as_str() {
@@ -201,13 +210,13 @@ impl Call {
         Form::Json(self.options.rows, self.options.integers)
     }
 
-    /// The media types in the `Accept` header, see [`essence`].
+    /// Returns the media types in the `Accept` header, normalized by [`essence`].
     pub(crate) fn accepted(&self) -> impl Iterator<Item = String> {
         let values = self.headers.get_all(ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).map(essence)
     }
 
-    /// The options of a read whose result is collected in memory. The timeout runs from now.
+    /// Returns the options for a buffered read. The timeout starts now.
     pub(crate) fn read_options(&self) -> ReadOptions {
         self.options.read().options()
     }
@@ -217,17 +226,21 @@ impl Call {
         self.options.timeout.deadline()
     }
 
-    /// Refuses preconditions where they are not supported: a client that sends one relies on it.
-    pub(crate) fn refuse_preconditions(&self) -> Result<(), ApiError> {
+    /// Rejects precondition headers on a route that does not support them. Ignoring them would be unsafe, because the
+    /// client relies on them.
+    pub(crate) fn reject_preconditions(&self) -> Result<(), ApiError> {
         let sent = [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| self.headers.contains_key(name));
         let Some(name) = sent else { return Ok(()) };
-        let problem = ApiError::new(Code::Precondition, format!("{} {} takes no {name}", self.method, self.uri.path()));
-        Err(problem.with_hint("a batch with \"expect\" makes a change depend on what is there"))
+        let error = ApiError::new(
+            Code::Precondition,
+            format!("{} {} does not support the {name} header", self.method, self.uri.path()),
+        );
+        Err(error.with_hint("for a conditional write, use a batch with \"expect\""))
     }
 }
 
-/// The digest by which a repeated request is recognised. The parts are the route, the database, and whatever else the
-/// request says. Each part is hashed with its length, so that different lists never give the same bytes.
+/// Computes the digest that identifies a retried request. The parts are the route, the database and the remaining
+/// request content. Each part is length-prefixed, so different lists never hash the same bytes.
 pub(crate) fn request_digest(parts: &[&[u8]]) -> Digest {
     let mut hasher = Hasher::new();
     hasher.update(b"d3b request v1\0");
@@ -256,29 +269,28 @@ pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {
     line
 }
 
-/// Adds the slot to which an answer belongs.
+/// Sets the `D3b-Slot` header.
 pub(crate) fn with_slot(mut response: Response, slot: Slot) -> Response {
     response.headers_mut().insert(&D3B_SLOT, slot.0.into());
     response
 }
 
-/// Sets a header. The value was made here, or was checked.
+/// Sets a header to a value that the server generated or validated.
 pub(crate) fn set_header(response: &mut Response, name: &'static str, value: &str) {
-    // A value that is not valid header text, such as an old stored media type, is omitted, so that the answer does not
-    // fail.
+    // Omit an invalid value, such as a media type stored long ago, rather than fail the response.
     if let Ok(value) = HeaderValue::from_str(value) {
         response.headers_mut().insert(name, value);
     }
 }
 
-/// Marks an answer whose bytes a client has stored. A browser must neither guess their type nor run them as a part of this
-/// server.
+/// Marks a response as user-uploaded content, so that browsers neither sniff its type nor run it with this server's
+/// origin.
 pub(crate) fn set_untrusted(response: &mut Response) {
     set_header(response, "x-content-type-options", "nosniff");
     set_header(response, "content-security-policy", "sandbox; default-src 'none'");
 }
 
-/// A media type in lower case and without its parameters.
+/// Returns a media type in lowercase and without parameters.
 pub(crate) fn essence(media_type: &str) -> String {
     media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
@@ -288,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_that_differ_have_different_digests() {
+    fn different_requests_have_different_digests() {
         let digest = |parts: &[&[u8]]| request_digest(parts);
         assert_eq!(digest(&[b"query", b"shop", b"{}"]), digest(&[b"query", b"shop", b"{}"]));
         assert_ne!(digest(&[b"query", b"shop", b"{}"]), digest(&[b"batch", b"shop", b"{}"]));

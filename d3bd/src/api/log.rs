@@ -1,4 +1,4 @@
-//! `/v1/log`: the replicated log, for people and tools.
+//! `/v1/log`: read access to the replicated log.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{Call, Shared, json, json_line, set_header};
+use super::context::{RequestContext, Shared, json, json_line, set_header};
 use super::parameters::{Flag, Timestamp, page_size};
 use super::route::NDJSON;
 use super::router::{Router, path};
@@ -20,9 +20,9 @@ use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
 use crate::shapes::follow::{self, Lines};
 
-/// The default number of entries in a page.
+/// Default page size.
 const LIMIT_DEFAULT: u32 = 100;
-/// The largest number of entries in a page.
+/// Maximum page size.
 const LIMIT_MAX: u32 = 1_000;
 
 pub(super) fn routes(api: &mut Router) {
@@ -48,7 +48,7 @@ struct FilterQuery {
     full: Flag,
 }
 
-/// Which entries a client asks for.
+/// Selects the entries to return.
 #[derive(Debug, Clone)]
 struct Filter {
     db: Option<DatabaseName>,
@@ -73,10 +73,10 @@ impl Filter {
         LogQuery { range, limit: limit as usize, since_ms: 0, form: self.form.clone(), groups: false }
     }
 
-    /// Tells whether a caller gets an entry, and removes what they may not see.
+    /// Returns a predicate that redacts an entry for `caller` and reports whether it matches.
     fn selection(self, caller: Caller) -> impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static {
         move |entry| {
-            // What the caller may not see must not decide whether they get the entry.
+            // Redacted content must not influence the match, or a search would leak it.
             let may_search = self.form.text.is_none() || caller.may_see(entry);
             caller.redact(entry);
             may_search
@@ -103,7 +103,7 @@ struct ListQuery {
     filter: FilterQuery,
 }
 
-async fn list(query: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let limit = page_size(query.limit, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
     let since_ms = query.since.map_or(0, |since| since.0);
     let filter = Filter::new(query.filter)?;
@@ -111,20 +111,20 @@ async fn list(query: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
         (None, None) => PageAnchor::Newest,
         (Some(from), None) => PageAnchor::From(Slot(from)),
         (None, Some(before)) => PageAnchor::Before(Slot(before)),
-        (Some(_), Some(_)) => return Err(bad_request("from and before do not go together")),
+        (Some(_), Some(_)) => return Err(bad_request("from and before are mutually exclusive")),
     };
     let groups = query.group.0;
     if groups && (filter.form.is_full || filter.form.text.is_some()) {
-        return Err(bad_request("group does not go together with full or text"));
+        return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
-    Ok(json(StatusCode::OK, &call.handle().log().page(query, filter.selection(call.caller.clone())).await?))
+    Ok(json(StatusCode::OK, &ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
 }
 
-async fn entry(slot: String, call: &mut Call) -> Result<Response, ApiError> {
-    let slot = slot.parse().map_err(|_| bad_request(format!("a slot is a whole number, not {slot:?}")))?;
-    let mut entry = call.handle().log().entry(slot).await?;
-    call.caller.redact(&mut entry);
+async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
+    let mut entry = ctx.handle().log().entry(slot).await?;
+    ctx.caller.redact(&mut entry);
     Ok(json(StatusCode::OK, &entry))
 }
 
@@ -136,26 +136,26 @@ struct FollowQuery {
     filter: FilterQuery,
 }
 
-async fn follow(query: FollowQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let filter = Filter::new(query.filter)?;
-    let next = query.from.unwrap_or_else(|| call.newest_slot().0 + 1);
-    // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
+    let next = query.from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
+    // Read once before streaming starts, so that a compacted first slot results in an error status.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
-    call.handle().log().page(first, |_| true).await?;
-    let shared = Arc::clone(&call.shared);
-    let mut response = follow::response(call, Account, FollowedEntries { shared, filter, next })?;
+    ctx.handle().log().page(first, |_| true).await?;
+    let shared = Arc::clone(&ctx.shared);
+    let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
     set_header(&mut response, "content-type", NDJSON);
     Ok(response)
 }
 
-/// The entries that a client follows.
-struct FollowedEntries {
+/// A subscriber's position in the log.
+struct LogSubscription {
     shared: Arc<Shared>,
     filter: Filter,
     next: u64,
 }
 
-impl Lines for FollowedEntries {
+impl Lines for LogSubscription {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
@@ -172,9 +172,9 @@ impl Lines for FollowedEntries {
         json_line(&serde_json::json!({ "next": self.next })).into()
     }
 
-    fn last(&self, problem: Option<&ApiError>) -> Bytes {
-        json_line(&match problem {
-            Some(problem) => serde_json::json!({ "error": problem.to_json() }),
+    fn last(&self, error: Option<&ApiError>) -> Bytes {
+        json_line(&match error {
+            Some(error) => serde_json::json!({ "error": error.to_json() }),
             None => serde_json::json!({ "end": true, "next": self.next }),
         })
         .into()

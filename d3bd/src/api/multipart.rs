@@ -1,5 +1,5 @@
-//! Reads `multipart/form-data` with the parts `json` and `file`, in either order. The file is streamed into the blob
-//! store as it arrives. It is made durable only if everything else is valid.
+//! Parses `multipart/form-data` with the parts `json` and `file`, in either order. The file is streamed into the blob
+//! store, and is made durable only if the rest of the form is valid.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,86 +12,84 @@ use futures_util::{Stream, StreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
 
-use super::context::{Call, essence};
-use crate::server::body::{
-    self, BodyError, JSON_BYTES_MAX, announced_digest, arrival_problem, check_digest, media_type,
-};
+use super::context::{RequestContext, essence};
+use crate::server::body::{self, BodyError, JSON_BYTES_MAX, announced_digest, check_digest, media_type, read_error};
 use crate::server::error::bad_request;
 
-/// How many bytes the parser may read without producing a part or a piece of one. Without this bound, a missing
-/// boundary or endless headers would fill the memory.
+/// Maximum number of bytes that the parser may consume without producing output. Without this limit, a missing boundary
+/// or endless headers would exhaust memory.
 const UNPARSED_MAX: u64 = 1 << 20;
 
-/// The content of a form.
+/// A parsed form.
 pub(crate) struct Received<T> {
-    /// The result of reading the part `json`.
+    /// The parsed `json` part.
     pub(crate) json: T,
-    /// The text of the part `json`, for the request's digest.
+    /// The raw `json` part, for the request digest.
     pub(crate) text: Bytes,
-    /// The part `file`, in the blob store.
+    /// The stored `file` part.
     pub(crate) blob: BlobReference,
-    /// The media type of the part `file`.
+    /// The media type of the `file` part.
     pub(crate) media_type: String,
 }
 
-/// Whether the body of a request is a form.
-pub(crate) fn is_form(call: &Call) -> bool {
-    matches!(call.header(&CONTENT_TYPE), Ok(Some(value)) if essence(value) == "multipart/form-data")
+/// Whether the request body is a multipart form.
+pub(crate) fn is_form(ctx: &RequestContext) -> bool {
+    matches!(ctx.header(&CONTENT_TYPE), Ok(Some(value)) if essence(value) == "multipart/form-data")
 }
 
-/// Reads a form. `read` checks the part `json` as soon as it has arrived, so that an error is reported before a file
-/// after it is received.
+/// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a
+/// subsequent file is uploaded.
 pub(crate) async fn receive<T>(
-    call: &mut Call,
+    ctx: &mut RequestContext,
     read: impl Fn(&str) -> Result<T, ApiError>,
 ) -> Result<Received<T>, ApiError> {
-    body::check_encoding(&call.headers)?;
-    if announced_digest(&call.headers)?.is_some() {
-        return Err(bad_request("with multipart, Repr-Digest is a header of the part \"file\""));
+    body::check_encoding(&ctx.headers)?;
+    if announced_digest(&ctx.headers)?.is_some() {
+        return Err(bad_request("in a multipart request, Repr-Digest must be set on the \"file\" part"));
     }
-    let bytes_max = call.shared.upload_max.saturating_add(JSON_BYTES_MAX);
-    body::check_length(&call.headers, bytes_max)?;
-    let boundary = call.header(&CONTENT_TYPE)?.and_then(|value| multer::parse_boundary(value).ok());
-    let boundary = boundary.ok_or_else(|| bad_request("the Content-Type has no valid boundary"))?;
+    let bytes_max = ctx.shared.upload_max.saturating_add(JSON_BYTES_MAX);
+    body::check_length(&ctx.headers, bytes_max)?;
+    let boundary = ctx.header(&CONTENT_TYPE)?.and_then(|value| multer::parse_boundary(value).ok());
+    let boundary = boundary.ok_or_else(|| bad_request("the Content-Type header has no valid boundary"))?;
     let unparsed = Arc::new(AtomicU64::new(0));
-    let stream = Bounded { stream: call.take_body().into_stream(), unparsed: Arc::clone(&unparsed), pause: false };
+    let stream = Bounded { stream: ctx.take_body().into_stream(), unparsed: Arc::clone(&unparsed), pause: false };
     let mut parser = Multipart::new(stream, boundary);
-    let produced = |piece: multer::Result<Bytes>| {
+    let produced = |chunk: multer::Result<Bytes>| {
         unparsed.store(0, Ordering::Relaxed);
-        piece.map_err(|error| form_problem(&error))
+        chunk.map_err(|error| form_error(&error))
     };
     let mut json: Option<(T, Bytes)> = None;
     let mut file = None;
-    while let Some(field) = parser.next_field().await.map_err(|error| form_problem(&error))? {
+    while let Some(field) = parser.next_field().await.map_err(|error| form_error(&error))? {
         unparsed.store(0, Ordering::Relaxed);
         match field.name() {
             Some("json") if json.is_none() => {
-                let text = body::gather(field.map(produced), None, JSON_BYTES_MAX, &mut call.body_memory).await?;
+                let text = body::buffer_chunks(field.map(produced), None, JSON_BYTES_MAX, &mut ctx.body_memory).await?;
                 json = Some((read(&body::utf8(&text)?)?, text));
             }
             Some("file") if file.is_none() => {
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
-                let upload = body::upload(field.map(produced), call.handle(), call.shared.upload_max).await?;
+                let upload = body::upload(field.map(produced), ctx.handle(), ctx.shared.upload_max).await?;
                 file = Some((upload, media_type, announced));
             }
-            Some(name @ ("json" | "file")) => return Err(bad_request(format!("the part {name:?} is given twice"))),
+            Some(name @ ("json" | "file")) => return Err(bad_request(format!("duplicate form part {name:?}"))),
             other => {
-                let problem = bad_request(format!("this route has no part {:?}", other.unwrap_or_default()));
-                return Err(problem.with_hint("the parts are \"json\" and \"file\", in either order"));
+                let error = bad_request(format!("unknown form part {:?}", other.unwrap_or_default()));
+                return Err(error.with_hint("expected the parts \"json\" and \"file\", in either order"));
             }
         }
     }
-    let (json, text) = json.ok_or_else(|| bad_request("the part \"json\" is missing"))?;
-    let (upload, media_type, announced) = file.ok_or_else(|| bad_request("the part \"file\" is missing"))?;
+    let (json, text) = json.ok_or_else(|| bad_request("missing form part \"json\""))?;
+    let (upload, media_type, announced) = file.ok_or_else(|| bad_request("missing form part \"file\""))?;
     let blob = upload.finish().await?;
     check_digest(announced, blob.digest)?;
     Ok(Received { json, text, blob, media_type })
 }
 
-/// The request's body on its way into the parser. The parser reads everything that is ready before it produces
-/// anything. So this stream pauses after each piece, and fails once the parser holds too much.
+/// Limits how much of the body the parser buffers. The parser drains all ready input before producing output, so this
+/// stream yields after every chunk, and fails once the parser holds too much.
 struct Bounded<S> {
     stream: S,
     unparsed: Arc<AtomicU64>,
@@ -99,7 +97,7 @@ struct Bounded<S> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("no part of the form was found in {UNPARSED_MAX} bytes")]
+#[error("no form part found within {UNPARSED_MAX} bytes")]
 struct Unparsed;
 
 impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
@@ -110,26 +108,23 @@ impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let Poll::Ready(piece) = Pin::new(&mut self.stream).poll_next(cx) else { return Poll::Pending };
+        let Poll::Ready(chunk) = Pin::new(&mut self.stream).poll_next(cx) else { return Poll::Pending };
         self.pause = true;
-        Poll::Ready(piece.map(|piece| {
-            let bytes = piece?;
-            let held = self.unparsed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            if held > UNPARSED_MAX { Err(Unparsed.into()) } else { Ok(bytes) }
+        Poll::Ready(chunk.map(|chunk| {
+            let bytes = chunk?;
+            let buffered = self.unparsed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            if buffered > UNPARSED_MAX { Err(Unparsed.into()) } else { Ok(bytes) }
         }))
     }
 }
 
-/// The problem for a form that cannot be read.
-fn form_problem(error: &multer::Error) -> ApiError {
+fn form_error(error: &multer::Error) -> ApiError {
     match error {
         multer::Error::StreamReadFailed(cause) if cause.is::<Unparsed>() => bad_request(cause.to_string()),
-        multer::Error::StreamReadFailed(cause) => arrival_problem(cause.as_ref()),
+        multer::Error::StreamReadFailed(cause) => read_error(cause.as_ref()),
         multer::Error::IncompleteFieldData { .. }
         | multer::Error::IncompleteHeaders
-        | multer::Error::IncompleteStream => {
-            bad_request("the multipart body is cut short: its closing boundary is missing")
-        }
-        other => bad_request(format!("the multipart body cannot be read: {other}")),
+        | multer::Error::IncompleteStream => bad_request("truncated multipart body: the closing boundary is missing"),
+        other => bad_request(format!("invalid multipart body: {other}")),
     }
 }

@@ -1,4 +1,4 @@
-//! The description of the API for programs, made from the table of operations and the types of their bodies.
+//! Generates the [OpenAPI 3.1](https://spec.openapis.org/oas/v3.1.0) document from the route declarations.
 
 use std::borrow::Cow;
 
@@ -11,25 +11,24 @@ use super::parameters::Parameter;
 use super::route::{Content, Route};
 use crate::auth::access::Permission;
 
-/// The document for these operations.
-pub(crate) fn describe(operations: &[Route]) -> Value {
+pub(crate) fn describe(routes: &[Route]) -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = Cow::Borrowed("/components/schemas");
         settings.meta_schema = None;
     });
     let mut generator = settings.into_generator();
     let mut paths = json!({});
-    for operation in operations {
-        paths[&operation.path][operation.method.as_str().to_ascii_lowercase()] = operation.describe(&mut generator);
+    for route in routes {
+        paths[&route.path][route.method.as_str().to_ascii_lowercase()] = route.describe(&mut generator);
     }
-    let problem = generator.subschema_for::<d3b::ApiErrorBody>();
+    let error_schema = generator.subschema_for::<d3b::ApiErrorBody>();
     let schemas = generator.take_definitions(true);
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "d3b",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "d3b-http(7) explains the operations, parameters and errors.",
+            "description": "See d3b-http(7) for details on operations, parameters and errors.",
         },
         "paths": paths,
         "components": {
@@ -37,13 +36,13 @@ pub(crate) fn describe(operations: &[Route]) -> Value {
             "responses": {
                 "Problem": {
                     "description": "An error",
-                    "content": { "application/problem+json": { "schema": problem } },
+                    "content": { "application/problem+json": { "schema": error_schema } },
                 },
                 "HranaError": {
-                    "description": "An error in the form of Hrana, or one that came before",
+                    "description": "A Hrana error, or an error raised before the Hrana handler ran",
                     "content": {
                         "application/json": { "schema": { "type": "object" } },
-                        "application/problem+json": { "schema": problem },
+                        "application/problem+json": { "schema": error_schema },
                     },
                 },
             },
@@ -68,7 +67,7 @@ impl Route {
         let parameters = self.query.parameters.iter().map(|Parameter { name, is_required, description, schema }| {
             json!({ "name": name, "in": "query", "required": is_required, "description": description, "schema": schema })
         });
-        // PUT tells by its status whether something was created or replaced.
+        // PUT returns 201 when it creates and 200 when it replaces.
         let status = if self.method == "PUT" { "2XX".to_owned() } else { self.status.to_string() };
         let error = format!("#/components/responses/{}", if self.is_hrana { "HranaError" } else { "Problem" });
         let mut description = json!({
@@ -84,7 +83,7 @@ impl Route {
             description["requestBody"] = json!({ "content": content(&self.request, generator) });
         }
         if self.permission != Permission::Nothing {
-            // No client needs credentials while the cluster has no accounts.
+            // The empty alternative applies while the cluster has no accounts.
             description["security"] = json!([{ "password": [] }, { "token": [] }, {}]);
         }
         description
@@ -97,19 +96,19 @@ fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
     Value::Object(types.collect())
 }
 
-// Bodies that d3bd reads and writes without a type of their own, because their values go directly to and from SQLite.
+// Schemas for bodies that have no Rust type, because their values are passed directly to and from SQLite.
 
-/// Any bytes.
+/// Arbitrary bytes.
 #[derive(JsonSchema)]
 #[schemars(inline, extend("type" = "string", "format" = "binary"))]
 pub(crate) struct Binary;
 
-/// An object that another document describes: the specification of Hrana, or d3b-http(7).
+/// An object described in the Hrana specification or in d3b-http(7).
 #[derive(JsonSchema)]
 #[schemars(rename = "Object")]
 pub(crate) struct AnyObject {}
 
-/// The result of a statement. A row is an array, or with format=objects an object.
+/// The result of a statement. Rows are arrays, or objects with format=objects.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(crate) struct QueryResult {
@@ -133,14 +132,14 @@ pub(crate) struct BatchResults {
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(crate) struct ScriptResults {
-    /// Those that have columns, and then one for all other statements.
+    /// One result per statement that returns columns, followed by one for all other statements.
     results: Vec<QueryResult>,
-    /// What `changes()` returns at the end.
+    /// The final value of `changes()`.
     changes: i64,
     slot: u64,
 }
 
-/// A stored media file, with the results of the statement.
+/// A stored media file and the statement's results.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(crate) struct MediaStored {

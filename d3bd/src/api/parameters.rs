@@ -346,23 +346,23 @@ pub(crate) fn page_size(limit: Option<u32>, max: u32) -> Result<Option<u32>, Api
     }
 }
 
-/// The timeout of a request. It starts when the body has been read.
+/// A request's timeout. It starts once the body has been read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timeout(Option<Duration>);
 
 impl Timeout {
-    /// The deadline of a request whose work starts now.
+    /// Returns the deadline for work that starts now.
     pub(crate) fn deadline(self) -> Instant {
         self.deadline_or(TIMEOUT_DEFAULT)
     }
 
-    /// Like [`Timeout::deadline`], with another default.
+    /// Like [`Timeout::deadline`], with a different default timeout.
     pub(crate) fn deadline_or(self, default: Duration) -> Instant {
         Instant::now() + self.0.unwrap_or(default)
     }
 }
 
-/// The parameters that every read has.
+/// The parameters common to all reads.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadParameters {
     pub(crate) level: Level,
@@ -370,7 +370,7 @@ pub(crate) struct ReadParameters {
 }
 
 impl ReadParameters {
-    /// Options for a result that is collected in memory. The timeout starts now.
+    /// Returns the options for a buffered read. The timeout starts now.
     pub(crate) fn options(self) -> ReadOptions {
         ReadOptions { level: self.level, deadline: self.timeout.deadline(), result_bytes_max: Some(RESULT_BYTES_MAX) }
     }

@@ -1,4 +1,4 @@
-//! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
+//! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
 use d3b::{ApiError, Counters, DatabaseName, Digest, Operation, OperationResult};
@@ -7,10 +7,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{Call, request_digest, respond, with_slot};
+use super::context::{RequestContext, request_digest, respond, with_slot};
 use super::openapi::{BatchResults, QueryResult, ScriptResults};
 use super::parameters::Flag;
-use super::results::{MakeWriteOptions, Run, of_write};
+use super::results::{MakeWriteOptions, Run, with_write_headers};
 use super::route::NDJSON;
 use super::router::{DatabaseRouter, READ, WRITE, path};
 use super::statement;
@@ -54,9 +54,9 @@ struct GetQuery {
     args: Option<String>,
 }
 
-async fn get(db: DatabaseName, query: GetQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn get(db: DatabaseName, query: GetQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let statement = statement::read_query_string(query.sql, query.args.as_deref())?;
-    Run { db, statement, read: call.options.read(), write: None, form: call.form() }.run(call).await
+    Run { db, statement, read: ctx.options.read(), write: None, form: ctx.form() }.run(ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -65,17 +65,17 @@ struct PostQuery {
     transaction: Option<String>,
 }
 
-async fn post(db: DatabaseName, query: PostQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let form = call.form();
-    let body = call.json_body().await?;
+async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let form = ctx.form();
+    let body = ctx.json_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;
     if let Some(id) = query.transaction {
-        return Box::pin(transactions::query(db, &id, statement, form, call)).await;
+        return Box::pin(transactions::query(db, &id, statement, form, ctx)).await;
     }
     let name = db.clone();
     let request = move || request_digest(&[b"query", name.as_str().as_bytes(), &body]);
-    let write: MakeWriteOptions = Box::new(call.make_write_options(&db, request)?);
-    Run { db, statement, read: call.options.read(), write: Some(write), form }.run(call).await
+    let write: MakeWriteOptions = Box::new(ctx.make_write_options(&db, request)?);
+    Run { db, statement, read: ctx.options.read(), write: Some(write), form }.run(ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -85,26 +85,26 @@ struct BatchQuery {
     read_only: Flag,
 }
 
-async fn batch(db: DatabaseName, query: BatchQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let body = call.json_body().await?;
+async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let body = ctx.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
     if query.read_only.0 {
         if statements.iter().any(|statement| statement.expect.is_some()) {
-            return Err(bad_request("a batch with read_only takes no expect"));
+            return Err(bad_request("expect is not supported in a read_only batch"));
         }
-        let (results, slot) = call.handle().databases().read_batch(db, statements, call.read_options()).await?;
-        let out = encode::batch(&OperationResult::Results(results), call.json_form(), slot);
+        let (results, slot) = ctx.handle().databases().read_batch(db, statements, ctx.read_options()).await?;
+        let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), slot);
         return Ok(with_slot(respond(StatusCode::OK, "application/json", out), slot));
     }
-    if call.options.level.is_some() {
-        return Err(bad_request("level belongs to a batch with read_only=true"));
+    if ctx.options.level.is_some() {
+        return Err(bad_request("level requires read_only=true in a batch"));
     }
     let name = db.clone();
-    let options = call.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
+    let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
-    let answer = call.handle().write(operation, options).await?;
-    let out = encode::batch(&answer.result, call.json_form(), answer.slot);
-    Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
+    let response = ctx.handle().write(operation, options).await?;
+    let out = encode::batch(&response.result, ctx.json_form(), response.slot);
+    Ok(with_write_headers(respond(StatusCode::OK, "application/json", out), &response))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -115,31 +115,31 @@ struct ScriptQuery {
     changes: Option<i64>,
 }
 
-async fn script(db: DatabaseName, query: ScriptQuery, call: &mut Call) -> Result<Response, ApiError> {
+async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let counters = Counters {
         last_insert_rowid: query.last_insert_rowid.unwrap_or(0),
         changes: query.changes.unwrap_or(0),
         total_changes: 0,
     };
-    let body = call.take_body();
-    let upload_max = call.shared.upload_max;
-    let text = if check_length(&call.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
-        ScriptText::Inline(body.collect(&call.head.headers, INLINE_BYTES_MAX, &mut call.body_memory).await?.into())
+    let body = ctx.take_body();
+    let upload_max = ctx.shared.upload_max;
+    let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
+        ScriptText::Inline(body.collect(&ctx.head.headers, INLINE_BYTES_MAX, &mut ctx.body_memory).await?.into())
     } else {
-        let blob = body.store(&call.headers, call.handle(), upload_max, false).await?;
+        let blob = body.store(&ctx.headers, ctx.handle(), upload_max, false).await?;
         blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
     };
     let digest = match &text {
         ScriptText::Inline(bytes) => Digest::of(bytes),
         ScriptText::Blob(blob) => blob.digest,
     };
-    let mut options = call.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
+    let mut options = ctx.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
     options.counters = counters;
-    options.deadline = call.options.timeout.deadline_or(timeout(text.size()));
-    let answer = call.handle().write(Operation::Script { db, text }, options).await?;
-    let changes = encode::results(&answer.result).last().map_or(0, |summary| summary.counters.changes);
+    options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
+    let response = ctx.handle().write(Operation::Script { db, text }, options).await?;
+    let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];
-    encode::write_results(&mut out, &answer.result, call.json_form());
-    out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", answer.slot).as_bytes());
-    Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
+    encode::write_results(&mut out, &response.result, ctx.json_form());
+    out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", response.slot).as_bytes());
+    Ok(with_write_headers(respond(StatusCode::OK, "application/json", out), &response))
 }

@@ -1,20 +1,19 @@
-//! Range requests and entity tags (RFC 9110).
+//! Range requests and entity tags ([RFC 9110](https://www.rfc-editor.org/rfc/rfc9110)).
 
-/// The bytes of a file that a request selects.
+/// The part of a file that a request selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Selected {
     Whole,
-    /// At least one byte, but not necessarily all.
+    /// A non-empty range, possibly covering the whole file.
     Part {
         offset: u64,
         length: u64,
     },
-    /// The range lies outside of the file.
+    /// The range is outside the file.
     Unsatisfiable,
 }
 
-/// Reads a `Range` header. As the standard demands, a header that is not understood is ignored. Several ranges are
-/// ignored too.
+/// Parses a `Range` header. Unrecognized headers are ignored, as the RFC requires, and so are multiple ranges.
 pub(crate) fn select(header: Option<&str>, size: u64) -> Selected {
     let Some(range) = header.and_then(|header| header.trim().strip_prefix("bytes=")) else {
         return Selected::Whole;
@@ -40,8 +39,8 @@ fn number(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) { None } else { text.parse().ok() }
 }
 
-/// Whether a list of entity tags, as in `If-None-Match`, contains this tag or `*`. Weak and strong tags count as equal,
-/// because our tags are digests of the content.
+/// Whether an entity tag list, as in `If-None-Match`, contains `tag` or `*`. Weak and strong tags compare equal,
+/// because d3b's tags are content digests.
 pub(crate) fn matches(header: &str, tag: &str) -> bool {
     header.split(',').map(str::trim).any(|item| item == "*" || item.strip_prefix("W/").unwrap_or(item) == tag)
 }
@@ -60,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn selects_ranges() {
         assert_eq!(select(None, 10), Selected::Whole);
         check("bytes=0-0", 10, part(0, 1));
         check("bytes=2-5", 10, part(2, 4));
@@ -77,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_are_not_understood_are_ignored() {
+    fn ignores_unrecognized_ranges() {
         for header in
             ["bytes=5-2", "bytes=0-1,3-4", "lines=1-2", "bytes=", "bytes=-", "bytes=a-b", "bytes=99999999999999999999-"]
         {
@@ -86,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn entity_tags() {
+    fn matches_entity_tags() {
         assert!(matches("\"a\", W/\"b\"", "\"b\""));
         assert!(matches("*", "\"b\""));
         assert!(!matches("\"a\"", "\"b\""));

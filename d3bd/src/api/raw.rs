@@ -1,5 +1,4 @@
-//! `POST /`: the original wire form. It never changes, so that old clients keep working. A browser that opens `/` gets the
-//! console.
+//! `POST /`: the original API. Its wire format is frozen so that old clients keep working.
 
 use d3b::{
     ApiError, Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
@@ -9,11 +8,11 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::Response;
 
-use super::context::{Call, request_digest};
+use super::context::{RequestContext, request_digest};
 use super::media;
 use super::multipart;
 use super::openapi::{AnyObject, Binary};
-use super::results::{MakeWriteOptions, Run, written};
+use super::results::{MakeWriteOptions, Run, write_response};
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use super::statement;
@@ -35,7 +34,7 @@ pub(super) fn routes(api: &mut Router) {
         .returns_as::<Binary>(OCTET_STREAM);
 }
 
-/// The JSON of a request. Unknown members are ignored, as they always were.
+/// The request body. Unknown fields are ignored for backward compatibility.
 #[derive(Deserialize)]
 struct RawBody<'a> {
     table: Option<String>,
@@ -46,7 +45,7 @@ struct RawBody<'a> {
     file_id: Option<String>,
 }
 
-/// A request that was read.
+/// A parsed request.
 #[derive(Debug, PartialEq)]
 struct RawRequest {
     table: DatabaseName,
@@ -62,27 +61,27 @@ enum MediaRequest {
     Get(FileId),
 }
 
-async fn post(call: &mut Call) -> Result<Response, ApiError> {
-    if multipart::is_form(call) {
-        return Box::pin(upload(call)).await;
+async fn post(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    if multipart::is_form(ctx) {
+        return Box::pin(upload(ctx)).await;
     }
-    let body = call.json_body().await?;
+    let body = ctx.json_body().await?;
     let text = utf8(&body)?;
     let RawRequest { table, statement, media } = match read_request(&text) {
         Err(_) if legacy::is_plain(&text) => {
-            let response = Box::pin(of_libsql(&text, call)).await.unwrap_or_else(error::response);
-            return Ok(hrana::error::write_out(response, &call.request_id));
+            let response = Box::pin(run_libsql(&text, ctx)).await.unwrap_or_else(error::response);
+            return Ok(hrana::error::write_out(response, &ctx.request_id));
         }
         request => request?,
     };
     let request = move || request_digest(&[b"raw", &body]);
-    call.caller.check(Role::Reader, &table)?;
+    ctx.caller.check(Role::Reader, &table)?;
     if let Some(media) = media {
-        return Box::pin(with_media(table, statement, media, request(), call)).await;
+        return Box::pin(with_media(table, statement, media, request(), ctx)).await;
     }
-    let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
-    let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
-    Run { db: table, statement, read: call.options.read(), write: Some(write), form: Form::Legacy }.run(call).await
+    let statement = statement.ok_or_else(|| bad_request("\"query\" must not be empty"))?;
+    let write: MakeWriteOptions = Box::new(ctx.make_write_options(&table, request)?);
+    Run { db: table, statement, read: ctx.options.read(), write: Some(write), form: Form::Legacy }.run(ctx).await
 }
 
 async fn with_media(
@@ -90,59 +89,59 @@ async fn with_media(
     statement: Option<Statement>,
     media: MediaRequest,
     request: Digest,
-    call: &Call,
+    ctx: &RequestContext,
 ) -> Result<Response, ApiError> {
     match media {
         MediaRequest::Get(file_id) if table.is_catalogue() => {
-            let db = database_of(call, &file_id).await?;
-            call.caller.check(Role::Reader, &db)?;
-            super::db::send_copy(call, db).await
+            let db = find_database(ctx, &file_id).await?;
+            ctx.caller.check(Role::Reader, &db)?;
+            super::db::send_copy(ctx, db).await
         }
         MediaRequest::Get(file_id) => {
-            let media = call.handle().media().open(table, file_id).await?;
-            media::serve(call, &media, false).await
+            let media = ctx.handle().media().open(table, file_id).await?;
+            media::serve(ctx, &media, false).await
         }
         MediaRequest::Delete(file_id) => {
-            let options = call.write_options(&table, request)?;
-            let answer = if table.is_catalogue() {
+            let options = ctx.write_options(&table, request)?;
+            let response = if table.is_catalogue() {
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
-                call.handle().databases().raw_delete(statement, file_id, options).await?
+                ctx.handle().databases().raw_delete(statement, file_id, options).await?
             } else {
-                call.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
+                ctx.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
             };
-            Ok(written(Form::Legacy, &answer))
+            Ok(write_response(Form::Legacy, &response))
         }
-        MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" needs the file")
+        MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" requires a file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
     }
 }
 
-/// Older clients of libsql send their statements to the same path.
-async fn of_libsql(body: &str, call: &Call) -> Result<Response, ApiError> {
-    let db = call.default_database.clone().ok_or_else(no_database)?;
-    call.caller.check(Role::Reader, &db)?;
-    legacy::run_plain(db, body, call).await
+/// Handles older libsql clients, which post statements to the same path.
+async fn run_libsql(body: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
+    let db = ctx.default_database.clone().ok_or_else(no_database)?;
+    ctx.caller.check(Role::Reader, &db)?;
+    legacy::run_plain(db, body, ctx).await
 }
 
-async fn upload(call: &mut Call) -> Result<Response, ApiError> {
-    let caller = call.caller.clone();
-    let received = multipart::receive(call, |text| {
+async fn upload(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let caller = ctx.caller.clone();
+    let received = multipart::receive(ctx, |text| {
         let request = read_request(text)?;
         caller.check(Role::Writer, &request.table)?;
         match request.media {
             Some(MediaRequest::Upload(file_id)) => Ok((request.table, request.statement, file_id)),
             Some(MediaRequest::Delete(_) | MediaRequest::Get(_)) | None => {
-                Err(bad_request("a form with a file needs \"media_op\":\"upload\" and \"file_id\""))
+                Err(bad_request("a file upload requires \"media_op\":\"upload\" and \"file_id\""))
             }
         }
     })
     .await?;
     let (table, statement, file_id) = received.json;
     let parts = [&b"raw"[..], &received.text, received.media_type.as_bytes(), &received.blob.digest.0];
-    let options = call.write_options(&table, request_digest(&parts))?;
-    let handle = call.handle();
+    let options = ctx.write_options(&table, request_digest(&parts))?;
+    let handle = ctx.handle();
     let blob = received.blob;
-    let answer = if table.is_catalogue() {
+    let response = if table.is_catalogue() {
         let statement =
             statement.ok_or_else(|| catalogue_query("INSERT INTO tables (owner, name, fileid) VALUES (?,?,?)"))?;
         handle.databases().raw_upload(statement, file_id, blob, options).await?
@@ -150,25 +149,25 @@ async fn upload(call: &mut Call) -> Result<Response, ApiError> {
         let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
         handle.write(operation(table, statement, media), options).await?
     };
-    Ok(written(Form::Legacy, &answer))
+    Ok(write_response(Form::Legacy, &response))
 }
 
-/// The database that was uploaded under this file id, as far as this replica knows. In the original wire form,
-/// databases are the media of the catalogue.
-async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, ApiError> {
+/// Finds the database that was uploaded under `file_id`, using local state. The original API treats databases as media
+/// files of the catalogue.
+async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<DatabaseName, ApiError> {
     let statement = Statement {
         sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
         expect: None,
     };
-    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options() };
+    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
     let (FirstText(name), _) =
-        call.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
+        ctx.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
     let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
     Ok(DatabaseName::new(name.ok_or_else(missing)?)?)
 }
 
-/// Keeps the first text of a result.
+/// Captures the first text value in a result's first column.
 struct FirstText(Option<String>);
 
 impl RowSink for FirstText {
@@ -190,7 +189,7 @@ impl RowSink for FirstText {
 }
 
 fn catalogue_query(example: &str) -> ApiError {
-    bad_request("on \"schemas\", \"query\" must not be empty").with_hint(format!("it is {example}"))
+    bad_request("\"query\" must not be empty when \"table\" is \"schemas\"").with_hint(format!("use {example}"))
 }
 
 fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange) -> Operation {
@@ -222,13 +221,13 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check_refused(text: &str, expected: &str) {
-        let problem = read_request(text).expect_err(text);
-        assert!(problem.detail.contains(expected), "{text}: {problem}");
+    fn check_rejected(text: &str, expected: &str) {
+        let error = read_request(text).expect_err(text);
+        assert!(error.detail.contains(expected), "{text}: {error}");
     }
 
     #[test]
-    fn requests_are_read() {
+    fn parses_requests() {
         let request = read_request(r#"{"table":"shop","query":"SELECT ?","args":[7],"extra":[[[]]]}"#).unwrap();
         assert_eq!(request.table.as_str(), "shop");
         assert_eq!(request.statement.unwrap().arguments, d3b::Arguments::Positional(vec![Value::Integer(7)]));
@@ -242,13 +241,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
-        check_refused(r#"{"query":"","args":[]}"#, "\"table\" is missing");
-        check_refused(r#"{"table":"a","args":[]}"#, "\"query\" is missing");
-        check_refused(r#"{"table":"a","query":""}"#, "\"args\" is missing");
-        check_refused(r#"{"table":"a","query":"","args":[],"media_op":"get"}"#, "\"file_id\" is missing");
-        check_refused(r#"{"table":"a","query":"","args":[],"media_op":"put","file_id":"x"}"#, "upload, delete or get");
-        check_refused(r#"{"table":"../a","query":"","args":[]}"#, "database name");
-        check_refused("[]", "not what this route takes");
+    fn errors_name_the_invalid_field() {
+        check_rejected(r#"{"query":"","args":[]}"#, "\"table\" is missing");
+        check_rejected(r#"{"table":"a","args":[]}"#, "\"query\" is missing");
+        check_rejected(r#"{"table":"a","query":""}"#, "\"args\" is missing");
+        check_rejected(r#"{"table":"a","query":"","args":[],"media_op":"get"}"#, "\"file_id\" is missing");
+        check_rejected(r#"{"table":"a","query":"","args":[],"media_op":"put","file_id":"x"}"#, "upload, delete or get");
+        check_rejected(r#"{"table":"../a","query":"","args":[]}"#, "database name");
+        check_rejected("[]", "invalid request body");
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a statement and makes a response of its result.
+//! Executes a statement and converts its result into a response.
 
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -13,21 +13,21 @@ use hyper::StatusCode;
 use tokio::sync::mpsc;
 use warp::reply::Response;
 
-use super::context::{Call, respond, set_header, with_slot};
+use super::context::{RequestContext, respond, set_header, with_slot};
 use super::parameters::{RESULT_BYTES_MAX, ReadParameters};
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use crate::server::memory::Memory;
 use crate::server::streams;
-use d3b_replica::{Executed, Handle, ReadOptions, WriteAnswer, WriteOptions};
+use d3b_replica::{Executed, Handle, ReadOptions, WriteOptions, WriteResponse};
 
-/// The default timeout of a streamed read. The wait before the first row has the usual timeout, and a client that stops
-/// reading ends the read much sooner.
+/// Default timeout for a streamed read. The normal timeout still applies before the first row, and a client that stops
+/// reading is disconnected much sooner.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Makes the options of a write. It is called only if the statement writes, because it computes a digest of the body.
+/// Builds write options lazily, because it hashes the body. Called only if the statement writes.
 pub(crate) type MakeWriteOptions = Box<dyn FnOnce() -> WriteOptions + Send>;
 
-/// A statement to run, and the form of its result.
+/// A statement to execute and its result format.
 pub(crate) struct Run {
     pub(crate) db: DatabaseName,
     pub(crate) statement: Statement,
@@ -38,32 +38,31 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) async fn run(self, call: &Call) -> Result<Response, ApiError> {
-        if self.form.is_streamed() { Box::pin(self.run_streamed(call)).await } else { self.run_buffered(call).await }
+    pub(crate) async fn run(self, ctx: &RequestContext) -> Result<Response, ApiError> {
+        if self.form.is_streamed() { Box::pin(self.run_streamed(ctx)).await } else { self.run_buffered(ctx).await }
     }
 
-    async fn run_buffered(self, call: &Call) -> Result<Response, ApiError> {
+    async fn run_buffered(self, ctx: &RequestContext) -> Result<Response, ApiError> {
         let form = self.form;
-        let handle = call.handle();
-        let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit");
-        let sink = BufferSink::new(form, bytes_max, call.result_memory());
+        let handle = ctx.handle();
+        let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize");
+        let sink = BufferSink::new(form, bytes_max, ctx.result_memory());
         let overflow = sink.overflow();
         let options = self.read.options();
         match self.execute(handle, options, sink).await {
             Ok(Executed::Read { sink, slot }) => {
-                let (mut bytes, memory) = sink.finish(ended(slot));
+                let (mut bytes, memory) = sink.finish(read_counts(slot));
                 end_line(form, &mut bytes);
                 Ok(with_slot(streams::whole(form.content_type(), bytes, memory), slot))
             }
-            Ok(Executed::Write(answer)) => Ok(written(form, &answer)),
-            Err(problem) => Err(overflow.explain(problem, too_large)),
+            Ok(Executed::Write(write_result)) => Ok(write_response(form, &write_result)),
+            Err(error) => Err(overflow.explain(error, too_large)),
         }
     }
 
-    /// Begins a statement whose result is sent piece by piece.
+    /// Starts a statement whose result is streamed in chunks.
     pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, ApiError> {
-        // Waits for the consistency level with the usual timeout. The long timeout of a stream applies to its rows
-        // only.
+        // Wait for the consistency level under the normal timeout. The long stream timeout applies only to the rows.
         let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
         let deadline = self.read.timeout.deadline_or(STREAM_TIMEOUT);
         let form = self.form;
@@ -73,20 +72,20 @@ impl Run {
         Ok(StreamedResult { receiver, work, form })
     }
 
-    async fn run_streamed(self, call: &Call) -> Result<Response, ApiError> {
+    async fn run_streamed(self, ctx: &RequestContext) -> Result<Response, ApiError> {
         let form = self.form;
-        let request_id = call.request_id.clone();
-        let mut result = self.begin(call.handle().clone(), call.result_memory()).await?;
-        // If the statement ends before the first piece is full, the response is sent as a whole. It can then have the
-        // slot in its headers, or an error status.
+        let request_id = ctx.request_id.clone();
+        let mut result = self.begin(ctx.handle().clone(), ctx.result_memory()).await?;
+        // If the statement finishes before the first chunk fills, send a buffered response, which can still carry the
+        // slot header or an error status.
         let first = match result.next().await? {
-            Continue(piece) => futures_util::stream::iter([Ok(piece)]),
-            Break(Executed::Read { sink, slot }) => return Ok(whole(form, sink.finish(ended(slot)), slot)),
-            Break(Executed::Write(answer)) => return Ok(written(form, &answer)),
+            Continue(chunk) => futures_util::stream::iter([Ok(chunk)]),
+            Break(Executed::Read { sink, slot }) => return Ok(whole(form, sink.finish(read_counts(slot)), slot)),
+            Break(Executed::Write(write_result)) => return Ok(write_response(form, &write_result)),
         };
         let rest = futures_util::stream::unfold(Some(result), move |result| {
             let request_id = request_id.clone();
-            async { result?.next_piece(request_id).await }
+            async { result?.next_chunk(request_id).await }
         });
         let mut response = streams::response(first.chain(rest));
         set_header(&mut response, "content-type", form.content_type());
@@ -109,8 +108,7 @@ impl Run {
 
 type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>, ApiError>> + Send>>;
 
-/// The body of a streamed response. If the client goes away, this is dropped, and the read ends because nothing
-/// receives its pieces.
+/// A streamed response body. It is dropped when the client disconnects, which closes the channel and ends the read.
 pub(crate) struct StreamedResult {
     receiver: mpsc::Receiver<Bytes>,
     work: StatementWork,
@@ -118,39 +116,39 @@ pub(crate) struct StreamedResult {
 }
 
 impl StreamedResult {
-    /// The next full piece, or the end of the statement.
+    /// Returns the next full chunk, or the statement's outcome.
     pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, ApiError> {
         let result = tokio::select! {
             biased;
-            Some(piece) = self.receiver.recv() => return Ok(Continue(piece)),
+            Some(chunk) = self.receiver.recv() => return Ok(Continue(chunk)),
             result = &mut self.work => result,
         };
-        // Pieces that were sent between the two checks above come before the end of the result.
-        let Ok(piece) = self.receiver.try_recv() else { return result.map(Break) };
+        // Chunks sent between the two checks above must precede the end of the result.
+        let Ok(chunk) = self.receiver.try_recv() else { return result.map(Break) };
         self.work = Box::pin(std::future::ready(result));
-        Ok(Continue(piece))
+        Ok(Continue(chunk))
     }
 
-    /// The next piece of the body, and the rest unless this piece is the last one.
-    async fn next_piece(mut self, request_id: String) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
+    /// Returns the next body chunk, and the remaining stream unless this chunk is the last.
+    async fn next_chunk(mut self, request_id: String) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
         let last = match self.next().await {
-            Ok(Continue(piece)) => return Some((Ok(piece), Some(self))),
-            Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(ended(slot))),
+            Ok(Continue(chunk)) => return Some((Ok(chunk), Some(self))),
+            Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(read_counts(slot))),
             Ok(Break(Executed::Write(_))) => return None,
-            Err(problem) => {
-                let problem = ApiError { request_id: Some(request_id), ..problem };
-                encode::Encoder::new(self.form).broken_off(&problem).ok_or_else(|| std::io::Error::other(problem))
+            Err(error) => {
+                let error = ApiError { request_id: Some(request_id), ..error };
+                encode::Encoder::new(self.form).encode_error(&error).ok_or_else(|| std::io::Error::other(error))
             }
         };
         Some((last.map(Bytes::from), None))
     }
 }
 
-fn ended(slot: Slot) -> RowCounts {
+fn read_counts(slot: Slot) -> RowCounts {
     RowCounts { slot: Some(slot), ..RowCounts::default() }
 }
 
-/// A JSON object ends with a newline. The original wire form never did.
+/// Appends a newline to JSON results, except in the original API's format.
 pub(crate) fn end_line(form: Form, bytes: &mut Vec<u8>) {
     if matches!(form, Form::Json(..)) {
         bytes.push(b'\n');
@@ -162,24 +160,24 @@ fn whole(form: Form, mut bytes: Vec<u8>, slot: Slot) -> Response {
     with_slot(respond(StatusCode::OK, form.content_type(), bytes), slot)
 }
 
-pub(crate) fn written(form: Form, answer: &WriteAnswer) -> Response {
-    let mut out = Vec::with_capacity(encode::USUAL_BYTES);
+pub(crate) fn write_response(form: Form, write_result: &WriteResponse) -> Response {
+    let mut out = Vec::with_capacity(encode::INITIAL_CAPACITY);
     let none = StatementResult::default();
-    let result = encode::results(&answer.answer).first().unwrap_or(&none);
-    encode::write_result(&mut out, result, form, Some(answer.slot));
+    let result = encode::results(&write_result.result).first().unwrap_or(&none);
+    encode::write_result(&mut out, result, form, Some(write_result.slot));
     end_line(form, &mut out);
-    of_write(respond(StatusCode::OK, form.content_type(), out), answer)
+    with_write_headers(respond(StatusCode::OK, form.content_type(), out), write_result)
 }
 
-/// Adds the slot of a write, and the idempotency key under which its outcome is stored.
-pub(crate) fn of_write(mut response: Response, answer: &WriteAnswer) -> Response {
-    if let Some(key) = &answer.key {
+/// Adds a write's slot, and the idempotency key under which its outcome is stored.
+pub(crate) fn with_write_headers(mut response: Response, write_result: &WriteResponse) -> Response {
+    if let Some(key) = &write_result.key {
         set_header(&mut response, "idempotency-key", key.as_str());
     }
-    with_slot(response, answer.slot)
+    with_slot(response, write_result.slot)
 }
 
 fn too_large() -> ApiError {
-    ApiError::new(Code::TooLarge, format!("the result is larger than {} MiB", RESULT_BYTES_MAX >> 20))
-        .with_hint("ask for less with LIMIT, or for a streamed form: Accept: application/x-ndjson or text/csv")
+    ApiError::new(Code::TooLarge, format!("the result exceeds {} MiB", RESULT_BYTES_MAX >> 20))
+        .with_hint("add a LIMIT clause, or stream the result with Accept: application/x-ndjson or text/csv")
 }

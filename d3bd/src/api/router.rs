@@ -14,7 +14,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 use warp::{Filter, Rejection};
 
-use super::context::Call;
+use super::context::RequestContext;
 use super::parameters::{self, Parsed, QueryArgument, QuerySpec};
 use super::route::Route;
 use crate::auth::access::Permission;
@@ -70,20 +70,20 @@ type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;
 /// An async function that takes the parameter of the path prefix (`P`), the path parameter (`A`), the query struct (`Q`) and
 /// the request context, in that order. Each of the first three is `(T,)`, or `()` if absent.
 pub(crate) trait Handler<'a, P, A, Q>: Copy + Send + Sync + 'static {
-    fn call(self, prefix: P, path: A, query: Q, call: &'a mut Call) -> HandlerFuture<'a>;
+    fn invoke(self, prefix: P, path: A, query: Q, ctx: &'a mut RequestContext) -> HandlerFuture<'a>;
 }
 
 macro_rules! impl_handler {
     ($([$($p:ident: $P:ident)?, $($a:ident: $A:ident)?, $($q:ident: $Q:ident)?])+) => {$(
         impl<'a, F, R, $($P,)? $($A,)? $($Q)?> Handler<'a, ($($P,)?), ($($A,)?), ($($Q,)?)> for F
         where
-            F: Fn($($P,)? $($A,)? $($Q,)? &'a mut Call) -> R + Copy + Send + Sync + 'static,
+            F: Fn($($P,)? $($A,)? $($Q,)? &'a mut RequestContext) -> R + Copy + Send + Sync + 'static,
             R: Future<Output = Result<Response, ApiError>> + Send + 'a,
         {
-            fn call(
-                self, ($($p,)?): ($($P,)?), ($($a,)?): ($($A,)?), ($($q,)?): ($($Q,)?), call: &'a mut Call,
+            fn invoke(
+                self, ($($p,)?): ($($P,)?), ($($a,)?): ($($A,)?), ($($q,)?): ($($Q,)?), ctx: &'a mut RequestContext,
             ) -> HandlerFuture<'a> {
-                Box::pin(self($($p,)? $($a,)? $($q,)? call))
+                Box::pin(self($($p,)? $($a,)? $($q,)? ctx))
             }
         }
     )+};
@@ -97,7 +97,7 @@ pub(crate) struct Endpoint<P = ()> {
 }
 
 /// Fails if a path or query parameter is invalid.
-type BoundHandler<P> = Box<dyn for<'a> FnOnce(P, &'a mut Call) -> Parsed<HandlerFuture<'a>> + Send>;
+type BoundHandler<P> = Box<dyn for<'a> FnOnce(P, &'a mut RequestContext) -> Parsed<HandlerFuture<'a>> + Send>;
 
 /// Builds a filter from the completed list of routes.
 type BuildFilter<P> = Box<dyn FnOnce(&'static [Route]) -> BoxedFilter<(Endpoint<P>,)>>;
@@ -124,7 +124,7 @@ macro_rules! route_methods {
         ) -> &mut Route {
             // Erasing the handler's type lets routes with the same argument types share the compiled filter code.
             let handler: Box<DynHandler<P, A, Q>> =
-                Box::new(move |prefix, path, query, call| handler.call(prefix, path, query, call));
+                Box::new(move |prefix, path, query, ctx| handler.invoke(prefix, path, query, ctx));
             self.filters.push(route_filter(self.routes.len(), path.filter, Box::leak(handler)));
             self.push(Method::$method, path.template, permission, summary, Q::spec())
         }
@@ -170,7 +170,7 @@ impl Router {
         self.filters.push(Box::new(move |routes| {
             let bind = |prefix: Parsed<P>, Endpoint { route, handler }| Endpoint {
                 route,
-                handler: Box::new(move |(), call| handler(prefix?, call)),
+                handler: Box::new(move |(), ctx| handler(prefix?, ctx)),
             };
             prefix.filter.and(first_match(nested.filters, routes)).map(bind).boxed()
         }));
@@ -194,17 +194,17 @@ fn route_filter<P: Send + 'static, A: Send + 'static, Q: QueryArgument>(
         let route = &routes[index];
         let bind = move |path: Parsed<A>, query: Parsed<_>| Endpoint {
             route,
-            handler: Box::new(move |prefix, call| {
+            handler: Box::new(move |prefix, ctx| {
                 let (query, options) = query?;
-                call.options = options;
-                Ok(handler(prefix, path?, query, call))
+                ctx.options = options;
+                Ok(handler(prefix, path?, query, ctx))
             }),
         };
         path.and(warp::path::end()).and(method(route)).and(parameters::query::<Q>(&route.query)).map(bind).boxed()
     })
 }
 
-type DynHandler<P, A, Q> = dyn for<'a> Fn(P, A, Q, &'a mut Call) -> HandlerFuture<'a> + Send + Sync;
+type DynHandler<P, A, Q> = dyn for<'a> Fn(P, A, Q, &'a mut RequestContext) -> HandlerFuture<'a> + Send + Sync;
 
 /// Joins filters with `or`. The chain nests to the right, so an early match never instantiates the later filters.
 fn first_match<P: Send + 'static>(

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
-use super::context::{Call, respond};
+use super::context::{RequestContext, respond};
 use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
 use super::router::{Endpoint, Router, path};
@@ -54,7 +54,7 @@ fn declare(root: &mut Router) {
     root.get(path!("openapi.json"), Permission::Nothing, document, "Get this OpenAPI document").returns::<AnyObject>();
 }
 
-async fn document(_call: &mut Call) -> Result<Response, ApiError> {
+async fn document(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(API.routes).to_string());
     Ok(respond(StatusCode::OK, JSON, DOCUMENT.as_str()))
 }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_in_the_document_is_defined() {
+    fn openapi_references_resolve() {
         let document = openapi::describe(API.routes);
         let mut values = vec![&document];
         let mut references = 0;

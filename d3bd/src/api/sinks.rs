@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{Call, json, request_digest, with_slot};
+use super::context::{RequestContext, json, request_digest, with_slot};
 use super::router::{DatabaseRouter, Router, path};
 use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
@@ -31,22 +31,23 @@ pub(super) fn routes(api: &mut Router) {
     api.delete(path!("sinks" / { id: String }), Admin, remove, "Remove a sink").timeout().returns::<SinkChanged>();
 }
 
-async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let target: SinkTarget = call.read_json().await?;
+async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let target: SinkTarget = ctx.read_json().await?;
     Webhook::new(&target)?;
-    // The digest of a request is stored, and would help to guess the secrets.
+    // The request digest is stored, so it must not depend on secrets, which it would help to guess.
     let request = format!("add {db} {} {target:?}", redact_url(&target.url));
-    change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, call).await
+    change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, ctx).await
 }
 
-async fn pause(id: String, call: &mut Call) -> Result<Response, ApiError> {
-    let (id, SinkPause { paused }) = (parse_id(&id)?, call.read_json().await?);
-    change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, call).await
-}
-
-async fn remove(id: String, call: &mut Call) -> Result<Response, ApiError> {
+async fn pause(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let id = parse_id(&id)?;
-    change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, call).await
+    let SinkPause { paused } = ctx.read_json().await?;
+    change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, ctx).await
+}
+
+async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let id = parse_id(&id)?;
+    change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -55,13 +56,13 @@ struct ListQuery {
     db: Option<String>,
 }
 
-async fn list(ListQuery { db }: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let sinks = call.handle().sinks().list(call.read_options()).await?;
+async fn list(ListQuery { db }: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
     Ok(json(StatusCode::OK, &SinkList { sinks: sinks.map(info).collect() }))
 }
 
-/// How all sinks are doing; `None` if there are none.
+/// Summarizes the health of all sinks. Returns `None` if there are none.
 pub(crate) fn summary(sinks: &[StoredSink], now_ms: u64) -> Option<SinkSummary> {
     let mut summary = SinkSummary::default();
     for StoredSink { is_paused, progress, .. } in sinks {
@@ -101,11 +102,19 @@ fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> S
 }
 
 fn parse_id(id: &str) -> Result<u64, ApiError> {
-    id.parse().map_err(|_| bad_request("the id of a sink is a number").with_hint("d3bctl sink list shows the ids"))
+    id.parse().map_err(|_| {
+        bad_request(format!("invalid sink ID {id:?}: expected a number"))
+            .with_hint("run d3bctl sink list to see the IDs")
+    })
 }
 
-async fn change(change: SinkChange, request: &str, status: StatusCode, call: &Call) -> Result<Response, ApiError> {
-    let options = call.write_options(&DatabaseName::catalogue(), request_digest(&[b"sink", request.as_bytes()]))?;
-    let changed = call.handle().sinks().change(change, options).await?;
+async fn change(
+    change: SinkChange,
+    request: &str,
+    status: StatusCode,
+    ctx: &RequestContext,
+) -> Result<Response, ApiError> {
+    let options = ctx.write_options(&DatabaseName::catalogue(), request_digest(&[b"sink", request.as_bytes()]))?;
+    let changed = ctx.handle().sinks().change(change, options).await?;
     Ok(with_slot(json(status, &changed), d3b::Slot(changed.slot)))
 }

@@ -1,4 +1,4 @@
-//! Reads SQL statements from JSON bodies.
+//! Parses SQL statements from JSON bodies.
 
 use d3b::json::parse_arguments;
 use d3b::{ApiError, Code, Expectation, Statement};
@@ -10,12 +10,12 @@ use serde_json::value::RawValue;
 
 use crate::server::error::bad_request;
 
-/// The largest statement, including its arguments.
+/// Maximum size of a statement, including its arguments.
 const STATEMENT_BYTES_MAX: usize = 1 << 20;
-/// The most statements in a batch.
+/// Maximum number of statements in a batch.
 const STATEMENTS_MAX: usize = 10_000;
 
-/// The body of `POST /v1/db/{db}/query`: a statement with its arguments, which are an array or an object of names.
+/// The body of `POST /v1/db/{db}/query`: a statement with positional (array) or named (object) arguments.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename = "Statement")]
 pub(crate) struct QueryBody<'a> {
@@ -25,7 +25,7 @@ pub(crate) struct QueryBody<'a> {
     args: Option<&'a RawValue>,
 }
 
-/// The body of `POST /v1/db/{db}/batch`: statements of which all take effect, or none.
+/// The body of `POST /v1/db/{db}/batch`: statements that are executed atomically.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename = "Batch")]
 pub(crate) struct BatchBody<'a> {
@@ -43,7 +43,7 @@ struct BatchStatement<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<SqlValue>>")]
     args: Option<&'a RawValue>,
-    /// What the statement must have done. Otherwise nothing of the batch takes effect.
+    /// A condition on the statement's result. If it is not met, the whole batch is rolled back.
     expect: Option<Object<ExpectBody>>,
 }
 
@@ -60,8 +60,8 @@ pub(crate) struct Batch {
     pub(crate) deferred_foreign_keys: bool,
 }
 
-/// A struct that is read from a JSON object only. By default serde also accepts an array, whose elements are the
-/// members in their order. A client that sends an array has made a mistake.
+/// Deserializes a struct from a JSON object only. By default serde also accepts an array of field values, which would
+/// hide a client's mistake.
 #[derive(JsonSchema)]
 #[schemars(inline, description = "")]
 struct Object<T>(T);
@@ -84,20 +84,20 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     }
 }
 
-/// Reads a JSON object.
+/// Parses a JSON object.
 pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
     match serde_json::from_str(text) {
         Ok(Object(body)) => Ok(body),
-        Err(error) => Err(bad_request(format!("the body is not what this route takes: {error}"))),
+        Err(error) => Err(bad_request(format!("invalid request body: {error}"))),
     }
 }
 
-/// NULL, a number, a text, {"$blob": BASE64} or {"$real": "inf"}.
+/// NULL, a number, a string, {"$blob": BASE64} or {"$real": "inf"}.
 #[derive(JsonSchema)]
 #[schemars(rename = "Value", extend("type" = ["null", "boolean", "number", "string", "object"]))]
 pub(crate) struct SqlValue;
 
-/// Makes a statement from its text and its JSON arguments.
+/// Builds a statement from SQL text and JSON arguments.
 pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement, ApiError> {
     let arguments = parse_arguments(args).map_err(|error| bad_request(error.to_string()))?;
     let statement = Statement { sql, arguments, expect: None };
@@ -105,24 +105,24 @@ pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statemen
     Ok(statement)
 }
 
-/// Refuses a statement that is too large for the log.
+/// Rejects a statement that is too large for the log.
 pub(crate) fn check_size(statement: &Statement) -> Result<(), ApiError> {
     let size = statement.size();
     if size <= STATEMENT_BYTES_MAX {
         return Ok(());
     }
-    let detail = format!("the statement and its arguments have {size} bytes, more than {STATEMENT_BYTES_MAX}");
+    let detail = format!("statement too large: {size} bytes including arguments, limit {STATEMENT_BYTES_MAX}");
     Err(ApiError::new(Code::TooLarge, detail)
-        .with_hint("store large contents as media, and their ids in rows; split large inserts into a batch"))
+        .with_hint("store large values as media files and reference them by ID, or split a large insert into a batch"))
 }
 
-/// Reads the body of a query.
+/// Parses a query request body.
 pub(crate) fn read_query(text: &str) -> Result<Statement, ApiError> {
     let body: QueryBody<'_> = read(text)?;
     statement(body.sql, body.args)
 }
 
-/// Reads a statement from the parameters `sql` and `args` of a query string.
+/// Builds a statement from the `sql` and `args` query parameters.
 pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement, ApiError> {
     let args = args.map(serde_json::from_str).transpose();
     statement(sql, args.map_err(|error| bad_request(format!("args must be a JSON array or object: {error}")))?)
@@ -134,11 +134,11 @@ pub(crate) fn read_batch(text: &str) -> Result<Batch, ApiError> {
         return Err(bad_request("the batch has no statements"));
     }
     if body.statements.len() > STATEMENTS_MAX {
-        let detail = format!("the batch has {} statements, more than {STATEMENTS_MAX}", body.statements.len());
-        return Err(ApiError::new(Code::TooLarge, detail).with_hint("send it as several batches"));
+        let detail = format!("batch too large: {} statements, limit {STATEMENTS_MAX}", body.statements.len());
+        return Err(ApiError::new(Code::TooLarge, detail).with_hint("split it into several batches"));
     }
     let statements = body.statements.into_iter().enumerate().map(|(index, Object(statement))| {
-        batch_statement(statement).map_err(|problem| ApiError { statement: u32::try_from(index).ok(), ..problem })
+        batch_statement(statement).map_err(|error| ApiError { statement: u32::try_from(index).ok(), ..error })
     });
     Ok(Batch { statements: statements.collect::<Result<_, _>>()?, deferred_foreign_keys: body.deferred_foreign_keys })
 }
@@ -148,7 +148,9 @@ fn batch_statement(body: BatchStatement<'_>) -> Result<Statement, ApiError> {
         None => None,
         Some(ExpectBody { rows_affected: Some(rows), rows_returned: None }) => Some(Expectation::RowsAffected(rows)),
         Some(ExpectBody { rows_affected: None, rows_returned: Some(rows) }) => Some(Expectation::RowsReturned(rows)),
-        Some(ExpectBody { .. }) => return Err(bad_request("expect takes either rows_affected or rows_returned")),
+        Some(ExpectBody { .. }) => {
+            return Err(bad_request("expect must contain either rows_affected or rows_returned"));
+        }
     };
     Ok(Statement { expect, ..statement(body.sql, body.args)? })
 }
@@ -160,14 +162,14 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check_refused<T>(result: Result<T, ApiError>, code: Code, detail: &str) {
-        let Err(problem) = result else { panic!("{detail}: accepted") };
-        assert_eq!(problem.code, code, "{problem}");
-        assert!(problem.detail.contains(detail), "{problem}");
+    fn check_rejected<T>(result: Result<T, ApiError>, code: Code, detail: &str) {
+        let Err(error) = result else { panic!("{detail}: accepted") };
+        assert_eq!(error.code, code, "{error}");
+        assert!(error.detail.contains(detail), "{error}");
     }
 
     #[test]
-    fn queries_are_read() {
+    fn parses_queries() {
         let query = read_query(r#"{"sql":"SELECT ?","args":[9007199254740993]}"#).unwrap();
         assert_eq!(query.arguments, Arguments::Positional(vec![Value::Integer(9_007_199_254_740_993)]));
         assert_eq!(read_query(r#"{"sql":"SELECT 1","args":null}"#).unwrap().arguments, Arguments::default());
@@ -178,21 +180,21 @@ mod tests {
     }
 
     #[test]
-    fn malformed_queries_are_refused() {
-        check_refused(read_query("{"), Code::BadRequest, "EOF");
-        check_refused(read_query("{}"), Code::BadRequest, "missing field `sql`");
-        check_refused(read_query(r#"{"sql":"x","arg":[]}"#), Code::BadRequest, "unknown field `arg`");
-        check_refused(read_query(r#"{"sql":"x","sql":"y"}"#), Code::BadRequest, "duplicate field");
-        check_refused(read_query(r#"{"sql":"x","args":[[1]]}"#), Code::BadRequest, "argument 1");
-        check_refused(read_query(r#"{"sql":7}"#), Code::BadRequest, "expected a string");
-        check_refused(read_query(r#"["SELECT 1"]"#), Code::BadRequest, "expected an object");
-        check_refused(read_query_string("x".into(), Some("[1")), Code::BadRequest, "args must be");
+    fn rejects_malformed_queries() {
+        check_rejected(read_query("{"), Code::BadRequest, "EOF");
+        check_rejected(read_query("{}"), Code::BadRequest, "missing field `sql`");
+        check_rejected(read_query(r#"{"sql":"x","arg":[]}"#), Code::BadRequest, "unknown field `arg`");
+        check_rejected(read_query(r#"{"sql":"x","sql":"y"}"#), Code::BadRequest, "duplicate field");
+        check_rejected(read_query(r#"{"sql":"x","args":[[1]]}"#), Code::BadRequest, "argument 1");
+        check_rejected(read_query(r#"{"sql":7}"#), Code::BadRequest, "expected a string");
+        check_rejected(read_query(r#"["SELECT 1"]"#), Code::BadRequest, "expected an object");
+        check_rejected(read_query_string("x".into(), Some("[1")), Code::BadRequest, "args must be");
         let long = format!(r#"{{"sql":"{}"}}"#, "x".repeat(STATEMENT_BYTES_MAX + 1));
-        check_refused(read_query(&long), Code::TooLarge, "1048577 bytes");
+        check_rejected(read_query(&long), Code::TooLarge, "1048577 bytes");
     }
 
     #[test]
-    fn batches_are_read() {
+    fn parses_batches() {
         let text = r#"{"statements":[{"sql":"a"},{"sql":"b","args":[1],"expect":{"rows_affected":1}}]}"#;
         let batch = read_batch(text).unwrap();
         assert_eq!(batch.statements[1].expect, Some(Expectation::RowsAffected(1)));
@@ -200,16 +202,16 @@ mod tests {
     }
 
     #[test]
-    fn malformed_batches_are_refused() {
-        check_refused(read_batch(r#"{"statements":[]}"#), Code::BadRequest, "no statements");
-        check_refused(read_batch(r#"{"statements":[{"sql":"a","expect":{}}]}"#), Code::BadRequest, "either");
-        check_refused(read_batch(r#"[[{"sql":"a"}]]"#), Code::BadRequest, "expected an object");
-        check_refused(read_batch(r#"{"statements":[["a"]]}"#), Code::BadRequest, "expected an object");
+    fn rejects_malformed_batches() {
+        check_rejected(read_batch(r#"{"statements":[]}"#), Code::BadRequest, "no statements");
+        check_rejected(read_batch(r#"{"statements":[{"sql":"a","expect":{}}]}"#), Code::BadRequest, "either");
+        check_rejected(read_batch(r#"[[{"sql":"a"}]]"#), Code::BadRequest, "expected an object");
+        check_rejected(read_batch(r#"{"statements":[["a"]]}"#), Code::BadRequest, "expected an object");
         let listed = r#"{"statements":[{"sql":"a","expect":[1,null]}]}"#;
-        check_refused(read_batch(listed), Code::BadRequest, "expected an object");
+        check_rejected(read_batch(listed), Code::BadRequest, "expected an object");
         let many = format!(r#"{{"statements":[{}]}}"#, vec![r#"{"sql":"a"}"#; STATEMENTS_MAX + 1].join(","));
-        check_refused(read_batch(&many), Code::TooLarge, "10001 statements");
-        let problem = read_batch(r#"{"statements":[{"sql":"a"},{"sql":"b","args":{"n":1}}]}"#).unwrap_err();
-        assert_eq!(problem.statement, Some(1));
+        check_rejected(read_batch(&many), Code::TooLarge, "10001 statements");
+        let error = read_batch(r#"{"statements":[{"sql":"a"},{"sql":"b","args":{"n":1}}]}"#).unwrap_err();
+        assert_eq!(error.statement, Some(1));
     }
 }

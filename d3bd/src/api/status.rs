@@ -8,7 +8,7 @@ use serde::Deserialize;
 use warp::reply::Response;
 
 use super::cluster::cluster_with_sinks;
-use super::context::{Call, json, respond, with_slot};
+use super::context::{RequestContext, json, respond, with_slot};
 use super::parameters::Flag;
 use super::router::{Router, path};
 use crate::auth::access::Permission::{Account, Nothing};
@@ -22,18 +22,16 @@ pub(super) fn routes(api: &mut Router) {
     api.get(path!("version"), Nothing, version, "Get the d3bd and SQLite versions").returns::<Version>();
 }
 
-async fn version(call: &mut Call) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &call.handle().admin().version()))
+async fn version(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &ctx.handle().admin().version()))
 }
 
-/// Succeeds as long as the process answers.
-async fn livez(_call: &mut Call) -> Result<Response, ApiError> {
+async fn livez(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
     Ok(respond(StatusCode::OK, "text/plain", "ok\n"))
 }
 
-/// Measurements for Prometheus.
-async fn metrics(call: &mut Call) -> Result<Response, ApiError> {
-    let text = text(&cluster_with_sinks(call), &call.handle().admin().measurements(), &call.shared.requests);
+async fn metrics(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests);
     Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
 }
 
@@ -44,13 +42,12 @@ struct ReadyQuery {
     verbose: Flag,
 }
 
-/// Succeeds if a linearizable read would succeed now.
-async fn readyz(query: ReadyQuery, call: &mut Call) -> Result<Response, ApiError> {
-    let slot = call.handle().ready().await?;
+async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let slot = ctx.handle().ready().await?;
     if !query.verbose.0 {
         return Ok(with_slot(respond(StatusCode::OK, "text/plain", "ok\n"), slot));
     }
-    let mut cluster = call.handle().cluster();
+    let mut cluster = ctx.handle().cluster();
     cluster.replicas.retain(|replica| !replica.is_reader());
     let leader = cluster.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let reachable = cluster.replicas.iter().filter(|replica| replica.reachable).count();

@@ -1,4 +1,4 @@
-//! `/v1/db/{db}/transactions`: interactive transactions. Their statements come through `/v1/db/{db}/query`.
+//! `/v1/db/{db}/transactions`: interactive transactions. Their statements are sent to `/v1/db/{db}/query`.
 
 use std::time::SystemTime;
 
@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{Call, json, respond, set_header, with_slot};
+use super::context::{RequestContext, json, respond, set_header, with_slot};
 use super::results::end_line;
 use super::router::{DatabaseRouter, READ, path};
 use crate::encode::{self, Form};
@@ -31,16 +31,16 @@ pub(super) fn routes(api: &mut DatabaseRouter) {
         .returns::<SlotResponse>();
 }
 
-/// How to begin a transaction.
+/// Options for a new transaction.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct BeginTransaction {
     mode: BeginMode,
-    /// Whether foreign keys are enforced. By default they are.
+    /// Whether to enforce foreign keys. Defaults to true.
     foreign_keys: Option<bool>,
-    /// What `last_insert_rowid()` returns before the first INSERT.
+    /// The value of `last_insert_rowid()` before the first INSERT.
     last_insert_rowid: i64,
-    /// What `changes()` returns before the first statement that writes.
+    /// The value of `changes()` before the first write.
     changes: i64,
 }
 
@@ -52,55 +52,55 @@ enum BeginMode {
     Immediate,
 }
 
-async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = call.read_json().await?;
+async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = ctx.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
-    let client = call.caller.client();
-    let may_write = call.caller.author_for(&db).is_ok();
+    let client = ctx.caller.client();
+    let may_write = ctx.caller.author_for(&db).is_ok();
     let immediate = mode == BeginMode::Immediate;
-    let deadline = call.deadline();
+    let deadline = ctx.deadline();
     let foreign_keys = foreign_keys.unwrap_or(true);
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
-    let id = call.handle().transactions().begin(db.clone(), options).await?;
+    let id = ctx.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
     let mut response = json(StatusCode::CREATED, &OpenedTransaction { transaction: id.to_string(), expires });
     set_header(&mut response, "location", &format!("/v1/db/{}/transactions/{id}", db.in_path()));
     Ok(response)
 }
 
-async fn roll_back(db: DatabaseName, id: String, call: &mut Call) -> Result<Response, ApiError> {
-    call.handle().transactions().roll_back(db, &id.parse()?, call.deadline()).await?;
+async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    ctx.handle().transactions().roll_back(db, &id.parse()?, ctx.deadline()).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn commit(db: DatabaseName, id: String, call: &mut Call) -> Result<Response, ApiError> {
-    let author = call.caller.author_for(&db);
-    let slot = call.handle().transactions().commit(db, &id.parse()?, author, call.deadline()).await?;
+async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+    let author = ctx.caller.author_for(&db);
+    let slot = ctx.handle().transactions().commit(db, &id.parse()?, author, ctx.deadline()).await?;
     Ok(with_slot(json(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
 }
 
-/// Runs a statement of `/v1/db/{db}/query?transaction={id}`.
+/// Executes a statement for `/v1/db/{db}/query?transaction={id}`.
 pub(crate) async fn query(
     db: DatabaseName,
     id: &str,
     statement: Statement,
     form: Form,
-    call: &Call,
+    ctx: &RequestContext,
 ) -> Result<Response, ApiError> {
-    if call.idempotency_key()?.is_some() {
-        return Err(bad_request("a statement in a transaction takes no idempotency key")
-            .with_hint("the commit of a transaction happens once, however often it is asked for"));
+    if ctx.idempotency_key()?.is_some() {
+        return Err(bad_request("idempotency keys are not supported inside a transaction")
+            .with_hint("committing a transaction is already idempotent"));
     }
-    let deadline = call.deadline();
+    let deadline = ctx.deadline();
     let StepResult { result, open } =
-        call.handle().transactions().run(db.clone(), &id.parse()?, statement, form.shown(), None, deadline).await?;
+        ctx.handle().transactions().run(db.clone(), &id.parse()?, statement, form.shown(), None, deadline).await?;
     let result = result.map_err(|rejection| {
-        let problem = ApiError::from(rejection).with_db(db.as_str());
+        let error = ApiError::from(rejection).with_db(db.as_str());
         if open {
-            return problem;
+            return error;
         }
-        let remedy = problem.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-        problem.with_hint(format!("the transaction was rolled back{remedy}"))
+        let remedy = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        error.with_hint(format!("the transaction was rolled back{remedy}"))
     })?;
     let mut out = Vec::new();
     encode::write_result(&mut out, &result, form, None);

@@ -1,4 +1,4 @@
-//! Request bodies, with bounds for their size and for how slowly they may arrive.
+//! Request bodies, with size limits and read timeouts.
 
 use std::borrow::Cow;
 use std::future::Future;
@@ -21,45 +21,45 @@ use super::io::LINGER;
 use super::memory::Memory;
 use d3b_replica::{BlobUpload, Handle};
 
-/// The largest JSON body.
+/// Maximum JSON body size.
 pub(crate) const JSON_BYTES_MAX: u64 = 8 << 20;
-/// The largest JSON body of a client that has not said who it is. It takes no share of the memory for bodies.
-pub(crate) const STRANGERS_BYTES_MAX: u64 = 16 << 10;
-/// The longest pause that a client may make within a body.
+/// Maximum JSON body size for unauthenticated clients. Small enough not to be charged to the body memory budget.
+pub(crate) const UNAUTHENTICATED_BYTES_MAX: u64 = 16 << 10;
+/// Maximum gap between two chunks of a body.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The slowest rate at which a body may arrive, once its pauses have used up one [`PAUSE_MAX`].
+/// Minimum average transfer rate, enforced once the gaps add up to [`PAUSE_MAX`].
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 
-/// The longest media type.
+/// Maximum length of a media type.
 const MEDIA_TYPE_MAX: usize = 255;
 
-/// Why a body did not arrive.
+/// An error while receiving a request body.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
-    #[error("the request's body came too slowly: nothing for {} s, or less than {BYTES_PER_SECOND_MIN} bytes a second", PAUSE_MAX.as_secs())]
+    #[error("request body timed out: no data for {} s, or slower than {BYTES_PER_SECOND_MIN} bytes per second", PAUSE_MAX.as_secs())]
     TooSlow,
-    #[error("the request's body broke off")]
-    BrokenOff(#[source] hyper::Error),
-    #[error("the client has reset the request before the end of its body")]
+    #[error("request body was truncated")]
+    Truncated(#[source] hyper::Error),
+    #[error("the client reset the stream before the request body was complete")]
     Reset,
 }
 
-/// A body that fails if its client is too slow. Only time spent waiting for the client counts.
-pub(crate) struct Patient {
-    /// `None` only while it is dropped.
+/// A body that times out if the client is too slow. Only time spent waiting for the client is counted.
+pub(crate) struct TimeoutBody {
+    /// `None` only during `drop`.
     body: Option<Incoming>,
     is_http2: bool,
-    /// Whether more bytes earn more time.
+    /// Whether the time allowance grows with the bytes received.
     is_long: bool,
     received: u64,
     waited: Duration,
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl Patient {
-    /// With `is_long`, a body may take longer if it has more bytes. Otherwise all of it must come in [`PAUSE_MAX`].
-    pub(crate) fn new(body: Incoming, version: Version, is_long: bool) -> Patient {
-        Patient {
+impl TimeoutBody {
+    /// With `is_long`, larger bodies get more time. Otherwise the whole body must arrive within [`PAUSE_MAX`].
+    pub(crate) fn new(body: Incoming, version: Version, is_long: bool) -> TimeoutBody {
+        TimeoutBody {
             body: Some(body),
             is_http2: version == Version::HTTP_2,
             is_long,
@@ -69,20 +69,20 @@ impl Patient {
         }
     }
 
-    /// How long the next piece may take.
-    fn patience(&self) -> Duration {
+    /// Returns the timeout for the next chunk.
+    fn timeout(&self) -> Duration {
         let earned = Duration::from_secs(if self.is_long { self.received / BYTES_PER_SECOND_MIN } else { 0 });
         (PAUSE_MAX + earned).saturating_sub(self.waited).min(PAUSE_MAX)
     }
 }
 
-impl Body for Patient {
+impl Body for TimeoutBody {
     type Data = Bytes;
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)) {
-            // hyper also ends a body without an error if the client resets its stream with the code NO_ERROR.
+            // hyper reports a clean end of body even if the client reset the stream with NO_ERROR.
             Poll::Ready(None) if self.is_http2 && !self.is_end_stream() => Poll::Ready(Some(Err(BodyError::Reset))),
             Poll::Ready(frame) => {
                 if let Some((since, _)) = self.waiting.take() {
@@ -91,13 +91,13 @@ impl Body for Patient {
                 if let Some(Ok(data)) = frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
                     self.received += data.map_or(0, |data| data.len() as u64);
                 }
-                Poll::Ready(frame.map(|frame| frame.map_err(BodyError::BrokenOff)))
+                Poll::Ready(frame.map(|frame| frame.map_err(BodyError::Truncated)))
             }
             Poll::Pending => {
-                let patience = self.patience();
+                let timeout = self.timeout();
                 let now = Instant::now();
                 let (_, sleep) =
-                    self.waiting.get_or_insert_with(|| (now, Box::pin(tokio::time::sleep_until(now + patience))));
+                    self.waiting.get_or_insert_with(|| (now, Box::pin(tokio::time::sleep_until(now + timeout))));
                 sleep.as_mut().poll(cx).map(|()| Some(Err(BodyError::TooSlow)))
             }
         }
@@ -112,8 +112,8 @@ impl Body for Patient {
     }
 }
 
-/// In HTTP/2, an unread body resets its stream, and curl then loses the answer that says why it was refused.
-impl Drop for Patient {
+/// Drains an unread HTTP/2 body. Dropping it would reset the stream, and curl would then discard the error response.
+impl Drop for TimeoutBody {
     fn drop(&mut self) {
         if let Some(mut body) = self.body.take().filter(|body| self.is_http2 && !body.is_end_stream()) {
             tokio::spawn(tokio::time::timeout(LINGER, async move { while let Some(Ok(_)) = body.frame().await {} }));
@@ -121,10 +121,10 @@ impl Drop for Patient {
     }
 }
 
-/// The body of a request that may be passed on.
+/// A request body that can still be relayed to another replica.
 pub(crate) type RelayedBody = BoxBody<Bytes, BodyError>;
 
-/// The body of a request, as handlers read it.
+/// A request body as consumed by handlers.
 pub(crate) struct RequestBody {
     stream: BodyDataStream<RelayedBody>,
 }
@@ -134,22 +134,21 @@ impl RequestBody {
         RequestBody { stream: body.into_data_stream() }
     }
 
-    /// The next piece; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     ///
     /// # Errors
-    /// `request-timeout`, or `bad-request` for a body that was cut short.
+    ///
+    /// Returns `request-timeout` if the client is too slow, or `bad-request` if the body is truncated.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        self.pieces().try_next().await
+        self.chunks().try_next().await
     }
 
-    fn pieces(&mut self) -> impl BodyPieces {
-        // HTTP/2 may end a body with an empty frame.
-        (&mut self.stream)
-            .try_filter(|piece| std::future::ready(!piece.is_empty()))
-            .map_err(|error| arrival_problem(&error))
+    fn chunks(&mut self) -> impl BodyChunks {
+        // An HTTP/2 body may end with an empty frame.
+        (&mut self.stream).try_filter(|chunk| std::future::ready(!chunk.is_empty())).map_err(|error| read_error(&error))
     }
 
-    /// Reads the whole body, of at most `bytes_max` bytes.
+    /// Buffers the whole body, up to `bytes_max` bytes.
     pub(crate) async fn collect(
         mut self,
         headers: &HeaderMap,
@@ -158,15 +157,15 @@ impl RequestBody {
     ) -> Result<Bytes, ApiError> {
         check_encoding(headers)?;
         let announced = check_length(headers, bytes_max)?;
-        let whole = gather(self.pieces(), announced, bytes_max, memory).await?;
+        let buffer = buffer_chunks(self.chunks(), announced, bytes_max, memory).await?;
         if let Some(digest) = announced_digest(headers)? {
-            check_digest(Some(digest), Digest::of(&whole))?;
+            check_digest(Some(digest), Digest::of(&buffer))?;
         }
-        Ok(whole)
+        Ok(buffer)
     }
 
-    /// Streams the body into the blob store, and checks its digest if the request announces one. Returns `None` for an
-    /// empty body, which is stored only if `keep_empty` is true.
+    /// Streams the body into the blob store, and verifies its digest if the request declares one. An empty body is
+    /// stored only if `keep_empty` is set; otherwise this returns `None`.
     pub(crate) async fn store(
         mut self,
         headers: &HeaderMap,
@@ -175,113 +174,116 @@ impl RequestBody {
         keep_empty: bool,
     ) -> Result<Option<BlobReference>, ApiError> {
         check_encoding(headers)?;
-        // `curl -C` continues an upload that was cut off. The part would replace the whole file.
+        // `curl -C` resumes an interrupted upload, and the partial body would replace the whole file.
         if headers.contains_key(CONTENT_RANGE) {
-            return Err(bad_request("Content-Range is not supported: a file is only replaced as a whole"));
+            return Err(bad_request("Content-Range is not supported: upload the whole file"));
         }
         check_length(headers, bytes_max)?;
         let announced = announced_digest(headers)?;
-        let mut pieces = self.pieces().peekable();
+        let mut chunks = self.chunks().peekable();
         let mut blob = None;
-        if Pin::new(&mut pieces).peek().await.is_some() || keep_empty {
-            blob = Some(upload(pieces, handle, bytes_max).await?.finish().await?);
+        if Pin::new(&mut chunks).peek().await.is_some() || keep_empty {
+            blob = Some(upload(chunks, handle, bytes_max).await?.finish().await?);
         }
         let digest = blob.map_or_else(|| Digest::of(b""), |blob| blob.digest);
         check_digest(announced, digest)?;
         Ok(blob)
     }
 
-    /// The pieces as a stream, for the multipart parser.
+    /// Returns the raw chunk stream, for the multipart parser.
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
         self.stream
     }
 }
 
-/// The bytes of a body, or of a part of a form.
-pub(crate) trait BodyPieces: Stream<Item = Result<Bytes, ApiError>> + Unpin {}
+/// The chunks of a body or of a form part.
+pub(crate) trait BodyChunks: Stream<Item = Result<Bytes, ApiError>> + Unpin {}
 
-impl<S: Stream<Item = Result<Bytes, ApiError>> + Unpin> BodyPieces for S {}
+impl<S: Stream<Item = Result<Bytes, ApiError>> + Unpin> BodyChunks for S {}
 
-/// Collects at most `bytes_max` bytes. `announced` is their number, if it is known.
-pub(crate) async fn gather(
-    mut pieces: impl BodyPieces,
+/// Buffers up to `bytes_max` bytes. `announced` is the declared length, if any.
+pub(crate) async fn buffer_chunks(
+    mut chunks: impl BodyChunks,
     announced: Option<u64>,
     bytes_max: u64,
     memory: &mut Memory,
 ) -> Result<Bytes, ApiError> {
-    let mut whole = BytesMut::new();
-    while let Some(piece) = pieces.try_next().await? {
-        if (whole.len() + piece.len()) as u64 > bytes_max {
+    let mut buffer = BytesMut::new();
+    while let Some(chunk) = chunks.try_next().await? {
+        if (buffer.len() + chunk.len()) as u64 > bytes_max {
             return Err(too_large(bytes_max));
         }
-        memory.grow(whole.len() + piece.len())?;
-        if whole.is_empty() && announced == Some(piece.len() as u64) {
-            return Ok(piece);
+        memory.grow(buffer.len() + chunk.len())?;
+        if buffer.is_empty() && announced == Some(chunk.len() as u64) {
+            return Ok(chunk);
         }
-        whole.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(whole.freeze())
+    Ok(buffer.freeze())
 }
 
-/// Streams at most `bytes_max` bytes into the blob store. They are not durable yet.
+/// Streams up to `bytes_max` bytes into the blob store, without making them durable.
 pub(crate) async fn upload(
-    mut pieces: impl BodyPieces,
+    mut chunks: impl BodyChunks,
     handle: &Handle,
     bytes_max: u64,
 ) -> Result<BlobUpload, ApiError> {
     let mut upload = handle.begin_blob(bytes_max).await?;
     let mut length = 0;
-    while let Some(piece) = pieces.try_next().await? {
-        length += piece.len() as u64;
+    while let Some(chunk) = chunks.try_next().await? {
+        length += chunk.len() as u64;
         if length > bytes_max {
             return Err(too_large(bytes_max));
         }
-        upload.write(piece).await?;
+        upload.write(chunk).await?;
     }
     Ok(upload)
 }
 
-/// The problem for a body that did not arrive.
-pub(crate) fn arrival_problem(error: &(dyn std::error::Error + 'static)) -> ApiError {
+/// Converts a body read error into an API error.
+pub(crate) fn read_error(error: &(dyn std::error::Error + 'static)) -> ApiError {
     let mut cause = Some(error);
     while let Some(error) = cause {
         match error.downcast_ref::<BodyError>() {
             Some(BodyError::TooSlow) => return ApiError::new(Code::RequestTimeout, BodyError::TooSlow.to_string()),
-            Some(error @ BodyError::BrokenOff(source)) => return bad_request(format!("{error}: {source}")),
+            Some(error @ BodyError::Truncated(source)) => return bad_request(format!("{error}: {source}")),
             Some(error @ BodyError::Reset) => return bad_request(error.to_string()),
             None => cause = error.source(),
         }
     }
-    bad_request(format!("the request's body cannot be read: {error}"))
+    bad_request(format!("failed to read request body: {error}"))
 }
 
-/// The announced length, if there is one. An error if it is above the bound.
+/// Returns the declared `Content-Length`, if any. Fails if it exceeds `bytes_max`.
 pub(crate) fn check_length(headers: &HeaderMap, bytes_max: u64) -> Result<Option<u64>, ApiError> {
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length.is_some_and(|length| length > bytes_max) { Err(too_large(bytes_max)) } else { Ok(length) }
 }
 
 pub(crate) fn too_large(bytes_max: u64) -> ApiError {
-    ApiError::new(Code::TooLarge, format!("the body is larger than {bytes_max} bytes, the limit of this route"))
+    ApiError::new(Code::TooLarge, format!("request body exceeds this route's limit of {bytes_max} bytes"))
 }
 
-/// Refuses compressed bodies. They would be stored compressed, which no client intends.
+/// Rejects compressed bodies, which would otherwise be stored compressed.
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
     match headers.get(CONTENT_ENCODING) {
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
-            let detail = format!("Content-Encoding {encoding:?} is not supported; send the bytes themselves");
+            let detail = format!("Content-Encoding {encoding:?} is not supported; send the body uncompressed");
             Err(ApiError::new(Code::UnsupportedMediaType, detail))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// The SHA-256 that the headers announce for the body (`Repr-Digest` or `Content-Digest`, RFC 9530).
+/// Returns the SHA-256 declared in `Repr-Digest` or `Content-Digest` ([RFC
+/// 9530](https://www.rfc-editor.org/rfc/rfc9530)).
 pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, ApiError> {
     static NAMES: [HeaderName; 2] = [HeaderName::from_static("repr-digest"), HeaderName::from_static("content-digest")];
     for name in &NAMES {
         for value in headers.get_all(name) {
-            let value = value.to_str().map_err(|_| bad_request(format!("the header {name} is not plain text")))?;
+            let value = value
+                .to_str()
+                .map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))?;
             if let Some(digest) = Digest::from_repr_digest(value)? {
                 return Ok(Some(digest));
             }
@@ -290,28 +292,29 @@ pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, Ap
     Ok(None)
 }
 
-/// Compares the announced digest with that of the received body.
+/// Verifies the received body's digest against the declared one.
 pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(), ApiError> {
     match announced {
         Some(announced) if announced != found => {
-            let detail = format!("the body has the SHA-256 {found}, not {announced} as its header says");
-            Err(ApiError::new(Code::DigestMismatch, detail).with_hint("it was damaged on the way; send it again"))
+            let detail = format!("digest mismatch: the body's SHA-256 is {found}, but the header declares {announced}");
+            Err(ApiError::new(Code::DigestMismatch, detail)
+                .with_hint("the body was corrupted in transit; retry the request"))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// The text of a JSON body, which must not be empty.
+/// Decodes a JSON body as UTF-8. Fails if it is empty.
 pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, ApiError> {
     if body.is_empty() {
-        return Err(bad_request("the body is empty; a JSON object is expected"));
+        return Err(bad_request("request body is empty; expected a JSON object"));
     }
     std::str::from_utf8(body)
         .map(d3b::json::well_formed)
-        .map_err(|error| bad_request(format!("the body is not UTF-8: byte {} is invalid", error.valid_up_to())))
+        .map_err(|error| bad_request(format!("request body is not valid UTF-8 at byte {}", error.valid_up_to())))
 }
 
-/// The media type of a body or part. The file will be served with it.
+/// Returns the media type of a body or form part. The stored file is later served with this type.
 pub(crate) fn media_type(headers: &HeaderMap) -> Result<String, ApiError> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
         return Ok("application/octet-stream".to_owned());
@@ -319,7 +322,7 @@ pub(crate) fn media_type(headers: &HeaderMap) -> Result<String, ApiError> {
     match value.to_str() {
         Ok(text) if text.len() <= MEDIA_TYPE_MAX && text.contains('/') => Ok(text.trim().to_owned()),
         Ok(_) | Err(_) => {
-            Err(bad_request(format!("the Content-Type {value:?} is not a media type such as image/jpeg")))
+            Err(bad_request(format!("invalid Content-Type {value:?}: expected a media type such as image/jpeg")))
         }
     }
 }
@@ -331,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn media_types_are_checked() {
+    fn validates_media_type() {
         let mut headers = HeaderMap::new();
         assert_eq!(media_type(&headers).unwrap(), "application/octet-stream");
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("image/jpeg"));
@@ -341,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_are_read_and_compared() {
+    fn verifies_declared_digest() {
         let digest = Digest::of(b"abc");
         let mut headers = HeaderMap::new();
         assert_eq!(announced_digest(&headers).unwrap(), None);
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_and_encodings_are_checked_before_a_byte_is_read() {
+    fn validates_length_and_encoding_headers() {
         let mut headers = HeaderMap::new();
         assert_eq!(check_length(&headers, 10).unwrap(), None);
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("11"));
@@ -366,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_are_text() {
+    fn rejects_empty_and_non_utf8_bodies() {
         assert!(utf8(&Bytes::new()).unwrap_err().detail.contains("empty"));
         assert!(utf8(&Bytes::from_static(b"ab\xff")).unwrap_err().detail.contains("byte 2"));
     }

@@ -1,4 +1,4 @@
-//! Which web pages may send requests.
+//! [CORS](https://fetch.spec.whatwg.org/#http-cors-protocol) and `Host` checks.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,20 +28,20 @@ pub(super) struct Cors {
 
 /// Checks requests from HTTP clients. `warp::cors()` cannot be used: it rejects same-origin requests unless their origin is
 /// listed, requires a fixed list of request headers, and checks neither `Host` nor `Sec-Fetch-Site`.
-pub(super) fn filter(pages: AllowedPages) -> impl Filter<Extract = (Cors,), Error = Rejection> + Clone {
-    let pages = Arc::new(pages);
+pub(super) fn filter(policy: CorsPolicy) -> impl Filter<Extract = (Cors,), Error = Rejection> + Clone {
+    let policy = Arc::new(policy);
     inbound::filter().map(move |inbound: Arc<Inbound>| {
         let Source::Client { sender, uri, .. } = &inbound.source else { return Cors::default() };
         let headers = &inbound.head.headers;
         // A browser can reach the Unix socket only through a proxy.
         let response = if sender.is_on_socket() {
             None
-        } else if let Err(error) = pages.check(uri, headers, sender.is_encrypted) {
+        } else if let Err(error) = policy.check(uri, headers, sender.is_encrypted) {
             Some(error::response(error))
         } else {
-            pages.preflight(&inbound.head.method, headers)
+            policy.preflight(&inbound.head.method, headers)
         };
-        Cors { response: response.map(Box::new), origin: pages.foreign_origin(headers).cloned() }
+        Cors { response: response.map(Box::new), origin: policy.allowed_origin(headers).cloned() }
     })
 }
 
@@ -56,82 +56,85 @@ pub(super) fn allow_origin(mut response: Response, origin: Option<HeaderValue>) 
     response
 }
 
-/// The pages of this server may send requests, and those of origins that the settings allow.
+/// The hosts and origins from which browsers may send requests. Same-origin requests are always allowed.
 #[derive(Debug, Clone, Default)]
-pub struct AllowedPages {
-    /// Names of this server, besides addresses and localhost. `*.db.example` stands for all names that end so.
+pub struct CorsPolicy {
+    /// Host names accepted in addition to IP addresses and localhost. `*.db.example` matches all subdomains.
     pub hosts: Vec<String>,
-    /// Such as `https://app.example`.
+    /// Allowed cross-origin origins, such as `https://app.example`.
     pub origins: Vec<String>,
 }
 
-impl AllowedPages {
-    /// Refuses requests that another web page makes in the browser of a user of this machine or network. Such a request
-    /// carries the page's own origin. If the page lets its host name resolve to this server (DNS rebinding), it carries the
-    /// page's host. With TLS, the client has compared the host with the certificate.
+impl CorsPolicy {
+    /// Rejects requests that a third-party site makes through a user's browser. Such a request carries that site's
+    /// `Origin` or, with DNS rebinding, its `Host`. The `Host` check is skipped over TLS, where the client has verified
+    /// the name against the certificate.
     pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
         let header = |name: HeaderName| match headers.get(&name).map(HeaderValue::to_str) {
             None => Ok(None),
             Some(Ok(text)) => Ok(Some(text)),
-            Some(Err(_)) => Err(ApiError::new(Code::BadRequest, format!("the header {name} is not plain text"))),
+            Some(Err(_)) => Err(ApiError::new(
+                Code::BadRequest,
+                format!("the {name} header contains non-ASCII or control characters"),
+            )),
         };
         let host = header(HOST)?;
         for authority in [host, uri.authority().map(|authority| authority.as_str())].into_iter().flatten() {
-            if !is_encrypted && !is_ours(authority, &self.hosts) {
-                return Err(ApiError::new(Code::WrongHost, format!("{authority:?} is not a name of this server"))
-                    .with_hint("use its address or localhost, or list the name with --hosts"));
+            if !is_encrypted && !is_allowed_host(authority, &self.hosts) {
+                return Err(ApiError::new(Code::WrongHost, format!("host {authority:?} is not allowed"))
+                    .with_hint("connect by IP address or localhost, or add the name to --hosts"));
             }
         }
         if let Some(origin) = header(ORIGIN)? {
-            if self.foreign_origin(headers).is_some() {
+            if self.allowed_origin(headers).is_some() {
                 return Ok(());
             }
             let authority = origin.split_once("://").map(|(_, authority)| authority);
             if authority.is_none() || authority != host {
-                return Err(ApiError::new(Code::Forbidden, format!("requests of the web page {origin:?} are refused"))
-                    .with_hint("--origins allows the pages of other servers"));
+                return Err(ApiError::new(Code::Forbidden, format!("origin {origin:?} is not allowed"))
+                    .with_hint("add it to --origins to allow cross-origin requests"));
             }
         }
-        // If a page embeds an image, a script or a frame, the browser sends no origin, but it sends `Sec-Fetch-Site`. A
-        // link that a person follows is allowed.
+        // For embedded images, scripts and frames, browsers send `Sec-Fetch-Site` but no `Origin`. Top-level navigation
+        // is allowed.
         static SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-        let is_foreign = headers.get(&SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
+        let is_cross_site = headers.get(&SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
         let has = |name: &str, value: &str| headers.get(name).is_some_and(|found| found == value);
-        if is_foreign && !(has("sec-fetch-mode", "navigate") && has("sec-fetch-dest", "document")) {
-            return Err(ApiError::new(Code::Forbidden, "requests of other web pages are refused"));
+        if is_cross_site && !(has("sec-fetch-mode", "navigate") && has("sec-fetch-dest", "document")) {
+            return Err(ApiError::new(Code::Forbidden, "cross-site requests are not allowed"));
         }
         Ok(())
     }
 
-    /// The origin of a request, if it is one that the settings allow. The answer must then name it, or the browser hides the
-    /// answer from the page.
-    pub(crate) fn foreign_origin<'h>(&self, headers: &'h HeaderMap) -> Option<&'h HeaderValue> {
+    /// Returns the request's origin if it is on the allow list. The response must echo it, or the browser blocks access
+    /// to the response.
+    pub(crate) fn allowed_origin<'h>(&self, headers: &'h HeaderMap) -> Option<&'h HeaderValue> {
         if self.origins.is_empty() {
             return None;
         }
         headers.get(ORIGIN).filter(|origin| self.origins.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()))
     }
 
-    /// Answers a browser that asks whether a page may send a request. Such a question has no credentials.
+    /// Responds to a CORS preflight request from an allowed origin. Preflights carry no credentials.
     pub(crate) fn preflight(&self, method: &Method, headers: &HeaderMap) -> Option<Response> {
-        self.foreign_origin(headers)?;
+        self.allowed_origin(headers)?;
         if method != Method::OPTIONS || !headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
             return None;
         }
-        let mut answer = StatusCode::NO_CONTENT.into_response();
-        let answered = answer.headers_mut();
+        let mut response = StatusCode::NO_CONTENT.into_response();
+        let response_headers = response.headers_mut();
         let methods = HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE");
-        answered.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-        answered.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
-        if let Some(wanted) = headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
-            answered.insert(ACCESS_CONTROL_ALLOW_HEADERS, wanted.clone());
+        response_headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
+        response_headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
+        if let Some(requested) = headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+            response_headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested.clone());
         }
-        Some(answer)
+        Some(response)
     }
 }
 
-/// Whether a host, with or without a port, is an IP address, localhost, or listed in `hosts`.
-fn is_ours(authority: &str, hosts: &[String]) -> bool {
+/// Whether `authority`, with or without a port, is an IP address, localhost, or listed in `hosts`.
+fn is_allowed_host(authority: &str, hosts: &[String]) -> bool {
     let host = match authority.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
             Some((host, port)) if port.is_empty() || port.starts_with(':') => host,
@@ -158,9 +161,9 @@ mod tests {
                 headers.insert(name, HeaderValue::from_str(value).unwrap());
             }
         }
-        let pages =
-            AllowedPages { hosts: vec!["db.example".to_owned()], origins: vec!["https://app.example".to_owned()] };
-        let found = pages.check(&Uri::from_static("/"), &headers, false).err().map(|problem| problem.code);
+        let policy =
+            CorsPolicy { hosts: vec!["db.example".to_owned()], origins: vec!["https://app.example".to_owned()] };
+        let found = policy.check(&Uri::from_static("/"), &headers, false).err().map(|error| error.code);
         assert_eq!(found, expected, "{host:?} {origin:?}");
     }
 
@@ -197,31 +200,29 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_an_allowed_origin_may_ask_first() {
-        let pages = AllowedPages { origins: vec!["https://app.example".to_owned()], ..AllowedPages::default() };
-        let asked = |origin: &'static str| {
+    fn preflight_succeeds_only_for_allowed_origins() {
+        let policy = CorsPolicy { origins: vec!["https://app.example".to_owned()], ..CorsPolicy::default() };
+        let preflight = |origin: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ORIGIN, HeaderValue::from_static(origin));
             headers.insert(ACCESS_CONTROL_REQUEST_METHOD, HeaderValue::from_static("POST"));
             headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, HeaderValue::from_static("authorization"));
-            pages.preflight(&Method::OPTIONS, &headers)
+            policy.preflight(&Method::OPTIONS, &headers)
         };
-        let answer = asked("https://app.example").unwrap();
-        assert_eq!(answer.headers()[ACCESS_CONTROL_ALLOW_HEADERS], "authorization");
-        assert!(asked("https://evil.example").is_none());
+        let response = preflight("https://app.example").unwrap();
+        assert_eq!(response.headers()[ACCESS_CONTROL_ALLOW_HEADERS], "authorization");
+        assert!(preflight("https://evil.example").is_none());
     }
 
     #[test]
-    fn embedded_requests_of_other_pages_are_refused_and_links_are_not() {
+    fn rejects_cross_site_embeds_but_allows_navigation() {
         let check = |fields: &[(&'static str, &'static str)], expected: Option<Code>| {
             let mut headers = HeaderMap::new();
             for (name, value) in fields {
                 headers.insert(*name, HeaderValue::from_static(value));
             }
-            let found = AllowedPages::default()
-                .check(&Uri::from_static("/"), &headers, false)
-                .err()
-                .map(|problem| problem.code);
+            let found =
+                CorsPolicy::default().check(&Uri::from_static("/"), &headers, false).err().map(|error| error.code);
             assert_eq!(found, expected, "{fields:?}");
         };
         let site = "sec-fetch-site";
@@ -235,9 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn a_host_in_the_request_line_counts_too() {
+    fn checks_host_in_request_line() {
         let uri = Uri::from_static("http://evil.example/v1/db");
-        let problem = AllowedPages::default().check(&uri, &HeaderMap::new(), false).unwrap_err();
-        assert_eq!(problem.code, Code::WrongHost);
+        let error = CorsPolicy::default().check(&uri, &HeaderMap::new(), false).unwrap_err();
+        assert_eq!(error.code, Code::WrongHost);
     }
 }

@@ -17,22 +17,22 @@ use warp::reply::{Reply as _, Response};
 use warp::{Filter as _, Rejection};
 
 use super::addressing::wants_websocket;
-use super::cors::{self, AllowedPages, Cors};
+use super::cors::{self, Cors, CorsPolicy};
 use super::inbound::{self, Inbound, Source, complete};
 use super::memory::SMALL;
-use super::relay::{Concern, Relays};
+use super::relay::{RelayScope, Relays};
 use super::{error, streams, upgrade};
-use crate::api::context::{Call, Shared};
+use crate::api::context::{RequestContext, Shared};
 use crate::api::route::Route;
 use crate::api::router::{self, Endpoint};
 use crate::api::routes::API;
 use crate::auth::access::{Caller, Permission};
 
-/// How long a request waits for a replica whose release of SQLite counts, and how often it looks for one.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-const RELEASE_LOOK: Duration = Duration::from_millis(25);
+/// How long a request waits for a replica that runs the active SQLite version, and the poll interval.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-pub(super) fn filter(shared: Arc<Shared>, pages: AllowedPages) -> BoxedFilter<(Response,)> {
+pub(super) fn filter(shared: Arc<Shared>, policy: CorsPolicy) -> BoxedFilter<(Response,)> {
     let dispatcher = Arc::new(Dispatcher { relays: Relays::new(shared.handle.clone()), shared });
     let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, Infallible>((Err(rejection),))));
     let respond = move |matched, Cors { response, origin }, inbound: Arc<Inbound>| {
@@ -40,7 +40,7 @@ pub(super) fn filter(shared: Arc<Shared>, pages: AllowedPages) -> BoxedFilter<(R
         // Boxed because warp would otherwise move this large future several times.
         Box::pin(async move { cors::allow_origin(dispatcher.dispatch(matched, response, &inbound).await, origin) })
     };
-    matched.and(cors::filter(pages)).and(inbound::filter()).then(respond).boxed()
+    matched.and(cors::filter(policy)).and(inbound::filter()).then(respond).boxed()
 }
 
 struct Dispatcher {
@@ -87,28 +87,28 @@ impl Dispatcher {
             Err(rejection) => return router::unmatched(API.routes, &rejection, &head.method, head.uri.path()),
         };
         let route = endpoint.route;
-        let caller = match self.shared.gate.admit(sender, route.permission, &head.uri, &head.headers).await {
+        let caller = match self.shared.authenticator.admit(sender, route.permission, &head.uri, &head.headers).await {
             Ok(caller) => caller,
             Err(error) => return error::response(error),
         };
         let rights = (route.permission != Permission::Nothing).then(|| caller.rights().clone());
         let request = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
-        let mut call = Call::new(Arc::clone(&self.shared), Arc::clone(head), caller, route.permission, body);
+        let mut ctx = RequestContext::new(Arc::clone(&self.shared), Arc::clone(head), caller, route.permission, body);
         client::serve(request, async {
             let handle = &self.shared.handle;
-            // The rare paths are boxed, so that they do not make the future of every request large.
+            // The relay paths are rare, and boxed so that they do not enlarge every request's future.
             if may_relay
                 && !(handle.takes_requests() && handle.relay().serves_all())
-                && let Some(response) = Box::pin(self.relay_first(route, &mut call)).await
+                && let Some(response) = Box::pin(self.relay_if_unavailable(route, &mut ctx)).await
             {
                 return response;
             }
-            let response = run(endpoint, &mut call).await;
+            let response = run(endpoint, &mut ctx).await;
             if may_relay && error::code(&response) == Some(Code::DatabaseFenced) {
-                return Box::pin(self.relay_again(route, &call)).await.unwrap_or(response);
+                return Box::pin(self.relay_after_corruption(route, &ctx)).await.unwrap_or(response);
             }
             match response.body().size_hint().exact() {
-                Some(bytes) if bytes > SMALL as u64 => self.count(response, bytes, &call.caller),
+                Some(bytes) if bytes > SMALL as u64 => self.charge_memory(response, bytes, &ctx.caller),
                 Some(_) | None => response,
             }
         })
@@ -118,73 +118,79 @@ impl Dispatcher {
     /// Tells a peer whether this replica would serve a relayed request: 204 if so, otherwise 503.
     async fn probe(&self, route: Option<&Route>, path: &str) -> Response {
         let is_stopping = *self.shared.drain.borrow();
-        let would_serve = match route.map(|route| Concern::of(route, path)) {
-            Some(Concern::Database(db)) => self.shared.handle.relay().can_serve_relayed(Some(&db)).await,
-            Some(Concern::All) => self.shared.handle.relay().can_serve_relayed(None).await,
-            Some(Concern::Nothing) | None => false,
+        let would_serve = match route.map(|route| RelayScope::of(route, path)) {
+            Some(RelayScope::Database(db)) => self.shared.handle.relay().can_serve_relayed(Some(&db)).await,
+            Some(RelayScope::All) => self.shared.handle.relay().can_serve_relayed(None).await,
+            Some(RelayScope::Nothing) | None => false,
         };
         if would_serve && !is_stopping { StatusCode::NO_CONTENT } else { StatusCode::SERVICE_UNAVAILABLE }
             .into_response()
     }
 
-    /// Has another replica answer if this one does not serve the database. `None` if this one shall try.
-    async fn relay_first(&self, route: &Route, call: &mut Call) -> Option<Response> {
+    /// Relays the request if this replica cannot serve its database. Returns `None` if it should be handled locally.
+    async fn relay_if_unavailable(&self, route: &Route, ctx: &mut RequestContext) -> Option<Response> {
         let handle = &self.shared.handle;
-        let is_served = match Concern::of(route, call.uri.path()) {
-            Concern::Nothing => return None,
-            Concern::Database(db) => handle.relay().serves(Some(&db)).await,
-            Concern::All => handle.relay().serves(None).await,
+        let is_served = match RelayScope::of(route, ctx.uri.path()) {
+            RelayScope::Nothing => return None,
+            RelayScope::Database(db) => handle.relay().serves(Some(&db)).await,
+            RelayScope::All => handle.relay().serves(None).await,
         };
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let deadline = Instant::now() + UPGRADE_TIMEOUT;
         while !handle.takes_requests() {
-            if let Some(response) = self.relay(call).await {
+            if let Some(response) = self.relay(ctx).await {
                 return Some(response);
             }
             if Instant::now() >= deadline {
-                let problem = ApiError::new(Code::NotReady, "SQLite is being updated, and no replica answers now");
-                return Some(error::response(problem.with_hint("try again; d3bctl cluster status shows the releases")));
+                let error =
+                    ApiError::new(Code::NotReady, "no replica can serve requests while SQLite is being upgraded");
+                return Some(error::response(
+                    error.with_hint("retry later; d3bctl cluster status shows each replica's SQLite version"),
+                ));
             }
-            tokio::time::sleep(RELEASE_LOOK).await;
+            tokio::time::sleep(UPGRADE_POLL_INTERVAL).await;
         }
-        // A stale read can get what is left here.
-        if is_served || call.is_stale() { None } else { self.relay(call).await }
+        // A stale read may use whatever data remains on this replica.
+        if is_served || ctx.is_stale() { None } else { self.relay(ctx).await }
     }
 
-    /// Passes a call on. If no replica takes it, it keeps its body.
-    async fn relay(&self, call: &mut Call) -> Option<Response> {
-        let body = call.body.take()?;
-        let passed = self.relays.pass_on(&self.shared.handle, &call.head, &call.caller, body).await;
-        passed.map_err(|unsent| call.body = Some(unsent)).ok()
+    /// Relays the request. If no replica accepts it, the body is put back.
+    async fn relay(&self, ctx: &mut RequestContext) -> Option<Response> {
+        let body = ctx.body.take()?;
+        let relayed = self.relays.forward(&self.shared.handle, &ctx.head, &ctx.caller, body).await;
+        relayed.map_err(|unsent| ctx.body = Some(unsent)).ok()
     }
 
-    /// Has another replica answer after the handler has found its database damaged. Nothing was carried out then.
-    async fn relay_again(&self, route: &Route, call: &Call) -> Option<Response> {
-        let body = match call.json.get() {
-            _ if matches!(Concern::of(route, call.uri.path()), Concern::Nothing) => return None,
+    /// Relays the request after the handler found its database corrupt. The request has had no effect at that point.
+    async fn relay_after_corruption(&self, route: &Route, ctx: &RequestContext) -> Option<Response> {
+        let body = match ctx.json.get() {
+            _ if matches!(RelayScope::of(route, ctx.uri.path()), RelayScope::Nothing) => return None,
             Some(json) => json.clone(),
-            None if matches!(call.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
+            None if matches!(ctx.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
             None => return None,
         };
-        self.relays.pass_on(&self.shared.handle, &call.head, &call.caller, complete(body)).await.ok()
+        self.relays.forward(&self.shared.handle, &ctx.head, &ctx.caller, complete(body)).await.ok()
     }
 
-    /// Counts a large answer that was made as a whole, such as the rows of a write, until its client has received it.
-    /// It does not wait for memory, because a waiting response would hold its own uncharged.
-    fn count(&self, response: Response, bytes: u64, caller: &Caller) -> Response {
+    /// Charges a large buffered response, such as rows returned by a write, to the result memory budget until the
+    /// client has received it. Does not wait for memory, because a waiting response would hold its buffer uncharged.
+    fn charge_memory(&self, response: Response, bytes: u64, caller: &Caller) -> Response {
         let memory = &self.shared.result_memory;
         match memory.take(&caller.client(), bytes.div_ceil(1 << 10)) {
-            Ok(share) => streams::holding(share, bytes, response),
-            Err(refusal) => {
-                let detail = format!("the request was carried out, but its answer cannot be sent: {refusal}");
-                error::response(ApiError::new(Code::OutcomeUnknown, detail).with_hint("read earlier answers sooner"))
+            Ok(permit) => streams::holding(permit, bytes, response),
+            Err(error) => {
+                let detail = format!("the request was executed, but its response cannot be sent: {error}");
+                error::response(
+                    ApiError::new(Code::OutcomeUnknown, detail)
+                        .with_hint("read pending responses before sending more requests"),
+                )
             }
         }
     }
 }
 
 /// Runs the handler, and converts an error or a panic into a response.
-async fn run(endpoint: Endpoint, call: &mut Call) -> Response {
-    let handled = async { (endpoint.handler)((), call).map_err(|error| *error)?.await };
+async fn run(endpoint: Endpoint, ctx: &mut RequestContext) -> Response {
+    let handled = async { (endpoint.handler)((), ctx).map_err(|error| *error)?.await };
     let result = AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| {
         let message = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
         tracing::error!(panic = message, "request handler panicked");

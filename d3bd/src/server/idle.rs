@@ -1,5 +1,5 @@
-//! Makes room when there are too many connections: of the client with the most, the one that has been idle for the longest time is
-//! closed. So clients that connect and send nothing, however many they are, do not keep others out.
+//! Evicts idle connections when the connection limit is near. The victim is the longest-idle connection of the client
+//! with the most connections, so clients that connect and send nothing cannot lock others out.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +9,12 @@ use std::time::Instant;
 use d3b::Client;
 use tokio::sync::Notify;
 
-/// A connection, as the others see it.
+/// A connection's activity, shared with the eviction logic.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
     opened: Instant,
-    /// Milliseconds after `opened` at which the server last sent something; `BUSY` while it handles a request.
+    /// When the server last sent data, in milliseconds since `opened`, or `BUSY` while a request is being handled.
     last_sent: AtomicU64,
     evicted: Notify,
 }
@@ -22,24 +22,24 @@ pub(crate) struct Connection {
 const BUSY: u64 = u64::MAX;
 
 impl Connection {
-    /// A request has arrived completely enough to be handled.
+    /// Marks the start of request handling.
     pub(crate) fn begin(&self) {
         self.last_sent.store(BUSY, Ordering::Relaxed);
     }
 
-    /// The answer of a request is ready, and is sent from now on.
+    /// Marks the response as ready to send.
     pub(crate) fn end(&self) {
         self.last_sent.store(self.age(), Ordering::Relaxed);
     }
 
-    /// A part of an answer was sent.
+    /// Records that part of a response was sent.
     pub(crate) fn sent(&self) {
         if self.last_sent.load(Ordering::Relaxed) != BUSY {
             self.end();
         }
     }
 
-    /// Waits until the connection has to make room for others.
+    /// Waits until this connection is evicted.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
     }
@@ -48,7 +48,7 @@ impl Connection {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY - 1)
     }
 
-    /// For how many milliseconds nothing was sent to the client; `None` while a request is handled.
+    /// Returns the milliseconds since data was last sent, or `None` while a request is being handled.
     fn idle(&self) -> Option<u64> {
         match self.last_sent.load(Ordering::Relaxed) {
             BUSY => None,
@@ -65,7 +65,7 @@ pub(crate) struct Connections {
 
 impl Connections {
     pub(crate) fn add(&mut self, client: Client) -> Arc<Connection> {
-        // Removing those that are closed costs little if it happens rarely.
+        // Prune closed connections only when the vector is full, to amortize the cost.
         if self.open.len() == self.open.capacity() {
             self.open.retain(|connection| connection.strong_count() > 0);
         }
@@ -77,7 +77,7 @@ impl Connections {
         connection
     }
 
-    /// Tells an idle connection to close, if there is one.
+    /// Evicts one idle connection, if there is any.
     pub(crate) fn evict(&mut self) {
         let open: Vec<Arc<Connection>> = self.open.iter().filter_map(Weak::upgrade).collect();
         let mut counts: HashMap<&Client, usize> = HashMap::new();
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_connection_that_was_idle_for_longest_makes_room() {
+    async fn evicts_longest_idle_connection() {
         let mut connections = Connections::default();
         let [few, busy, old, used] =
             [1, 2, 2, 2].map(|client| connections.add(Client::Address([10, 0, 0, client].into())));
@@ -108,13 +108,13 @@ mod tests {
         while old.age() <= later {
             tokio::task::yield_now().await;
         }
-        // The client with the most connections comes first.
+        // The client with the most connections is evicted first.
         for idle in [&old, &used, &few] {
             connections.evict();
             tokio::time::timeout(Duration::from_secs(60), idle.evicted()).await.unwrap();
         }
         connections.evict();
-        assert_eq!(connections.open.len(), 1, "a request is being handled");
+        assert_eq!(connections.open.len(), 1, "a busy connection must not be evicted");
         busy.end();
         connections.evict();
         assert_eq!(connections.open.len(), 0);

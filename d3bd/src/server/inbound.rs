@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper::{Uri, Version};
 use warp::{Filter, Rejection};
 
-use super::body::{Patient, RelayedBody};
+use super::body::{RelayedBody, TimeoutBody};
 use crate::api::context::Head;
 use crate::auth::access::Sender;
 
@@ -50,7 +50,7 @@ impl Inbound {
     pub(super) fn take(&self, is_long: bool) -> (RelayedBody, ClientLink) {
         let payload = self.payload.lock().unwrap_or_else(PoisonError::into_inner).take();
         match payload.expect("a request is dispatched only once") {
-            (InboundBody::Streamed(body), link) => (Patient::new(body, self.version, is_long).boxed(), link),
+            (InboundBody::Streamed(body), link) => (TimeoutBody::new(body, self.version, is_long).boxed(), link),
             (InboundBody::Complete(body), link) => (complete(body), link),
         }
     }

@@ -1,4 +1,4 @@
-//! Bounds the time that a client may leave its response unread.
+//! Write timeouts for clients that stop reading their response.
 
 use std::future::Future;
 use std::io;
@@ -12,27 +12,27 @@ use tokio::time::Sleep;
 
 use super::idle::Connection;
 
-/// How long the server still reads and drops what a client sends after the last answer. If the connection were closed
-/// at once, the kernel would reset it, and the client might never see the answer.
+/// How long to keep discarding client input after the last response. Closing immediately would make the kernel reset
+/// the connection, and the client might never see the response.
 pub(crate) const LINGER: Duration = Duration::from_secs(2);
 
-/// How long a client may read nothing of its response.
+/// How long a client may go without reading any of its response.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// A connection that fails if its client does not read.
+/// A stream whose writes time out if the client stops reading.
 #[derive(Debug)]
-pub(crate) struct Impatient<T> {
+pub(crate) struct WriteTimeout<T> {
     inner: T,
     connection: Arc<Connection>,
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
-impl<T> Impatient<T> {
-    pub(crate) fn new(inner: T, connection: Arc<Connection>) -> Impatient<T> {
-        Impatient { inner, connection, stalled: None }
+impl<T> WriteTimeout<T> {
+    pub(crate) fn new(inner: T, connection: Arc<Connection>) -> WriteTimeout<T> {
+        WriteTimeout { inner, connection, stalled: None }
     }
 
-    /// Passes the result of a write on. While the write cannot continue, a timer runs.
+    /// Passes a write result through, and runs the stall timer while the write is pending.
     fn watch<R>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
         match poll {
             Poll::Ready(result) => {
@@ -43,19 +43,19 @@ impl<T> Impatient<T> {
             Poll::Pending => {
                 let stalled = self.stalled.get_or_insert_with(|| Box::pin(tokio::time::sleep(STALL_MAX)));
                 ready!(stalled.as_mut().poll(cx));
-                Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read its response")))
+                Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading the response")))
             }
         }
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Impatient<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeout<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Impatient<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.inner).poll_write(cx, bytes);
         self.watch(cx, poll)

@@ -1,62 +1,66 @@
-//! Memory for bodies and results, which clients share.
+//! Memory accounting for request bodies and results, under per-client fair-share limits.
 
 use std::time::Instant;
 
 use bytes::Bytes;
 use d3b::{ApiError, Client};
-use d3b_replica::{Share, Shares};
+use d3b_replica::{Permit, PermitPool};
 
-/// Memory is taken in steps of this many KiB.
+/// Reservation granularity, in KiB.
 const STEP_KIB: u64 = 64;
 
-/// A body or result of at most this size, in bytes, takes no share: those of all connections together are small, too.
+/// Bodies and results up to this many bytes are not charged: their total across all connections is small anyway.
 pub(crate) const SMALL: usize = 16 << 10;
 
-/// The memory of one request. It grows as bytes arrive: what a client only announces does not keep others out.
+/// One request's memory reservation. It grows as bytes arrive, so a client cannot starve others merely by declaring a
+/// large body.
 #[derive(Debug)]
 pub(crate) struct Memory {
-    /// In KiB.
-    shares: Shares,
+    /// One permit per KiB.
+    pool: PermitPool,
     client: Client,
-    held: Option<Share>,
+    held: Option<Permit>,
 }
 
 impl Memory {
-    /// Starts with nothing.
-    pub(crate) fn new(shares: &Shares, client: Client) -> Memory {
-        Memory { shares: shares.clone(), client, held: None }
+    /// Creates an empty reservation.
+    pub(crate) fn new(pool: &PermitPool, client: Client) -> Memory {
+        Memory { pool: pool.clone(), client, held: None }
     }
 
-    /// Waits for a separate allocation of `bytes` for the same client.
+    /// Waits for a separate reservation of `bytes` for the same client.
     ///
     /// # Errors
-    /// `overloaded` at the deadline.
+    ///
+    /// Returns `overloaded` if the deadline passes.
     pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory, ApiError> {
-        let share = self.shares.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
-        Ok(Memory { shares: self.shares.clone(), client: self.client.clone(), held: Some(share) })
+        let permit = self.pool.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
+        Ok(Memory { pool: self.pool.clone(), client: self.client.clone(), held: Some(permit) })
     }
 
-    /// Takes memory for this many bytes in total.
+    /// Grows the reservation to `bytes` in total.
     ///
     /// # Errors
-    /// `overloaded` if that is more than the client's share.
+    ///
+    /// Returns `overloaded` if that exceeds the client's fair-share limit.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes <= SMALL {
             return Ok(());
         }
-        let wanted = (bytes as u64).div_ceil(STEP_KIB << 10) * STEP_KIB;
+        let needed = (bytes as u64).div_ceil(STEP_KIB << 10) * STEP_KIB;
         match &mut self.held {
-            Some(held) if held.amount() >= wanted => Ok(()),
-            Some(held) => held.grow(wanted - held.amount()),
+            Some(held) if held.amount() >= needed => Ok(()),
+            Some(held) => held.grow(needed - held.amount()),
             None => {
-                self.held = Some(self.shares.take(&self.client, wanted)?);
+                self.held = Some(self.pool.take(&self.client, needed)?);
                 Ok(())
             }
         }
     }
 }
 
-/// Bytes that release their memory when the last clone is dropped, for example when the client has received them.
+/// Wraps `bytes` so that `memory` is released when the last clone is dropped, typically once the client has received
+/// them.
 pub(crate) fn held(bytes: Vec<u8>, memory: Memory) -> Bytes {
     Bytes::from_owner(HeldMemory { bytes, _memory: memory })
 }
@@ -79,35 +83,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_taken_as_bytes_come_and_given_back() {
-        let shares = Shares::new("KiB of memory", 512);
-        let mut one = Memory::new(&shares, Client::Host);
-        let mut same = Memory::new(&shares, Client::Host);
+    fn reservation_grows_and_is_released() {
+        let pool = PermitPool::new("KiB of memory", 512);
+        let mut one = Memory::new(&pool, Client::Host);
+        let mut same = Memory::new(&pool, Client::Host);
         one.grow(SMALL).unwrap();
-        assert_eq!(shares.taken(), 0);
+        assert_eq!(pool.taken(), 0);
         one.grow(SMALL + 1).unwrap();
         one.grow(64 << 10).unwrap();
-        assert_eq!(shares.taken(), 64, "by steps");
+        assert_eq!(pool.taken(), 64, "reservations are rounded up to a step");
         same.grow(192 << 10).unwrap();
         assert_eq!(one.grow((64 << 10) + 1).unwrap_err().code, Code::Overloaded);
-        let mut other = Memory::new(&shares, Client::Address([10, 0, 0, 1].into()));
+        let mut other = Memory::new(&pool, Client::Address([10, 0, 0, 1].into()));
         other.grow(128 << 10).unwrap();
         drop((same, other));
         one.grow(256 << 10).unwrap();
         drop(one);
-        assert_eq!(shares.taken(), 0);
+        assert_eq!(pool.taken(), 0);
     }
 
     #[test]
-    fn bytes_hold_their_memory_as_long_as_they_are_there() {
-        let shares = Shares::new("KiB of memory", 512);
-        let mut memory = Memory::new(&shares, Client::Host);
+    fn bytes_hold_reservation_until_dropped() {
+        let pool = PermitPool::new("KiB of memory", 512);
+        let mut memory = Memory::new(&pool, Client::Host);
         memory.grow(100_000).unwrap();
         let whole = held(vec![7; 100_000], memory);
         let part = whole.slice(5..10);
         drop(whole);
-        assert_eq!(shares.taken(), 128);
+        assert_eq!(pool.taken(), 128);
         drop(part);
-        assert_eq!(shares.taken(), 0);
+        assert_eq!(pool.taken(), 0);
     }
 }

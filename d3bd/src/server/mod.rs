@@ -1,18 +1,19 @@
-//! The HTTP API: routes, bodies and encodings. It uses the common vocabulary of the crate `d3b` and the
-//! [`Handle`](d3b_replica::Handle) of a replica, and knows nothing of Paxos, SQLite or peers.
+//! The HTTP server. It depends only on the `d3b` types and a replica's [`Handle`](d3b_replica::Handle), not on Paxos or
+//! SQLite.
 //!
-//! A request passes through these steps:
+//! A request passes through these stages:
 //!
-//! 1. `server` accepts connections, bounds their number, and closes them when the daemon stops. With HTTPS, `tls` runs
-//!    the handshake before, and `http2` serves the clients that choose that protocol.
-//! 2. `service` finds out with `proxies` who has sent the request, checks with `pages` that no foreign web page did,
-//!    assigns a request id, and writes out problems.
-//! 3. `address` completes the path for clients of libsql, `routes` finds the operation, and
-//!    `access` refuses it to those who may not use it.
-//! 4. The handler of the operation runs, in the module of the resource. If this replica must not answer for the database now,
-//!    `relay` has another replica do that.
+//! 1. `listener` accepts the connection and enforces connection limits. For HTTPS, `tls` performs the handshake, and
+//!    `http2` serves clients that negotiate HTTP/2.
+//! 2. `service` identifies the client (`proxies`), rewrites libsql URLs (`addressing`) and assigns a request ID. It
+//!    later formats errors and records metrics.
+//! 3. The warp filter in `dispatch` matches a route from `api`, applies the `cors` checks, and authorizes the request
+//!    with `auth`.
+//! 4. The route's handler runs. If this replica cannot currently serve the database, `relay` forwards the request to a
+//!    peer.
 //!
-//! After `upgrade`, a connection is a WebSocket. Each of its requests begins at step 3, see `hrana::socket`.
+//! `upgrade` turns a connection into a WebSocket. `hrana::socket` then converts each message into a request that starts
+//! at stage 3.
 
 pub(crate) mod addressing;
 pub(crate) mod body;
@@ -34,6 +35,6 @@ pub(crate) mod tls;
 pub(crate) mod upgrade;
 
 pub use self::addressing::Addressing;
-pub use self::cors::AllowedPages;
+pub use self::cors::CorsPolicy;
 pub use self::listener::{HttpOptions, serve};
 pub use self::proxies::Proxies;

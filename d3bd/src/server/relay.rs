@@ -1,9 +1,9 @@
-//! Passes requests on to another replica, because this one must not answer them now: their database is under repair here,
-//! or SQLite is being updated. Clients notice nothing.
+//! Transparently forwards requests to a peer when this replica cannot serve them, because their database is under
+//! repair or SQLite is being upgraded.
 //!
-//! This replica first asks the other one, without the body, whether it would answer. Then it sends the request as it came, and
-//! says in a header who has sent it. The other replica checks the rights of that client by itself, and never passes the
-//! request on again.
+//! This replica first probes the peer, without the body, to ask whether it would serve the request. It then forwards
+//! the request unchanged, with a header that identifies the client. The peer authorizes that client itself, and never
+//! relays the request again.
 
 use std::io;
 use std::pin::Pin;
@@ -31,48 +31,48 @@ use crate::api::parameters;
 use crate::api::route::Route;
 use crate::auth::access::{Caller, Permission, Sender};
 
-/// Says who has sent a request, as the JSON of [`RelayedFor`]. Only other replicas are believed.
+/// Identifies the original client, as a JSON-encoded [`RelayedFor`]. Trusted only on peer connections.
 pub(crate) static RELAYED_FOR: HeaderName = HeaderName::from_static("d3b-relayed-for");
-/// Headers that concern a single connection.
-static OF_CONNECTION: [HeaderName; 6] =
+/// Hop-by-hop headers, which must not be forwarded.
+static HOP_BY_HOP_HEADERS: [HeaderName; 6] =
     [CONNECTION, HeaderName::from_static("keep-alive"), TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
-/// How long another replica may take to say whether it would answer.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// The routes that write to the catalogue, and name no database.
-const OF_CATALOGUE: [&str; 5] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks"];
+/// Timeout for a peer's response to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Path prefixes of the routes that write to the catalogue without naming a database.
+const CATALOGUE_PATHS: [&str; 5] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks"];
 /// Maximum number of idle connections per replica.
 const IDLE_MAX: usize = 64;
 /// Kept short so that a write is unlikely to be sent over a dead connection, which would leave its outcome unknown.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The databases without which a request cannot be answered.
-pub(crate) enum Concern {
+/// The databases that a request depends on.
+pub(crate) enum RelayScope {
     Nothing,
     Database(DatabaseName),
-    /// Any database, because its name is in the body, or all of them.
+    /// Every database, or an unknown one that is named in the body.
     All,
 }
 
-impl Concern {
-    pub(crate) fn of(operation: &Route, path: &str) -> Concern {
-        match operation.permission {
+impl RelayScope {
+    pub(crate) fn of(route: &Route, path: &str) -> RelayScope {
+        match route.permission {
             Permission::Database(_) | Permission::Shape | Permission::Owner => {
                 let db = parameters::database(path.split('/').nth(3).unwrap_or_default());
-                // The handler refuses a wrong name.
-                db.map_or(Concern::Nothing, Concern::Database)
+                // An invalid name is rejected locally.
+                db.map_or(RelayScope::Nothing, RelayScope::Database)
             }
-            Permission::Account | Permission::Admin if matches!(operation.path.as_str(), "/" | "/v1/backup") => {
-                Concern::All
+            Permission::Account | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {
+                RelayScope::All
             }
-            _ if operation.method != "GET" && OF_CATALOGUE.iter().any(|first| operation.path.starts_with(first)) => {
-                Concern::Database(DatabaseName::catalogue())
+            _ if route.method != "GET" && CATALOGUE_PATHS.iter().any(|prefix| route.path.starts_with(prefix)) => {
+                RelayScope::Database(DatabaseName::catalogue())
             }
-            Permission::Nothing | Permission::Account | Permission::Admin => Concern::Nothing,
+            Permission::Nothing | Permission::Account | Permission::Admin => RelayScope::Nothing,
         }
     }
 }
 
-/// The client of a request that another replica has passed on.
+/// The original client of a relayed request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RelayedFor {
     pub sender: Sender,
@@ -80,9 +80,9 @@ pub(crate) struct RelayedFor {
     pub default_database: Option<DatabaseName>,
 }
 
-/// Has requests answered by other replicas.
+/// Forwards requests to peers.
 pub(crate) struct Relays {
-    places: PermitPool,
+    permits: PermitPool,
     client: Client<PeerConnector, RelayedBody>,
 }
 
@@ -98,44 +98,46 @@ impl Relays {
             .pool_max_idle_per_host(IDLE_MAX)
             .set_host(false)
             .build(connector);
-        Relays { places: PermitPool::new("places for requests that other replicas answer", 512), client }
+        Relays { permits: PermitPool::new("relayed requests", 512), client }
     }
 
-    /// Has a request answered by the first replica that would. Returns the body if there is none.
-    pub(crate) async fn pass_on(
+    /// Forwards a request to the first peer that accepts it. Returns the body if none does.
+    pub(crate) async fn forward(
         &self,
         handle: &Handle,
         head: &Head,
         caller: &Caller,
         body: RelayedBody,
     ) -> Result<warp::reply::Response, RelayedBody> {
-        let Ok(place) = self.places.take(&caller.client(), 1) else { return Err(body) };
+        let Ok(permit) = self.permits.take(&caller.client(), 1) else { return Err(body) };
         let client = RelayedFor {
             sender: caller.sender(),
             request_id: head.request_id.clone(),
             default_database: head.default_database.clone(),
         };
-        let client = serde_json::to_vec(&client).expect("plain data is JSON");
+        let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
         for to in handle.relay().relay_targets() {
             if !self.probe(to, head).await {
                 continue;
             }
             let mut request = request(to, head, body);
-            *request.headers_mut() = without_connection(head.headers.clone());
-            request.headers_mut().insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("JSON is plain text"));
+            *request.headers_mut() = without_hop_by_hop(head.headers.clone());
+            request
+                .headers_mut()
+                .insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("the JSON is a valid header value"));
             let mut lost = Box::pin(handle.relay().lost(to));
             let response = tokio::select! {
                 response = self.client.request(request) => response,
-                () = &mut lost => return Ok(error::response(broken(to))),
+                () = &mut lost => return Ok(error::response(outcome_unknown(to))),
             };
             return Ok(match response {
-                Ok(response) => respond(response, lost, place),
+                Ok(response) => respond(response, lost, permit),
                 // The request was never sent, so it is safe to retry.
                 Err(error) if error.is_connect() => {
                     let detail = format!("cannot connect to replica {to} to forward this request");
                     error::response(ApiError::new(Code::NotReady, detail))
                 }
-                Err(_) => error::response(broken(to)),
+                Err(_) => error::response(outcome_unknown(to)),
             });
         }
         Err(body)
@@ -150,7 +152,7 @@ impl Relays {
             // Connecting has its own timeout.
             let timeout = async {
                 drop(connection.wait_for_connection_metadata().await);
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(PROBE_TIMEOUT).await;
             };
             tokio::select! {
                 response = self.client.request(probe) => match response {
@@ -173,36 +175,35 @@ fn request(to: ReplicaId, head: &Head, body: RelayedBody) -> Request<RelayedBody
     request
 }
 
-fn without_connection(mut headers: HeaderMap) -> HeaderMap {
-    OF_CONNECTION.iter().for_each(|name| drop(headers.remove(name)));
+fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
+    HOP_BY_HOP_HEADERS.iter().for_each(|name| drop(headers.remove(name)));
     headers
 }
 
-/// The answer of another replica. If that is lost while it sends the body, the client's connection is cut.
+/// Streams a peer's response to the client. If the peer is lost mid-body, the client's connection is aborted.
 fn respond(
-    answer: Response<Incoming>,
+    peer_response: Response<Incoming>,
     lost: Pin<Box<dyn Future<Output = ()> + Send>>,
-    place: Permit,
+    permit: Permit,
 ) -> warp::reply::Response {
-    let (parts, body) = answer.into_parts();
-    let pieces =
-        futures_util::stream::unfold((body.into_data_stream(), lost, place), |(mut body, mut lost, place)| async {
-            let piece = tokio::select! {
-                piece = body.next() => piece?.map_err(io::Error::other),
+    let (parts, body) = peer_response.into_parts();
+    let chunks =
+        futures_util::stream::unfold((body.into_data_stream(), lost, permit), |(mut body, mut lost, permit)| async {
+            let chunk = tokio::select! {
+                chunk = body.next() => chunk?.map_err(io::Error::other),
                 () = &mut lost => Err(io::ErrorKind::ConnectionAborted.into()),
             };
-            Some((piece, (body, lost, place)))
+            Some((chunk, (body, lost, permit)))
         });
-    let mut response = streams::response(pieces);
-    (*response.status_mut(), *response.headers_mut()) = (parts.status, without_connection(parts.headers));
+    let mut response = streams::response(chunks);
+    *response.status_mut() = parts.status;
+    *response.headers_mut() = without_hop_by_hop(parts.headers);
     response
 }
 
-/// The problem of a request that another replica has got, and to which there is no answer.
-fn broken(to: ReplicaId) -> ApiError {
-    let detail = format!(
-        "replica {to} was to answer this request, because it serves the database, and cannot be reached any more"
-    );
+/// Returns the error for a request that was sent to a peer but received no response.
+fn outcome_unknown(to: ReplicaId) -> ApiError {
+    let detail = format!("lost the connection to replica {to} after forwarding this request to it");
     ApiError::new(Code::OutcomeUnknown, detail)
-        .with_hint("read what a write would have changed; one with an Idempotency-Key can simply be sent again")
+        .with_hint("check whether the write took effect; a request with an Idempotency-Key is safe to retry")
 }

@@ -17,7 +17,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
 use super::addressing::Addressing;
-use super::cors::AllowedPages;
+use super::cors::CorsPolicy;
 use super::idle::Connection;
 use super::inbound::{Inbound, InboundBody, Source};
 use super::proxies::Proxies;
@@ -28,38 +28,38 @@ use crate::api::routes::API;
 use crate::auth::access::{Sender, challenge};
 use crate::hrana;
 
-/// The largest head of a request.
+/// Maximum size of a request's headers.
 pub(crate) const HEADER_BYTES_MAX: u16 = u16::MAX;
 
-/// A connection, as its requests see it.
+/// Per-connection state shared by its requests.
 pub(crate) struct AcceptedClient {
-    pub layer: Arc<Layer>,
+    pub service: Arc<HttpService>,
     pub sender: Sender,
     pub socket: RawFd,
     pub connection: Arc<Connection>,
-    /// How long the connection may be idle.
+    /// Idle timeout.
     pub keep_alive: Duration,
 }
 
-/// Answers requests; shared by all connections.
-pub(crate) struct Layer {
+/// Handles requests. Shared by all connections.
+pub(crate) struct HttpService {
     pub(crate) shared: Arc<Shared>,
     filter: BoxedFilter<(Response,)>,
     proxies: Proxies,
     addressing: Addressing,
     replica: HeaderValue,
-    /// The beginning of each request id. It differs between replicas, and between processes.
+    /// Request ID prefix, which differs between replicas and between processes.
     request_prefix: String,
     requests: AtomicU64,
 }
 
-impl Layer {
-    pub(crate) fn new(shared: Shared, pages: AllowedPages, proxies: Proxies, addressing: Addressing) -> Layer {
+impl HttpService {
+    pub(crate) fn new(shared: Shared, policy: CorsPolicy, proxies: Proxies, addressing: Addressing) -> HttpService {
         let id = shared.handle.replica();
         let shared = Arc::new(shared);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        Layer {
-            filter: dispatch::filter(Arc::clone(&shared), pages),
+        HttpService {
+            filter: dispatch::filter(Arc::clone(&shared), policy),
             shared,
             proxies,
             addressing,
@@ -69,8 +69,8 @@ impl Layer {
         }
     }
 
-    /// Answers one request, which came from a socket. The caller keeps the socket open until the whole answer is sent.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, sender: Sender, link: ClientLink) -> Response {
+    /// Handles a client's request. The caller must keep the socket open until the whole response is sent.
+    pub(crate) async fn handle(&self, request: Request<Incoming>, sender: Sender, link: ClientLink) -> Response {
         static REPLICA: HeaderName = HeaderName::from_static("d3b-replica");
         static REQUEST_ID: HeaderName = HeaderName::from_static("d3b-request-id");
         let request_id = self.next_request_id();
@@ -86,7 +86,7 @@ impl Layer {
         let source = Source::Client { sender, uri: uri.clone(), is_libsql };
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
         let mut response = write_out(response, &head, has_hrana_errors);
-        self.note(&head, index, &response, started);
+        self.record(&head, index, &response, started);
         let is_unauthorized = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
         if is_unauthorized {
@@ -102,8 +102,8 @@ impl Layer {
         response
     }
 
-    /// Answers a request that a WebSocket has made of a message. The page was checked at its handshake.
-    pub(crate) async fn answer_socket(&self, request: Request<Bytes>, sender: Sender, socket: RawFd) -> Response {
+    /// Handles a request built from a WebSocket message. The origin was checked during the handshake.
+    pub(crate) async fn handle_websocket(&self, request: Request<Bytes>, sender: Sender, socket: RawFd) -> Response {
         let request_id = self.next_request_id();
         let started = Instant::now();
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
@@ -118,7 +118,7 @@ impl Layer {
             )
             .await;
         let response = error::write_out(response, &head.request_id);
-        self.note(&head, index, &response, started);
+        self.record(&head, index, &response, started);
         response
     }
 
@@ -127,23 +127,23 @@ impl Layer {
         [&self.request_prefix[..], itoa::Buffer::new().format(number)].concat()
     }
 
-    /// Counts and logs a request for the operation with this index.
-    fn note(&self, head: &Head, index: Option<usize>, response: &Response, started: Instant) {
-        let took = started.elapsed();
-        self.shared.requests.count(index, response.status(), took);
+    /// Records metrics and logs a completed request. `index` identifies the matched route.
+    fn record(&self, head: &Head, index: Option<usize>, response: &Response, started: Instant) {
+        let elapsed = started.elapsed();
+        self.shared.requests.count(index, response.status(), elapsed);
         tracing::debug!(
             request_id = head.request_id,
             method = %head.method,
             path = head.uri.path(),
             status = response.status().as_u16(),
-            microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
             "request"
         );
     }
 
-    /// Answers another replica: the request of a client that it passes on, or, if it names no client, whether this replica would
-    /// answer such a request.
-    pub(crate) async fn answer_replica(&self, request: Request<Incoming>, link: ClientLink) -> Response {
+    /// Handles a peer's request: either a relayed client request or, if no client is named, a probe asking whether this
+    /// replica would serve it.
+    pub(crate) async fn handle_peer(&self, request: Request<Incoming>, link: ClientLink) -> Response {
         let (Parts { method, uri, mut headers, version, .. }, body) = request.into_parts();
         let client = headers.remove(&RELAYED_FOR).map(|client| serde_json::from_slice(client.as_bytes()));
         let (source, request_id, default_database) = match client {
@@ -178,15 +178,15 @@ impl Layer {
     }
 }
 
-/// Writes the problem of a response out, in the form that its client reads.
+/// Serializes the response's error, if any, in the format that the client expects.
 fn write_out(response: Response, head: &Head, is_libsql: bool) -> Response {
     let write = if is_libsql { hrana::error::write_out } else { error::write_out };
     write(response, &head.request_id)
 }
 
-/// Makes a path relative to that of the request. It is then also right if a proxy serves d3b below a path.
+/// Makes a `Location` path relative to the request path, so that it stays correct behind a proxy's path prefix.
 fn make_relative(location: &mut HeaderValue, request_path: &str) {
     let Some(path) = location.as_bytes().strip_prefix(b"/") else { return };
     let up = "../".repeat(request_path.matches('/').count().saturating_sub(1));
-    *location = HeaderValue::from_bytes(&[up.as_bytes(), path].concat()).expect("both parts are text of a header");
+    *location = HeaderValue::from_bytes(&[up.as_bytes(), path].concat()).expect("both parts are valid header values");
 }

@@ -1,12 +1,12 @@
-//! Responses whose bodies are streams.
+//! Streaming response bodies.
 
 use std::pin::Pin;
 use std::sync::Mutex;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use d3b_replica::Share;
-use d3b_replica::client::Answering;
+use d3b_replica::Permit;
+use d3b_replica::client::StreamContext;
 use futures_util::{Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
@@ -16,17 +16,17 @@ use warp::reply::{Reply, Response};
 use super::memory::{Memory, SMALL, held};
 use crate::api::context::respond;
 
-/// A response whose body is produced while it is sent. An error cuts the connection. After a status of 200, that is the
-/// only way to tell the client that the body is incomplete.
+/// Returns a streaming response. An error aborts the connection, which is the only way to signal an incomplete body
+/// after a 200 status.
 pub(crate) fn response(stream: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static) -> Response {
-    warp::reply::stream(StreamedBody { stream: Mutex::new(Box::pin(stream)), request: Answering::begin() })
+    warp::reply::stream(StreamedBody { stream: Mutex::new(Box::pin(stream)), request: StreamContext::begin() })
         .into_response()
 }
 
-/// A response whose body is complete, and is freed as soon as it was sent.
+/// Returns a buffered response whose memory is released as soon as it has been sent.
 pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memory) -> Response {
     let length = bytes.len();
-    // The service charges a plain response itself, or replaces it with an error.
+    // For a plain response, the dispatcher charges the memory or substitutes an error.
     if length <= SMALL || memory.grow(length).is_err() {
         return respond(StatusCode::OK, content_type, bytes);
     }
@@ -36,25 +36,25 @@ pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memo
     response
 }
 
-/// Keeps a share until the whole answer is sent, which has a known length.
-pub(crate) fn holding(share: Share, length: u64, response: Response) -> Response {
+/// Holds `permit` until the response, whose length is known, has been sent.
+pub(crate) fn holding(permit: Permit, length: u64, response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
-    let pieces = body.into_data_stream().map(move |piece| {
-        let _ = &share;
-        piece.map_err(std::io::Error::other)
+    let chunks = body.into_data_stream().map(move |chunk| {
+        let _ = &permit;
+        chunk.map_err(std::io::Error::other)
     });
     parts.headers.insert(CONTENT_LENGTH, length.into());
-    let mut response = self::response(pieces);
-    (*response.status_mut(), *response.headers_mut()) = (parts.status, parts.headers);
+    let mut response = self::response(chunks);
+    *response.status_mut() = parts.status;
+    *response.headers_mut() = parts.headers;
     response
 }
 
 struct StreamedBody<S> {
-    /// Makes the stream `Sync`, as warp demands. Only one thread at a time uses it, through an exclusive borrow, so the mutex
-    /// is never locked.
+    /// Makes the stream `Sync`, as warp requires. It is only accessed through `&mut`, so the mutex is never locked.
     stream: Mutex<Pin<Box<S>>>,
-    /// What is done for the rest of an answer uses the share of its client, too.
-    request: Answering,
+    /// Attributes the work of producing the body to the client's fair-share limit.
+    request: StreamContext,
 }
 
 impl<S: Stream> Stream for StreamedBody<S> {
@@ -62,7 +62,7 @@ impl<S: Stream> Stream for StreamedBody<S> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
         let StreamedBody { stream, request } = &mut *self;
-        let stream = stream.get_mut().expect("a panic would have ended the body").as_mut();
+        let stream = stream.get_mut().expect("the mutex is never locked, so it cannot be poisoned").as_mut();
         request.work(|| stream.poll_next(cx))
     }
 }

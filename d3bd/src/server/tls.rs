@@ -1,4 +1,4 @@
-//! TLS handshakes of clients. They are bounded in number and time, and take no place of a connection.
+//! Client TLS handshakes. They have their own concurrency limit and timeout, and do not hold a connection permit.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,54 +11,53 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsStream;
 
-/// How many handshakes may be under way. For a further one, the oldest is given up.
+/// Maximum concurrent handshakes. Beyond that, the oldest is aborted.
 const HANDSHAKES_MAX: usize = 512;
-/// How long a handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first byte of every TLS connection: the type of a record with a handshake.
+/// The first byte of every TLS connection: the handshake record type.
 const TLS_FIRST_BYTE: u8 = 22;
 
-/// What a client has turned out to speak.
-pub(crate) enum Spoken {
+/// The protocol that a client turned out to use.
+pub(crate) enum Negotiated {
     Tls(Box<TlsStream<TcpStream>>),
-    /// It speaks something else, probably plain HTTP. Nothing was read from it.
+    /// Not TLS, probably plain HTTP. No bytes have been consumed.
     Plain(TcpStream),
 }
 
-/// The handshakes under way.
-pub(crate) struct Securing {
-    bounds: Handshakes,
-    tasks: JoinSet<io::Result<Spoken>>,
+/// Runs handshakes concurrently.
+pub(crate) struct TlsAcceptor {
+    limiter: Handshakes,
+    tasks: JoinSet<io::Result<Negotiated>>,
 }
 
-impl Securing {
-    pub(crate) fn new() -> Securing {
-        Securing { bounds: Handshakes::new(HANDSHAKES_MAX), tasks: JoinSet::new() }
+impl TlsAcceptor {
+    pub(crate) fn new() -> TlsAcceptor {
+        TlsAcceptor { limiter: Handshakes::new(HANDSHAKES_MAX), tasks: JoinSet::new() }
     }
 
     pub(crate) fn begin(&mut self, stream: TcpStream, address: SocketAddr, certificates: &Arc<Certificates>) {
-        if let Some(address) = self.bounds.make_room() {
-            tracing::debug!(%address, "too many TLS handshakes are under way, so the oldest one was given up");
+        if let Some(address) = self.limiter.evict_if_full() {
+            tracing::debug!(%address, "too many concurrent TLS handshakes; aborted the oldest");
         }
         let certificates = Arc::clone(certificates);
         let handshake = async move {
-            tokio::time::timeout(HANDSHAKE_TIMEOUT, secure(stream, &certificates))
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(stream, &certificates))
                 .await
-                .unwrap_or_else(|late| Err(late.into()))
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
         };
-        self.bounds.add(address, self.tasks.spawn(handshake));
+        self.limiter.add(address, self.tasks.spawn(handshake));
     }
 
-    /// Waits for the next client that is ready. Clients whose handshake fails are gone.
-    pub(crate) async fn next(&mut self) -> Spoken {
+    /// Waits for the next completed handshake. Clients whose handshake fails are dropped.
+    pub(crate) async fn next(&mut self) -> Negotiated {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok(Ok(client))) => return client,
                 Some(Ok(Err(error))) => {
-                    let problem = d3b::tls::error_in(&error).map_or_else(|| error.to_string(), d3b::tls::describe);
-                    tracing::debug!(problem, "a TLS handshake failed");
+                    let reason = d3b::tls::error_in(&error).map_or_else(|| error.to_string(), d3b::tls::describe);
+                    tracing::debug!(reason, "TLS handshake failed");
                 }
-                // It was given up.
+                // The handshake was aborted.
                 Some(Err(_)) => {}
                 None => std::future::pending().await,
             }
@@ -66,10 +65,10 @@ impl Securing {
     }
 }
 
-async fn secure(stream: TcpStream, certificates: &Certificates) -> io::Result<Spoken> {
+async fn negotiate(stream: TcpStream, certificates: &Certificates) -> io::Result<Negotiated> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != TLS_FIRST_BYTE {
-        return Ok(Spoken::Plain(stream));
+        return Ok(Negotiated::Plain(stream));
     }
-    Ok(Spoken::Tls(Box::new(certificates.accept(stream).await?)))
+    Ok(Negotiated::Tls(Box::new(certificates.accept(stream).await?)))
 }
