@@ -1,19 +1,19 @@
-// Accounts, for admins, and one account with its tokens.
+// The account list for admins, and the page for one account and its tokens.
 
 import { change, getJson, path, send } from "./api.js";
 import { dialog, field, h, pageOf, reload, time, toast } from "./dom.js";
 import { may, openSession, session } from "./session.js";
 
 const ROLES = {
-  reader: "reader: reads databases",
-  writer: "writer: also changes them, and creates databases",
-  admin: "admin: also replaces and deletes databases of others",
+  reader: "reader: can read databases",
+  writer: "writer: can also modify and create databases",
+  admin: "admin: can also replace and delete other users' databases",
 };
 const LIFETIMES = { 30: "after 30 days", 90: "after 90 days", 365: "after a year", "": "never" };
 
-export async function accountsPage(place, [name], signal) {
+export async function accountsPage(container, [name], signal) {
   if (!session.access) {
-    place.append(
+    container.append(
       h("h1", {}, "Accounts"),
       h(
         "section",
@@ -22,7 +22,7 @@ export async function accountsPage(place, [name], signal) {
         h(
           "p",
           {},
-          "Everybody who reaches this server may do everything. Once there is an account, everybody must log in.",
+          "Anyone who can reach this server has full access. Creating an account turns on authentication.",
         ),
         h("button", { class: "primary", onclick: createFirst }, "Create the first account"),
       ),
@@ -32,17 +32,17 @@ export async function accountsPage(place, [name], signal) {
   const list = (url) => getJson(url, { signal });
   const { accounts } = await list("v1/accounts");
   if (name === undefined) {
-    showAccounts(place, accounts);
+    showAccounts(container, accounts);
     return;
   }
   const account = accounts.find((known) => known.account === name);
   if (!account) {
-    place.append(h("h1", {}, name), h("p", { class: "empty" }, "There is no such account, or you may not see it."));
+    container.append(h("h1", {}, name), h("p", { class: "empty" }, "Account not found, or access denied."));
     return;
   }
   const { tokens } = await list("v1/tokens");
   showAccount(
-    place,
+    container,
     account,
     tokens.filter((token) => token.account === name),
   );
@@ -50,7 +50,7 @@ export async function accountsPage(place, [name], signal) {
 
 const scope = ({ databases }) => (databases.length > 0 ? databases.join(", ") : "all databases");
 
-function showAccounts(place, accounts) {
+function showAccounts(container, accounts) {
   const row = ({ account, role, databases, created }) =>
     h(
       "tr",
@@ -62,20 +62,20 @@ function showAccounts(place, accounts) {
     );
   const head = [["Account"], ["Role"], ["Databases"], ["Created", "minor"]];
   const tools = may("admin") && h("button", { class: "primary", onclick: create }, "New account");
-  place.append(
+  container.append(
     h("div", { class: "head" }, h("h1", {}, "Accounts"), tools),
     pageOf(head, { accounts }, "accounts", row),
   );
 }
 
-function showAccount(place, account, tokens) {
+function showAccount(container, account, tokens) {
   const { account: name, role, created } = account;
   const own = name === session.account;
   const row = ({ id, note, created: since, expires, browser }) =>
     h(
       "tr",
       {},
-      h("th", { scope: "row" }, browser ? "Login in a browser" : note || `Token ${id}`),
+      h("th", { scope: "row" }, browser ? "Browser session" : note || `Token ${id}`),
       h("td", { class: "minor" }, time(since)),
       h("td", {}, expires ? time(expires) : "never"),
       h(
@@ -89,7 +89,7 @@ function showAccount(place, account, tokens) {
       ),
     );
   const head = [["Token"], ["Created", "minor"], ["Expires"], ["", "number"]];
-  place.append(
+  container.append(
     h(
       "div",
       { class: "head" },
@@ -105,7 +105,7 @@ function showAccount(place, account, tokens) {
     h(
       "p",
       { class: "facts" },
-      h("span", {}, `${role} of ${scope(account)}`),
+      h("span", {}, `${role} on ${scope(account)}`),
       h("span", {}, "created ", time(created)),
     ),
     h(
@@ -117,27 +117,27 @@ function showAccount(place, account, tokens) {
     h(
       "p",
       { class: "hint" },
-      `With a token, a program acts for ${name} without the password. d3bctl takes it from D3B_TOKEN.`,
+      `A token lets a program authenticate as ${name} without the password. d3bctl reads it from D3B_TOKEN.`,
     ),
-    tokens.length > 0 ? pageOf(head, { tokens }, "tokens", row) : h("p", { class: "empty" }, "There are no tokens."),
+    tokens.length > 0 ? pageOf(head, { tokens }, "tokens", row) : h("p", { class: "empty" }, "No tokens."),
   );
 }
 
 const nameInput = () =>
   h("input", { required: true, autocomplete: "off", autocapitalize: "none", spellcheck: "false" });
 
-// A field for a new password. The user can make it readable, to find a typing error.
+// A new-password field, with a checkbox that reveals the password.
 function newPassword() {
   const input = h("input", { type: "password", required: true, autocomplete: "new-password" });
   const show = h("input", { type: "checkbox", onchange: () => (input.type = show.checked ? "text" : "password") });
   const parts = [
     field("Password", input, "At least 8 characters."),
-    h("label", { class: "check" }, show, "Show the password"),
+    h("label", { class: "check" }, show, "Show password"),
   ];
   return { input, parts };
 }
 
-// A session expires, so it cannot grant lasting access. Such requests authenticate with the user's password instead.
+// Sessions expire and must not grant lasting access, so these requests authenticate with the user's password.
 function ownPassword() {
   const input = h("input", { type: "password", required: true, autocomplete: "current-password" });
   const sendWith = (method, url, options) => {
@@ -155,7 +155,7 @@ function rights({ role, databases }) {
     Object.entries(ROLES).map(([name, text]) => h("option", { value: name, selected: name === role }, text)),
   );
   const names = h("textarea", { rows: 3, autocapitalize: "none", spellcheck: "false" }, databases.join("\n"));
-  const hint = "One name on each line. Without any, the account may use all. An admin of all also manages accounts.";
+  const hint = "One name per line. Leave empty for all databases. An admin of all databases also manages accounts.";
   const parts = [field("Role", roles), field("Databases", names, hint)];
   const value = () => ({
     role: roles.value,
@@ -171,7 +171,7 @@ async function createFirst() {
   const [account, password] = [nameInput(), newPassword()];
   const created = await dialog({
     title: "Create the first account",
-    body: [h("p", {}, "It becomes an admin of everything."), field("Account", account), ...password.parts],
+    body: [h("p", {}, "It will have full admin rights."), field("Account", account), ...password.parts],
     action: "Create",
     submit: async ({ signal }) => {
       const json = { account: account.value, password: password.input.value, role: "admin", databases: [] };
@@ -204,14 +204,14 @@ async function edit(account) {
   const { parts, value } = rights(account);
   const own = ownPassword();
   const changed = await dialog({
-    title: `Change the role of ${account.account}`,
+    title: `Change role for ${account.account}`,
     body: [...parts, own.part],
     action: "Save",
     submit: ({ signal }) => own.send("PATCH", path`v1/accounts/${account.account}`, { json: value(), signal }),
   });
-  // The pages depend on the role of the user who sees them.
+  // The UI depends on the current user's role.
   if (changed && account.account === session.account) location.reload();
-  else finish(changed, `Changed ${account.account}.`);
+  else finish(changed, `Updated ${account.account}.`);
 }
 
 async function setPassword(account) {
@@ -219,7 +219,7 @@ async function setPassword(account) {
   const own = ownPassword();
   const changed = await dialog({
     title: `New password for ${account}`,
-    body: [own.part, ...parts, h("p", {}, "This ends the account's tokens, and its logins in other browsers.")],
+    body: [own.part, ...parts, h("p", {}, "This revokes the account's tokens and other browser sessions.")],
     action: "Save",
     submit: async ({ signal }) => {
       const json = { password: input.value };
@@ -228,13 +228,13 @@ async function setPassword(account) {
       return response.json();
     },
   });
-  finish(changed, `${account} has a new password. Ended tokens and logins: ${changed?.tokens_ended}.`);
+  finish(changed, `Password changed for ${account}. Tokens and sessions revoked: ${changed?.tokens_ended}.`);
 }
 
 async function remove(account) {
   const deleted = await dialog({
     title: `Delete ${account}?`,
-    body: h("p", {}, "The account can no longer log in, and its tokens are lost. Its databases stay."),
+    body: h("p", {}, "This deletes the account and revokes its tokens. Its databases are kept."),
     action: "Delete",
     danger: true,
     submit: ({ signal }) => change("DELETE", path`v1/accounts/${account}`, { signal }),
@@ -254,29 +254,29 @@ async function createToken(account) {
   const own = ownPassword();
   const created = await dialog({
     title: `New token for ${account}`,
-    body: [field("What it is for", note), field("It expires", lifetime), own.part],
+    body: [field("Description", note), field("Expires", lifetime), own.part],
     action: "Create",
     submit: async ({ signal }) => {
       const json = { account, note: note.value, days: Number(lifetime.value) || undefined };
-      // Sent only once: each request makes another token.
+      // Not retried, because each request creates a new token.
       return (await own.send("POST", "v1/tokens", { json, signal })).json();
     },
   });
   if (!created) return;
   const secret = h("input", { readonly: true, value: created.token, onfocus: () => secret.select() });
-  await dialog({ title: "The new token", body: field("Token", secret, "Copy it now. Nobody can read it later.") });
+  await dialog({ title: "Token created", body: field("Token", secret, "Copy it now. It will not be shown again.") });
   reload();
 }
 
 async function removeToken(id, browser) {
   const deleted = await dialog({
-    title: browser ? "End this login?" : `Delete token ${id}?`,
+    title: browser ? "End this session?" : `Delete token ${id}?`,
     body: h(
       "p",
       {},
-      browser ? "The browser must log in again." : "The token and all tokens created with it stop working.",
+      browser ? "That browser will be logged out." : "The token and all tokens created with it will stop working.",
     ),
-    action: browser ? "End login" : "Delete",
+    action: browser ? "End session" : "Delete",
     danger: true,
     submit: ({ signal }) => change("DELETE", path`v1/tokens/${id}`, { signal }),
   });

@@ -1,18 +1,18 @@
-// Requests to the HTTP API of this server, which d3b-http(7) describes. All paths are relative, because a proxy may serve the
-// console below a path.
+// Client for this server's HTTP API (see d3b-http(7)). All paths are relative, because a proxy may serve the console
+// under a path prefix.
 
-// How often a request is sent before its error is shown.
-const TRIES = 3;
-// After these errors the same request may succeed soon.
-const PASSING = new Set(["overloaded", "not-ready", "outcome-unknown", "unreachable"]);
-// How long reads use the state of this replica after no majority could be reached, in milliseconds.
-const STALE_FOR = 10_000;
+// Maximum number of attempts per request.
+const ATTEMPTS_MAX = 3;
+// Transient errors that are worth retrying.
+const TRANSIENT = new Set(["overloaded", "not-ready", "outcome-unknown", "unreachable"]);
+// How long to keep using stale reads after losing quorum, in milliseconds.
+const STALE_MS = 10_000;
 
-// Without this header, a browser may ask for a password by itself when the session has ended.
-const OWN = { "X-Requested-With": "d3b" };
+// Without this header, the browser may show its own password prompt when the session expires.
+const BASE_HEADERS = { "X-Requested-With": "d3b" };
 
-// An error of the server, or of the way to it.
-export class Problem extends Error {
+// An error response or a network failure.
+export class ApiError extends Error {
   constructor(status, body) {
     super(body.detail ?? body.title);
     this.status = status;
@@ -25,9 +25,9 @@ export class Problem extends Error {
     this.retryAfter = body.retryAfter;
   }
 
-  // Whether the server has refused the request, so that nothing of it has happened or will happen.
+  // Whether the request was definitely rejected, so it has had and will have no effect.
   get isFinal() {
-    return (this.status >= 400 && this.status < 500 && !PASSING.has(this.code)) || this.code === "disk-full";
+    return (this.status >= 400 && this.status < 500 && !TRANSIENT.has(this.code)) || this.code === "disk-full";
   }
 
   static from(status, text, retryAfter) {
@@ -35,32 +35,32 @@ export class Problem extends Error {
     try {
       body = JSON.parse(text);
     } catch {
-      body = { title: `The server answered with the status ${status}`, detail: text.slice(0, 500) };
+      body = { title: `Unexpected HTTP status ${status}`, detail: text.slice(0, 500) };
     }
-    return new Problem(status, { ...body, retryAfter: Number(retryAfter) || undefined });
+    return new ApiError(status, { ...body, retryAfter: Number(retryAfter) || undefined });
   }
 
   static unreachable() {
-    return new Problem(0, {
+    return new ApiError(0, {
       type: "unreachable",
-      title: "The server does not answer",
+      title: "Cannot reach the server",
       detail: "The connection to this replica failed.",
-      hint: "Check that d3bd runs, or open the console of another replica.",
+      hint: "Check that d3bd is running, or open another replica's console.",
     });
   }
 }
 
-// Makes a path, and encodes the values in it: path`v1/db/${name}`.
+// Template tag that URL-encodes the interpolated values: path`v1/db/${name}`.
 export const path = (texts, ...values) => String.raw({ raw: texts }, ...values.map(encodeURIComponent));
 
-// A new idempotency key. crypto.randomUUID() exists only for HTTPS and localhost.
+// Generates an idempotency key. crypto.randomUUID() is only available in secure contexts.
 export function newKey() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return `console-${Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("")}`;
 }
 
 let logIn;
-// Sets what is awaited before a request is sent again that was answered with 401.
+// Sets the handler to await before retrying a request that failed with 401.
 export function onUnauthorized(handler) {
   logIn = handler;
 }
@@ -75,17 +75,17 @@ export function pause(milliseconds, signal) {
   });
 }
 
-// Calls `send` until it succeeds, or its error will not pass by itself. So `send` must be a read, or have an
-// idempotency key.
-export async function persist(send, signal) {
+// Calls `send` until it succeeds or fails with a non-transient error. `send` must be a read or carry an idempotency
+// key.
+export async function withRetries(send, signal) {
   for (let attempt = 1; ; attempt++) {
     try {
       return await send();
     } catch (error) {
-      if (signal?.aborted || !(error instanceof Problem)) throw error;
+      if (signal?.aborted || !(error instanceof ApiError)) throw error;
       if (error.status === 401 && logIn) {
         await logIn();
-      } else if (PASSING.has(error.code) && attempt < TRIES) {
+      } else if (TRANSIENT.has(error.code) && attempt < ATTEMPTS_MAX) {
         await pause(1000 * (error.retryAfter ?? attempt), signal);
       } else {
         throw error;
@@ -94,11 +94,11 @@ export async function persist(send, signal) {
   }
 }
 
-// Sends a request once. Returns its response, or throws a Problem.
+// Sends a request once. Returns the response or throws a ApiError.
 export async function send(method, url, { query, json, headers, signal } = {}) {
   const parameters = Object.entries(query ?? {}).filter(([, value]) => value !== undefined && value !== "");
   if (parameters.length > 0) url += `?${new URLSearchParams(parameters)}`;
-  const options = { method, headers: { ...OWN, ...headers }, signal, cache: "no-store" };
+  const options = { method, headers: { ...BASE_HEADERS, ...headers }, signal, cache: "no-store" };
   if (json !== undefined) {
     options.body = JSON.stringify(json);
     options.headers["Content-Type"] = "application/json";
@@ -107,33 +107,33 @@ export async function send(method, url, { query, json, headers, signal } = {}) {
   try {
     response = await fetch(url, options);
   } catch (error) {
-    throw signal?.aborted ? error : Problem.unreachable();
+    throw signal?.aborted ? error : ApiError.unreachable();
   }
   if (response.ok) return response;
-  throw Problem.from(response.status, await response.text(), response.headers.get("Retry-After"));
+  throw ApiError.from(response.status, await response.text(), response.headers.get("Retry-After"));
 }
 
 let staleUntil = 0;
-// Tells listeners whether reads are answered from this replica alone, because no majority can be reached.
+// Notifies listeners when reads fall back to local data because there is no quorum, and when they recover.
 export const staleness = new EventTarget();
 
 function setStale(stale) {
   if (stale !== staleUntil > 0) staleness.dispatchEvent(new CustomEvent("change", { detail: stale }));
-  staleUntil = stale ? Date.now() + STALE_FOR : 0;
+  staleUntil = stale ? Date.now() + STALE_MS : 0;
 }
 
-// Gets JSON. Unlike read(), it never falls back to stale data.
+// Fetches JSON. Unlike read(), never falls back to stale data.
 export async function getJson(url, options = {}) {
-  return (await persist(() => send("GET", url, options), options.signal)).json();
+  return (await withRetries(() => send("GET", url, options), options.signal)).json();
 }
 
-// Reads. If no majority can be reached, this replica answers from what it has.
+// Performs a read, falling back to this replica's local data if there is no quorum.
 export async function read(url, { method = "GET", query, ...options } = {}) {
-  const ask = (level) =>
-    persist(() => send(method, url, { ...options, query: { timeout: "5s", ...query, ...level } }), options.signal);
+  const request = (level) =>
+    withRetries(() => send(method, url, { ...options, query: { timeout: "5s", ...query, ...level } }), options.signal);
   if (Date.now() > staleUntil) {
     try {
-      const response = await ask({});
+      const response = await request({});
       setStale(false);
       return response;
     } catch (error) {
@@ -141,16 +141,16 @@ export async function read(url, { method = "GET", query, ...options } = {}) {
       setStale(true);
     }
   }
-  return ask({ level: "stale" });
+  return request({ level: "stale" });
 }
 
-// Changes something. The key makes it safe to send the request again.
+// Performs a write. The idempotency key makes it safe to retry.
 export function change(method, url, { headers, ...options } = {}) {
   headers = { "Idempotency-Key": newKey(), ...headers };
-  return persist(() => send(method, url, { ...options, headers }), options.signal);
+  return withRetries(() => send(method, url, { ...options, headers }), options.signal);
 }
 
-// Sends a file, and reports how many bytes were sent. fetch() cannot do that.
+// Uploads a file with progress reports, which fetch() does not support.
 export function upload(url, file, { method = "PUT", headers, progress, signal }) {
   const attempt = () =>
     new Promise((resolve, reject) => {
@@ -158,21 +158,22 @@ export function upload(url, file, { method = "PUT", headers, progress, signal })
       const abort = () => request.abort();
       signal.addEventListener("abort", abort);
       request.open(method, url);
-      for (const [name, value] of Object.entries({ ...OWN, ...headers })) request.setRequestHeader(name, value);
+      const allHeaders = { ...BASE_HEADERS, ...headers };
+      for (const [name, value] of Object.entries(allHeaders)) request.setRequestHeader(name, value);
       request.upload.onprogress = (event) => progress(event.loaded, event.total);
       request.onload = () => {
         if (request.status < 300) resolve(JSON.parse(request.responseText));
-        else reject(Problem.from(request.status, request.responseText, request.getResponseHeader("Retry-After")));
+        else reject(ApiError.from(request.status, request.responseText, request.getResponseHeader("Retry-After")));
       };
-      request.onerror = () => reject(Problem.unreachable());
+      request.onerror = () => reject(ApiError.unreachable());
       request.onabort = () => reject(signal.reason);
       request.onloadend = () => signal.removeEventListener("abort", abort);
       request.send(file);
     });
-  return persist(attempt, signal);
+  return withRetries(attempt, signal);
 }
 
-// The lines of a response, as they arrive.
+// Yields the lines of a response as they arrive.
 export async function* lines(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -188,7 +189,7 @@ export async function* lines(response) {
     }
     if (rest !== "") yield rest;
   } finally {
-    // The server stops its work when the client goes away.
+    // Cancelling the stream stops the query on the server.
     reader.cancel().catch(() => {});
   }
 }

@@ -1,58 +1,60 @@
-// Shows the replicas, who leads them, how far each is, and what they have measured.
+// The cluster page: replicas, leadership, replication lag and metrics.
 
 import { getJson, pause } from "./api.js";
 import { key } from "./chart.js";
-import { colourOf, curves } from "./curves.js";
-import { count, h, number, problem, whileVisible } from "./dom.js";
+import { colourOf, metricsPanel } from "./metrics.js";
+import { count, h, number, errorBox, whileVisible } from "./dom.js";
 import * as members from "./members.js";
 import { may } from "./session.js";
 
-// How often the page is renewed, in milliseconds.
-const RENEW = 2_000;
+// Refresh interval in milliseconds.
+const REFRESH_INTERVAL = 2_000;
 
-// The state of a cluster in a few words: a class for its colour, and a text.
+// Summarizes the cluster's health as [CSS class, text].
 export function summary(cluster) {
   const all = members.voters(cluster.replicas);
   const up = members.reachable(all).length;
-  if (cluster.state === "evicted") return ["bad", "No member"];
-  if (cluster.leader === null || members.spare(all) < 0) return ["bad", "No majority"];
+  if (cluster.state === "evicted") return ["bad", "Not a member"];
+  if (cluster.leader === null || members.spare(all) < 0) return ["bad", "No quorum"];
   if (up < all.length || cluster.damaged.length > 0 || cluster.divergent.length > 0) {
     return ["warn", `${up} of ${all.length} replicas`];
   }
   return ["good", count(all.length, "replica")];
 }
 
-export async function clusterPage(place, _, signal) {
+export async function clusterPage(container, _, signal) {
   const { version, sqlite } = await getJson("version", { signal });
-  const [tools, notice, content] = [h("div", { class: "tools" }), h("div", {}), h("div", {})];
-  const measurements = curves();
-  place.append(
+  const tools = h("div", { class: "tools" });
+  const notice = h("div", {});
+  const content = h("div", {});
+  const metrics = metricsPanel();
+  container.append(
     h("div", { class: "head" }, h("h1", {}, "Cluster"), tools),
     notice,
     content,
-    measurements,
+    metrics,
     h("p", { class: "hint" }, `d3b ${version}, SQLite ${sqlite}`),
   );
 
-  async function look(both) {
-    const cluster = await members.fetchCluster(both);
+  async function refresh(visible) {
+    const cluster = await members.fetchCluster(visible);
     patch(tools, mayOperate(cluster) ? clusterButtons(cluster) : []);
     patch(content, describe(cluster));
-    await measurements.renew(cluster, both);
+    await metrics.refresh(cluster, visible);
   }
 
-  whileVisible(signal, async (both) => {
-    for (; ; await pause(RENEW, both)) {
-      // After an error the last state stays, with its links to the other replicas.
-      const error = await look(both).catch((error) => error);
-      both.throwIfAborted();
-      patch(notice, error ? [problem(error)] : []);
-      for (const part of [content, measurements]) part.classList.toggle("outdated", Boolean(error));
+  whileVisible(signal, async (visible) => {
+    for (; ; await pause(REFRESH_INTERVAL, visible)) {
+      // On error, keep showing the last state, including its links to the other replicas.
+      const error = await refresh(visible).catch((error) => error);
+      visible.throwIfAborted();
+      patch(notice, error ? [errorBox(error)] : []);
+      for (const part of [content, metrics]) part.classList.toggle("outdated", Boolean(error));
     }
   });
 }
 
-// Gives an element new children. It keeps those that have not changed, so that a button keeps the focus.
+// Updates an element's children, keeping unchanged nodes so that a button does not lose focus.
 function patch(element, children) {
   if (element.childNodes.length !== children.length) return element.replaceChildren(...children);
   for (const [index, old] of [...element.childNodes].entries()) {
@@ -64,35 +66,36 @@ function patch(element, children) {
 
 const mayOperate = ({ leader, state }) => may("admin") && leader !== null && state !== "evicted";
 
-// A button that opens a dialog of members.js, with the state that the cluster has at that moment.
+// A button that opens a members.js dialog with the current cluster state.
 function button(text, open, id) {
   const onclick = async () => open(await members.fetchCluster(), id);
   return h("button", { onclick, class: id && "plain", "aria-label": id ? `${text} replica ${id}` : text }, text);
 }
 
 function clusterButtons(cluster) {
-  const add = button("Add a replica", members.add);
-  return members.successors(cluster).length > 0 ? [button("Hand over", members.handOver), add] : [add];
+  const add = button("Add replica", members.add);
+  const transfer = button("Transfer leadership", members.transferLeadership);
+  return members.successors(cluster).length > 0 ? [transfer, add] : [add];
 }
 
 function describe(cluster) {
   const notes = [];
   if (cluster.state === "evicted") {
-    notes.push("This replica is no member of the cluster, and what it shows is old. Open the console of another one.");
+    notes.push("This replica is no longer a member, so its data is outdated. Open another replica's console.");
   }
   if (cluster.state === "quarantined") {
-    notes.push("The data of this replica differs from that of the majority. It does not answer until it is rebuilt.");
+    notes.push("This replica's data has diverged from the majority. It is quarantined until it is rebuilt.");
   }
   for (const { id, problem: text } of cluster.damaged)
-    notes.push(`This replica does not serve the database ${id}: ${text}`);
+    notes.push(`Database ${id} is out of service on this replica: ${text}`);
   for (const { id, replica } of cluster.divergent)
-    notes.push(`The database ${id} differs from that of replica ${replica}.`);
-  if (cluster.catching_up) notes.push(`This replica fetches a snapshot from replica ${cluster.catching_up.from}.`);
-  if (cluster.backup?.problem) notes.push(`The backup fails: ${cluster.backup.problem}`);
+    notes.push(`Database ${id} differs from the copy on replica ${replica}.`);
+  if (cluster.catching_up) notes.push(`Fetching a snapshot from replica ${cluster.catching_up.from}.`);
+  if (cluster.backup?.problem) notes.push(`Continuous backup is failing: ${cluster.backup.problem}`);
   const note = (text) =>
     h("div", { class: "problem" }, h("p", {}, text), h("p", { class: "hint" }, "See d3b-recovery(7)."));
-  const leader = cluster.leader === null ? "No replica leads." : `Replica ${cluster.leader} leads.`;
-  const titles = [["Replica"], ["State"], ["Behind", "number"], ["Applied slot", "number minor"], ["Address", "minor"]];
+  const leader = cluster.leader === null ? "There is no leader." : `Replica ${cluster.leader} is the leader.`;
+  const titles = [["Replica"], ["State"], ["Lag", "number"], ["Applied slot", "number minor"], ["Address", "minor"]];
   const head = titles.map(([text, kind]) => h("th", { scope: "col", class: kind }, text));
   const rows = cluster.replicas.map((replica) => row(replica, cluster));
   return [
@@ -108,12 +111,12 @@ function row(replica, cluster) {
     id === cluster.leader && h("span", { class: "badge good" }, "leader"),
     role !== "voter" && h("span", { class: "badge" }, role),
     up && id !== cluster.leader && role === "voter" && h("span", { class: "badge" }, "follower"),
-    !up && h("span", { class: "badge bad" }, "not reachable"),
+    !up && h("span", { class: "badge bad" }, "unreachable"),
     replica.link && h("small", { title: replica.link.hint }, replica.link.problem),
     stalled !== undefined && h("span", { class: "badge bad" }, `stalled at slot ${stalled}`),
     replica.failed && h("span", { class: "badge bad" }, `cannot apply slot ${replica.failed.join(", ")}`),
     replica.disk_full && h("span", { class: "badge bad" }, "disk full"),
-    missing > 0 && h("span", { class: "badge" }, `fetches ${count(missing, "file")}`),
+    missing > 0 && h("span", { class: "badge" }, `fetching ${count(missing, "file")}`),
   ];
   const isNeeded = role === "voter" && members.voters(cluster.replicas).length === 1;
   const buttons = [
@@ -125,7 +128,7 @@ function row(replica, cluster) {
   return h(
     "tr",
     {},
-    h("th", { scope: "row" }, key(id, colourOf(id)), replica === own && h("small", {}, "this one")),
+    h("th", { scope: "row" }, key(id, colourOf(id)), replica === own && h("small", {}, "current")),
     h("td", {}, states),
     h("td", { class: "number" }, lag === null ? "unknown" : lag === 0 ? "0" : count(lag, "entry", "entries")),
     h("td", { class: "number minor" }, applied === null ? "" : number(applied)),
@@ -134,12 +137,12 @@ function row(replica, cluster) {
   );
 }
 
-// The link to the cluster page of another replica, if this browser is likely to reach it. `other` and `own` are the URLs that
-// the replicas tell, and `page` is the one by which the browser has come.
+// Returns a link to another replica's cluster page, if this browser can probably reach it. `other` and `own` are the
+// URLs that the replicas advertise, and `page` is the current location.
 export function linkTo(other, own, page) {
   if (![other, own].every((url) => /^https?:\/\//.test(url) && URL.canParse(url))) return undefined;
   [other, own, page] = [other, own, page].map((url) => new URL(url));
-  // A proxy, a tunnel or a container shows another port, path or kind of address than the replica has.
+  // Behind a proxy, tunnel or container, the port, path or kind of address differs from the advertised one.
   const isDirect = page.protocol === own.protocol && page.port === own.port && page.pathname === "/";
   const isSameSide = members.isLoopback(other.host) === members.isLoopback(page.host);
   const isWildcard = ["0.0.0.0", "[::]"].includes(other.hostname);

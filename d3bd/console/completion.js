@@ -1,23 +1,23 @@
-// Suggests the names and keywords that fit the place of the cursor.
+// SQL autocompletion for names and keywords.
 
 import { run } from "./query.js";
 import { listColumns, listTables } from "./schema.js";
 import { isCode, KEYWORDS, named, quoted, tokens, unquoted } from "./syntax.js";
 
 const ITEMS_MAX = 50;
-// A longer text gets no suggestions, so that typing stays fast.
+// Longer input gets no suggestions, to keep typing responsive.
 const TEXT_MAX = 100_000;
-// The most tables of one statement whose columns are fetched.
+// Maximum number of tables per statement whose columns are fetched.
 const TABLES_MAX = 20;
 const BEFORE_TABLE = new Set(["FROM", "JOIN", "INTO", "UPDATE", "TABLE"]);
-// These come before the other keywords.
+// Ranked above other keywords.
 const FREQUENT = `SELECT FROM WHERE ORDER GROUP LIMIT JOIN LEFT INSERT INTO UPDATE DELETE CREATE TABLE VALUES DESC
   DISTINCT HAVING LIKE NOT NULL AND SET`.split(/\s+/);
 
 const isName = (token) => token?.kind === "word" || token?.kind === "name";
 const item = (name, note, sql = quoted(name)) => ({ name, note, sql });
 
-// The names in one database. Each list is fetched when it is needed first.
+// The names in one database, fetched lazily and cached.
 export class Names {
   #known = new Map();
 
@@ -31,7 +31,7 @@ export class Names {
     this.#known.clear();
   }
 
-  // Without an answer, there are only fewer suggestions.
+  // A failed request only means fewer suggestions.
   #once(key, fetch) {
     if (!this.#known.has(key))
       this.#known.set(
@@ -53,7 +53,7 @@ export class Names {
     return rows.map(([name]) => item(name, "function", `${name}(`));
   }
 
-  // The columns of the tables that the tokens of a statement name. With `prefix`, only those of this table or alias.
+  // Returns the columns of the tables that a statement references. With `prefix`, only those of that table or alias.
   async columns(code, prefix) {
     const tables = await this.tables();
     const sources = code.flatMap((token, index) => {
@@ -63,17 +63,17 @@ export class Names {
       const alias = code[index + (code[index + 1]?.upper === "AS" ? 2 : 1)];
       return [{ name: isName(alias) ? unquoted(alias) : table.name, table: table.name }];
     });
-    const meant = prefix === undefined ? sources.map(({ table }) => table) : [named(sources, prefix)?.table ?? prefix];
-    const lists = [...new Set(meant)].slice(0, TABLES_MAX).map(async (name) => {
+    const wanted = prefix === undefined ? sources.map(({ table }) => table) : [named(sources, prefix)?.table ?? prefix];
+    const lists = [...new Set(wanted)].slice(0, TABLES_MAX).map(async (name) => {
       const columns = await this.#once(`table ${name}`, () => listColumns({ db: this.db, name }, this.signal));
       return columns.map((column) => item(column.name, `${name} · ${column.type}`.replace(/ · $/, "")));
     });
     return (await Promise.all(lists)).flat();
   }
 
-  // Returns {from, items}: where the word at the cursor begins, and what may replace it. Unless the user has asked,
-  // nothing is offered where it would be in the way: for one letter, which may be an alias, and for a whole word.
-  async complete(text, cursor, isAsked) {
+  // Returns {from, items}: the start of the word at the cursor, and its completions. Unless explicitly requested,
+  // nothing is offered for a single letter, which may be an alias, or for a complete word.
+  async complete(text, cursor, isExplicit) {
     if (text.length > TEXT_MAX) return undefined;
     const all = [...tokens(text)];
     const at = all.find(({ start, end }) => start < cursor && cursor <= end);
@@ -87,24 +87,24 @@ export class Names {
 
     let candidates;
     if (last?.text === "." && previous) candidates = await this.columns(code, unquoted(previous));
-    else if (!isAsked && (typed.length < (BEFORE_TABLE.has(last?.upper) ? 1 : 2) || last?.upper === "AS"))
+    else if (!isExplicit && (typed.length < (BEFORE_TABLE.has(last?.upper) ? 1 : 2) || last?.upper === "AS"))
       return undefined;
     else if (BEFORE_TABLE.has(last?.upper)) candidates = await this.tables();
     else {
       const inCase = (word) => (/^[a-z]/.test(typed) ? word.toLowerCase() : word);
       const keywords = (words) => words.map((word) => item(inCase(word), "keyword", inCase(word)));
       const [columns, tables, functions] = await Promise.all([this.columns(code), this.tables(), this.functions()]);
-      // Two letters may be an alias, which a rare keyword must not replace.
-      const rare = [...KEYWORDS].filter((word) => isAsked || typed.length > 2 || word.length === 2);
+      // Two letters may be an alias, so do not offer rare keywords yet.
+      const rare = [...KEYWORDS].filter((word) => isExplicit || typed.length > 2 || word.length === 2);
       const [frequent, others] = [keywords(FREQUENT), keywords(rare)];
-      // A keyword follows a name or a value, and begins a statement.
+      // Expect a keyword after a name or value, and at the start of a statement.
       const wantsKeyword = !last || isName(last) || ["string", "number"].includes(last.kind) || last.text === ")";
       candidates = wantsKeyword
         ? [...frequent, ...others]
         : [...columns, ...frequent, ...functions, ...tables, ...others];
     }
     const lower = typed.toLowerCase();
-    if (!isAsked && candidates.some(({ name }) => name.toLowerCase() === lower)) return undefined;
+    if (!isExplicit && candidates.some(({ name }) => name.toLowerCase() === lower)) return undefined;
     const items = new Map();
     for (const candidate of candidates) {
       if (candidate.name.toLowerCase().startsWith(lower) && !items.has(candidate.sql))

@@ -1,12 +1,12 @@
-// Reads CSV files as d3bctl does: an empty field is NULL, and a quoted empty one is an empty text.
+// CSV parsing, compatible with d3bctl: an empty field is NULL, and a quoted empty field is an empty string.
 
 import { count } from "./dom.js";
-import { refusal } from "./upload.js";
+import { userError } from "./upload.js";
 import { numberIn } from "./values.js";
 
-export const SEPARATORS = { ",": "Comma", ";": "Semicolon", "\t": "Tab", "|": "Vertical bar" };
+export const SEPARATORS = { ",": "Comma", ";": "Semicolon", "\t": "Tab", "|": "Pipe" };
 
-// The text of a file, and the name of its encoding. Spreadsheets also write UTF-16 and Windows-1252.
+// Decodes a file and returns its text and encoding. Spreadsheets also write UTF-16 and Windows-1252.
 export async function decode(file) {
   const bytes = new Uint8Array(await file.arrayBuffer());
   const encoding = { "255,254": "UTF-16LE", "254,255": "UTF-16BE" }[bytes.subarray(0, 2).join()] ?? "UTF-8";
@@ -18,13 +18,13 @@ export async function decode(file) {
     const found = (letters) => text.match(letters)?.length ?? 0;
     if (encoding !== "UTF-8" || found(/[\x80-\ufffc]/g) >= found(/\ufffd/g)) {
       const line = text.slice(0, text.indexOf("\ufffd")).split("\n").length;
-      throw refusal(`Line ${line} is not ${encoding}`, `The rest of ${file.name} is. Mend that line, and try again.`);
+      throw userError(`Line ${line} is not valid ${encoding}`, `Fix that line in ${file.name} and try again.`);
     }
     return { text: new TextDecoder("windows-1252").decode(bytes), encoding: "Windows-1252" };
   }
 }
 
-// The separator that is most frequent in the first line, outside of quotes.
+// Guesses the separator from the first line, ignoring quoted text.
 export function guessSeparator(text) {
   const [first] = text
     .slice(0, 100_000)
@@ -34,14 +34,13 @@ export function guessSeparator(text) {
   return Object.keys(SEPARATORS).reduce((best, other) => (frequency(other) > frequency(best) ? other : best));
 }
 
-// The records of a text, each with its `fields` and the number of its first `line`. All have as many fields as the
-// first.
+// Yields each record's `fields` and starting `line`. Every record must have as many fields as the first.
 export function* records(text, separator) {
   const plain = new RegExp(`[^${separator}\\r\\n]*`, "y");
   let at = 0;
   let line = 1;
   let width;
-  const fail = (line, detail, hint) => refusal("This file cannot be read", `Line ${line} ${detail}.`, hint);
+  const fail = (line, detail, hint) => userError("Invalid CSV file", `Line ${line} ${detail}.`, hint);
 
   function field() {
     if (text[at] !== '"') {
@@ -52,7 +51,7 @@ export function* records(text, separator) {
     }
     let end = text.indexOf('"', at + 1);
     while (end >= 0 && text[end + 1] === '"') end = text.indexOf('"', end + 2);
-    if (end < 0) throw fail(line, "has a quote that is never closed");
+    if (end < 0) throw fail(line, "has an unterminated quote");
     const value = text.slice(at + 1, end);
     at = end + 1;
     line += value.split("\n").length - 1;
@@ -66,12 +65,12 @@ export function* records(text, separator) {
       record.fields.push(field());
     }
     if (at < text.length && text[at] !== "\n" && text[at] !== "\r") {
-      throw fail(line, "has text after a closing quote", "Check the separator. Within quotes, write a quote twice.");
+      throw fail(line, "has text after a closing quote", "Check the separator. Escape a quote by doubling it.");
     }
     at += text.startsWith("\r\n", at) ? 2 : 1;
     line += 1;
     const { length } = record.fields;
-    // With one column, an empty line is a row with NULL.
+    // In a single-column file, an empty line is a NULL row.
     if (length === 1 && record.fields[0] === null && width !== 1) continue;
     width ??= length;
     if (length !== width)
@@ -80,7 +79,7 @@ export function* records(text, separator) {
   }
 }
 
-// The type that holds a field without a change. 007, +5 and numbers with more digits than a REAL has are text.
+// Returns the type that stores a field losslessly. 007, +5 and numbers too precise for a REAL are text.
 export function typeOf(field) {
   if (/^(0|-?[1-9]\d*)$/.test(field)) {
     if (field.length < 16 || Number.isSafeInteger(Number(field))) return "INTEGER";
@@ -95,7 +94,7 @@ export function typeOf(field) {
   return Number.isFinite(real) && printed.some((text) => digitsOf(text) === digits) ? "REAL" : "TEXT";
 }
 
-// The type for a column whose fields have these types. A REAL would round a LARGE integer.
+// Returns the column type for fields of these types. A REAL would round a LARGE integer.
 export function commonType(types) {
   if (types.size === 0 || types.has("TEXT") || (types.has("LARGE") && types.has("REAL"))) return "TEXT";
   return types.has("REAL") ? "REAL" : "INTEGER";

@@ -1,4 +1,4 @@
-// The pages of one database.
+// The tabbed page for one database.
 
 import { change, path, read } from "./api.js";
 import { count, dialog, field, h, reload, size, time, toast } from "./dom.js";
@@ -6,18 +6,18 @@ import { showMedia } from "./media.js";
 import { owns, renewSession } from "./session.js";
 import { showSql } from "./sql.js";
 import { showTables } from "./tables.js";
-import { checkDatabaseFile, putFile, refusal } from "./upload.js";
+import { checkDatabaseFile, putFile, userError } from "./upload.js";
 
-const PARTS = { tables: ["Tables", showTables], sql: ["SQL", showSql], media: ["Media", showMedia] };
+const TABS = { tables: ["Tables", showTables], sql: ["SQL", showSql], media: ["Media", showMedia] };
 
-export async function databasePage(place, [db, part = "tables", ...rest], signal) {
+export async function databasePage(container, [db, part = "tables", ...rest], signal) {
   const info = await (await read(path`v1/db/${db}`, { signal })).json();
   const facts = [
     size(info.size),
     info.media > 0 && count(info.media, "media file"),
     info.owner && `owner ${info.owner}`,
     info.created && ["created ", time(info.created)],
-    h("a", { href: path`#/log/${db}` }, `changed at slot ${info.slot}`),
+    h("a", { href: path`#/log/${db}` }, `last changed at slot ${info.slot}`),
   ].filter(Boolean);
   const catalogue = db === "schemas";
   const tools = h(
@@ -27,11 +27,11 @@ export async function databasePage(place, [db, part = "tables", ...rest], signal
     !catalogue && owns(info) && h("button", { onclick: () => replace(info) }, "Replace"),
     !catalogue && owns(info) && h("button", { class: "danger", onclick: () => remove(info) }, "Delete"),
   );
-  const tabs = Object.entries(PARTS).map(([name, [text]]) =>
+  const tabs = Object.entries(TABS).map(([name, [text]]) =>
     h("a", { href: path`#/db/${db}/${name}`, "aria-current": name === part && "page" }, text),
   );
   const content = h("div", { class: "part" });
-  place.append(
+  container.append(
     h(
       "div",
       { class: "head database" },
@@ -43,13 +43,13 @@ export async function databasePage(place, [db, part = "tables", ...rest], signal
       ),
       tools,
     ),
-    h("nav", { class: "tabs", "aria-label": `Parts of ${db}` }, tabs),
+    h("nav", { class: "tabs", "aria-label": `Sections of ${db}` }, tabs),
     content,
   );
-  await (PARTS[part] ?? PARTS.tables)[1](content, info, rest, signal);
+  await (TABS[part] ?? TABS.tables)[1](content, info, rest, signal);
 }
 
-// The browser itself fetches the file, so that a large one needs no memory here.
+// Let the browser download the file, so that it is not buffered in memory.
 async function download(db) {
   await renewSession();
   h("a", { href: path`v1/db/${db}/file`, download: `${db}.sqlite3` }).click();
@@ -63,7 +63,7 @@ async function replace({ name, size: bytes }) {
       h(
         "p",
         {},
-        `The file becomes the new content of ${name}. The present content (${size(bytes)}) is lost. Media files stay.`,
+        `The current contents of ${name} (${size(bytes)}) will be lost. Media files are kept.`,
       ),
       field("SQLite file", choose),
     ],
@@ -71,7 +71,7 @@ async function replace({ name, size: bytes }) {
     danger: true,
     submit: async ({ signal, status }) => {
       const [file] = choose.files;
-      if (file.size === 0) throw refusal("The file is empty", "It would make the database empty.");
+      if (file.size === 0) throw userError("The file is empty", "Uploading it would erase the database.");
       await checkDatabaseFile(file);
       return putFile(path`v1/db/${name}/file`, file, { signal, status });
     },

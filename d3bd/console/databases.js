@@ -1,30 +1,30 @@
-// The first page: all databases, and how to create one.
+// The home page: lists and creates databases.
 
 import { change, path, read } from "./api.js";
 import { dialog, field, h, number, onDrop, pageOf, size, time, toast } from "./dom.js";
 import { may, session } from "./session.js";
-import { checkDatabaseFile, putFile, refusal } from "./upload.js";
+import { checkDatabaseFile, putFile, userError } from "./upload.js";
 
-export async function databasesPage(place, _, signal) {
+export async function databasesPage(container, _, signal) {
   const creates = await mayCreate(signal);
   const search = h("input", { type: "search", placeholder: "Find a database", "aria-label": "Find a database" });
   const create = h("button", { class: "primary", onclick: () => createDatabases([]) }, "New database");
   const tools = h("div", { class: "tools" }, search, creates && create);
   const list = h("div", {});
-  place.append(h("div", { class: "head" }, h("h1", {}, "Databases"), tools), list);
+  container.append(h("div", { class: "head" }, h("h1", {}, "Databases"), tools), list);
   if (creates) onDrop("Drop SQLite files to create databases", signal, createDatabases);
 
   let searching = new AbortController();
   const load = async () => {
     searching.abort();
     searching = new AbortController();
-    const both = AbortSignal.any([signal, searching.signal]);
+    const combined = AbortSignal.any([signal, searching.signal]);
     const find = search.value.trim();
     const next = (after) =>
-      read("v1/db", { query: { limit: 100, find, after }, signal: both }).then((response) => response.json());
+      read("v1/db", { query: { limit: 100, find, after }, signal: combined }).then((response) => response.json());
     const first = await next();
     if (first.databases.length > 0) list.replaceChildren(table(first, next));
-    else if (find) list.replaceChildren(h("p", { class: "empty" }, `No name contains “${find}”.`));
+    else if (find) list.replaceChildren(h("p", { class: "empty" }, `No databases match “${find}”.`));
     else list.replaceChildren(welcome(creates));
     search.hidden = first.databases.length === 0 && !find;
   };
@@ -41,7 +41,8 @@ export async function databasesPage(place, _, signal) {
   await load();
 }
 
-// Whether the account may create a database. An account for some databases may create those of them that do not exist.
+// Returns whether the account can create a database. An account restricted to certain names can create those that do
+// not exist yet.
 async function mayCreate(signal) {
   if (may("writer")) return true;
   if (!may("writer", session.databases[0])) return false;
@@ -64,20 +65,20 @@ function table(first, next) {
   return pageOf(head, first, "databases", row, next);
 }
 
-// What a cluster without databases shows.
+// The empty state.
 function welcome(creates) {
-  if (!creates) return h("p", { class: "empty" }, "There are no databases that you may see.");
+  if (!creates) return h("p", { class: "empty" }, "You do not have access to any databases.");
   return h(
     "section",
     { class: "welcome" },
     h("h2", {}, "This cluster has no databases yet"),
-    h("p", {}, "Drop an SQLite file onto this page, or begin with an empty database."),
+    h("p", {}, "Drop an SQLite file onto this page, or create an empty database."),
     h("button", { class: "primary", onclick: () => createDatabases([]) }, "New database"),
     h("p", { class: "hint" }, "From a terminal: ", h("code", {}, "d3bctl upload shop shop.sqlite3")),
   );
 }
 
-// Asks for the name of a new database, for each file or once without one. Then shows the last one.
+// Prompts for a database name for each file (or once if there are none), then opens the last one created.
 async function createDatabases(files) {
   let created;
   for (const file of files.length > 0 ? files : [undefined]) {
@@ -103,16 +104,16 @@ function createDatabase(dropped) {
   return dialog({
     title: "New database",
     body: [
-      field("Name", name, !may("writer") && `Your account may use ${session.databases.join(", ")}.`),
+      field("Name", name, !may("writer") && `Your account is limited to ${session.databases.join(", ")}.`),
       dropped
-        ? h("p", {}, `With the content of ${dropped.name}, ${size(dropped.size)}.`)
-        : field("SQLite file", choose, "Optional. Without a file, the database is empty."),
+        ? h("p", {}, `From ${dropped.name} (${size(dropped.size)}).`)
+        : field("SQLite file", choose, "Optional. Leave blank to create an empty database."),
     ],
     action: "Create",
     submit: async ({ signal, status }) => {
       const file = dropped ?? choose.files[0];
       await checkDatabaseFile(file);
-      await refuseExisting(name.value, signal);
+      await checkNameIsFree(name.value, signal);
       const url = path`v1/db/${name.value}/file`;
       const headers = { "If-None-Match": "*" };
       if (file) await putFile(url, file, { headers, signal, status });
@@ -123,17 +124,17 @@ function createDatabase(dropped) {
   });
 }
 
-// Finds out before a long upload whether the name is taken.
-async function refuseExisting(name, signal) {
+// Checks that the name is free before starting a long upload.
+async function checkNameIsFree(name, signal) {
   try {
     await read(path`v1/db/${name}`, { signal });
   } catch (error) {
     if (error.code === "db-not-found") return;
     throw error;
   }
-  throw refusal(
-    "This name is taken",
-    `There is a database ${name} already.`,
-    "Choose another name. To replace the content of a database, open it and choose Replace.",
+  throw userError(
+    "Name already in use",
+    `Database ${name} already exists.`,
+    "Choose another name. To overwrite the existing database, open it and click Replace.",
   );
 }

@@ -1,6 +1,6 @@
-// Builds the parts of pages. Texts become text nodes, never HTML.
+// DOM helpers. Strings always become text nodes, never HTML.
 
-// Makes an element: h("a", { href: "#/", onclick: go }, "Home").
+// Creates an element: h("a", { href: "#/", onclick: go }, "Home").
 export function h(tag, attributes, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes ?? {})) {
@@ -27,26 +27,26 @@ export const number = (value) => NUMBER.format(value);
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 
 const DATE = new Intl.DateTimeFormat("en-CA", { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" });
-// A time of the server, in the time zone of the reader.
+// Formats a server timestamp in the local time zone.
 export function time(text) {
   const date = new Date(text);
   if (Number.isNaN(date.getTime())) return text;
   return h("time", { datetime: text, title: text }, DATE.format(date).replace(",", ""));
 }
 
-// Shows an error with its cause, and what can be done.
-export function problem(error) {
+// Renders an error with its detail and hint.
+export function errorBox(error) {
   if (error.name === "AbortError") return "";
   return h(
     "div",
     { class: "problem", role: "alert" },
-    h("strong", {}, error.title ?? "This console made a mistake"),
+    h("strong", {}, error.title ?? "Internal console error"),
     h("p", {}, error.detail ?? String(error)),
     error.hint && h("p", { class: "hint" }, error.hint),
   );
 }
 
-// Says for some seconds that something has happened.
+// Shows a notification for a few seconds.
 export function toast(text) {
   const note = h("div", { class: "toast" }, text);
   document.getElementById("toasts").append(note);
@@ -54,7 +54,7 @@ export function toast(text) {
 }
 
 let labels = 0;
-// A field with its label, and perhaps an explanation.
+// A form field with a label and an optional hint.
 export function field(label, input, hint) {
   const id = `field-${(labels += 1)}`;
   input.id = id;
@@ -68,8 +68,8 @@ export function field(label, input, hint) {
   );
 }
 
-// Shows a dialog. With `submit`, it has a button `action` that calls it, and the dialog stays open until that has
-// succeeded. Returns what `submit` returned, or undefined if the user has cancelled.
+// Shows a modal dialog. If `submit` is given, a button labelled `action` calls it, and the dialog stays open until it
+// succeeds. Resolves to the result of `submit`, or undefined if cancelled.
 export function dialog({ title, body, action, danger, wide, submit, required }) {
   return new Promise((resolve) => {
     let running;
@@ -90,7 +90,7 @@ export function dialog({ title, body, action, danger, wide, submit, required }) 
     const box = h("dialog", { class: wide ? "wide" : "", "aria-label": title }, form);
 
     function close() {
-      if (running) toast("The console waits no longer. What the cluster has received in full may still take effect.");
+      if (running) toast("Cancelled. A request that already reached the cluster may still take effect.");
       running?.abort();
       box.close();
     }
@@ -107,7 +107,7 @@ export function dialog({ title, body, action, danger, wide, submit, required }) 
         result = await submit({ signal: running.signal, status });
         box.close();
       } catch (error) {
-        notice.replaceChildren(problem(error));
+        notice.replaceChildren(errorBox(error));
         for (const element of fields) element.disabled = false;
         fields[0]?.focus();
       } finally {
@@ -116,8 +116,8 @@ export function dialog({ title, body, action, danger, wide, submit, required }) 
       }
     }
 
-    // Escape must not end an upload, nor a dialog that the user needs to go on. Browsers close a dialog at the second
-    // "cancel" in any case, so the key must not cause one.
+    // Escape must not abort an upload or dismiss a required dialog. Browsers always close a dialog on the second
+    // "cancel" event, so the key press itself is blocked.
     const stay = (event) => (running || required) && event.preventDefault();
     box.addEventListener("cancel", stay);
     box.addEventListener("keydown", (event) => event.key === "Escape" && stay(event));
@@ -132,8 +132,8 @@ export function dialog({ title, body, action, danger, wide, submit, required }) 
   });
 }
 
-// Lets the user drop files onto the page, as long as it is shown.
-export function onDrop(text, signal, take) {
+// Accepts files dropped onto the page until `signal` aborts.
+export function onDrop(text, signal, onFiles) {
   const cover = h("div", { class: "drop" }, h("p", {}, text));
   const holdsFiles = (event) =>
     event.dataTransfer?.types.includes("Files") && !document.querySelector("dialog[open]");
@@ -151,14 +151,14 @@ export function onDrop(text, signal, take) {
       cover.remove();
       if (!holdsFiles(event)) return;
       event.preventDefault();
-      take([...event.dataTransfer.files]);
+      onFiles([...event.dataTransfer.files]);
     },
     { signal },
   );
 }
 
-// A table that shows the first page of a list, and more when the user asks. `list[items]` are the items of a page, and
-// `list.next` leads to the next one.
+// A paginated table with a "Show more" button. `list[items]` holds a page's items, and `list.next` is the cursor for
+// the next page.
 export function pageOf(head, list, items, row, next) {
   const body = h("tbody", {}, list[items].map(row));
   const titles = head.map(([text, kind]) => (text ? h("th", { scope: "col", class: kind }, text) : h("td", {})));
@@ -172,7 +172,7 @@ export function pageOf(head, list, items, row, next) {
       more.hidden = list.next === undefined;
       notice.replaceChildren();
     } catch (error) {
-      notice.replaceChildren(problem(error));
+      notice.replaceChildren(errorBox(error));
     } finally {
       more.disabled = false;
     }
@@ -180,11 +180,11 @@ export function pageOf(head, list, items, row, next) {
   return h("div", {}, h("table", { class: "list" }, h("thead", {}, h("tr", {}, titles)), body), notice, more);
 }
 
-// Runs a task while the page can be seen, and starts it again when the user comes back. A browser has only few
-// connections to a server, which hidden pages must not keep.
+// Runs a task while the tab is visible, and restarts it when the user returns. Browsers allow only a few connections
+// per server, so hidden tabs must release theirs.
 export function whileVisible(signal, task) {
   let running;
-  const look = () => {
+  const onVisibilityChange = () => {
     if (document.hidden) {
       running?.abort();
       running = undefined;
@@ -195,14 +195,14 @@ export function whileVisible(signal, task) {
       });
     }
   };
-  document.addEventListener("visibilitychange", look, { signal });
-  look();
+  document.addEventListener("visibilitychange", onVisibilityChange, { signal });
+  onVisibilityChange();
 }
 
-// Shows the present page again.
+// Re-renders the current page.
 export const reload = () => dispatchEvent(new HashChangeEvent("hashchange"));
 
-// Offers bytes as a file to save.
+// Saves a blob as a download.
 export function save(blob, name) {
   const url = URL.createObjectURL(blob);
   h("a", { href: url, download: name }).click();

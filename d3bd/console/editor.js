@@ -1,16 +1,17 @@
-// The editor for SQL: a transparent textarea above a coloured copy of its text. So selecting, undoing, input methods
-// and screen readers work as in any field.
+// The SQL editor: a transparent textarea over a highlighted copy of its text, so that selection, undo, input methods
+// and screen readers work natively.
 
 import { h } from "./dom.js";
 import { coloured } from "./syntax.js";
 
 export class Editor {
-  // The open list of completions: {from, items, chosen}. `from` is where the word begins that they replace.
+  // The open completion list: {from, items, chosen}. `from` is the start of the word to replace.
   #offer;
-  // Counts the requests for completions, so that a late answer is dropped.
-  #asked = 0;
+  // Sequence number of completion requests, used to drop stale responses.
+  #requestId = 0;
 
-  // `complete` gets the text, the place of the cursor, and whether the user has asked; see completion.js.
+  // `complete` receives the text, the cursor position and whether completion was explicitly requested. See
+  // completion.js.
   constructor(text, complete) {
     this.complete = complete;
     this.field = h("textarea", {
@@ -27,7 +28,7 @@ export class Editor {
       onpointerdown: () => this.close(),
     });
     this.copy = h("pre", { "aria-hidden": "true" });
-    // A click into the list must leave the focus in the text.
+    // Clicking the list must not take focus from the textarea.
     const onmousedown = (event) => event.preventDefault();
     this.list = h("ul", { id: "completions", role: "listbox", "aria-label": "Completions", hidden: true, onmousedown });
     this.element = h("div", { class: "editor" }, h("div", {}, h("div", {}, this.copy, this.field)), this.list);
@@ -35,16 +36,16 @@ export class Editor {
     this.underline();
   }
 
-  // Draws the text, with a part of it marked as wrong, or with none.
+  // Redraws the text, optionally underlining a range as an error.
   underline(from = 0, to = 0) {
     const { value } = this.field;
     const wrong = to > from ? [h("mark", {}, value.slice(from, to))] : [];
-    // The last line has its height even if it is empty.
+    // The trailing newline gives an empty last line its height.
     this.copy.replaceChildren(...coloured(value.slice(0, from)), ...wrong, ...coloured(value.slice(to)), "\n");
     wrong[0]?.scrollIntoView({ block: "nearest" });
   }
 
-  // Replaces a part of the text, so that Ctrl+Z brings it back. No newer function does that.
+  // Replaces a range of the text. execCommand is deprecated, but no other API preserves undo.
   replace(text, from = 0, to = this.field.value.length) {
     this.field.focus();
     this.field.setSelectionRange(from, to);
@@ -53,7 +54,7 @@ export class Editor {
   }
 
   close() {
-    this.#asked += 1;
+    this.#requestId += 1;
     this.#show(undefined);
   }
 
@@ -64,10 +65,10 @@ export class Editor {
     else this.close();
   }
 
-  async #suggest(isAsked) {
-    const asked = (this.#asked += 1);
-    const offer = await this.complete(this.field.value, this.field.selectionStart, isAsked);
-    if (asked === this.#asked) this.#show(offer?.items.length > 0 ? { ...offer, chosen: 0 } : undefined);
+  async #suggest(isExplicit) {
+    const requestId = (this.#requestId += 1);
+    const offer = await this.complete(this.field.value, this.field.selectionStart, isExplicit);
+    if (requestId === this.#requestId) this.#show(offer?.items.length > 0 ? { ...offer, chosen: 0 } : undefined);
   }
 
   #press(event) {
@@ -105,14 +106,14 @@ export class Editor {
       );
     this.list.replaceChildren(...offer.items.map(option));
     this.field.setAttribute("aria-activedescendant", `completion-${offer.chosen}`);
-    const [word, frame] = [this.#placeOf(offer.from), this.element.getBoundingClientRect()];
+    const [word, frame] = [this.#rectOf(offer.from), this.element.getBoundingClientRect()];
     this.list.style.left = `${Math.max(0, Math.min(word.left - frame.left, frame.width - this.list.offsetWidth))}px`;
     this.list.style.top = `${word.bottom - frame.top + 4}px`;
     this.list.children[offer.chosen].scrollIntoView({ block: "nearest" });
   }
 
-  // Where a character of the text is on the screen.
-  #placeOf(index) {
+  // Returns the screen rectangle of a character.
+  #rectOf(index) {
     const walker = document.createTreeWalker(this.copy, NodeFilter.SHOW_TEXT);
     let node = walker.nextNode();
     for (; index >= node.length; node = walker.nextNode()) index -= node.length;

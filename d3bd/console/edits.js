@@ -1,16 +1,15 @@
-// The changes to rows that the user has made and not saved yet. Each database has one list, which outlasts the page,
-// and is saved in one transaction.
+// Unsaved row edits. Each database has one list, which survives navigation and is saved in a single transaction.
 
 import { change, newKey, path } from "./api.js";
-import { count, h, problem, toast } from "./dom.js";
+import { count, h, errorBox, toast } from "./dom.js";
 import { byKey, Listing, unchanged } from "./listing.js";
 import { coloured } from "./syntax.js";
-import { refusal } from "./upload.js";
+import { userError } from "./upload.js";
 import { Excerpt, literal, same, statement } from "./values.js";
 
-// Deletions run first, so that their unique values are free for the others.
+// Deletes run first, to free their unique values for the other edits.
 const ORDER = ["delete", "update", "insert"];
-// The most characters that are shown of a statement.
+// Maximum number of characters shown per statement.
 const SHOWN_MAX = 1500;
 
 const lists = new Map();
@@ -19,16 +18,16 @@ addEventListener("beforeunload", (event) => {
   if ([...lists.values()].some((edits) => edits.all.length > 0)) event.preventDefault();
 });
 
-// The edits of the database with this id. A later database with the same name has others.
+// Returns the edits for a database. Keyed by ID, because a name can be reused.
 export function editsOf({ id, name }) {
   if (!lists.has(id)) lists.set(id, new Edits(name));
   return lists.get(id);
 }
 
 class Edits extends EventTarget {
-  // By the id of a row: {kind, table, row, values}. `values` maps the indexes of columns to their new values.
+  // Maps row IDs to {kind, table, row, values}. `values` maps column indexes to new values.
   #edits = new Map();
-  // Stays the same until the list changes or the server has refused it, so that a second try cannot insert twice.
+  // Idempotency key. Kept until the edits change or the server rejects them, so that a retry cannot insert twice.
   #key;
   saving = false;
 
@@ -65,7 +64,7 @@ class Edits extends EventTarget {
     this.#put(row, undefined);
   }
 
-  // Lets an edit start from the row as it is now.
+  // Rebases an edit onto the row's current values.
   rebase(edit, row) {
     this.#put(row, { ...edit, row });
   }
@@ -76,7 +75,7 @@ class Edits extends EventTarget {
   }
 
   #put(row, edit) {
-    if (this.saving) throw refusal("The changes are being saved", "Wait until that is done.");
+    if (this.saving) throw userError("Save in progress", "Wait for it to finish.");
     if (edit) this.#edits.set(row.id, edit);
     else this.#edits.delete(row.id);
     this.#changed();
@@ -87,8 +86,8 @@ class Edits extends EventTarget {
     this.dispatchEvent(new Event("change"));
   }
 
-  // All checks run before the first change, because a trigger or a cascade of one change may touch the row of another.
-  // An error has the `edit` that caused it, and `conflict` if its row has changed.
+  // All checks run before the first change, because one change's trigger or cascade may touch another's row. A thrown
+  // error carries the failing `edit`, and `conflict` if its row has changed.
   async save() {
     const checks = this.all.filter(({ kind }) => kind !== "insert");
     const edits = [...checks, ...this.all];
@@ -139,7 +138,7 @@ function statementOf({ kind, table, row, values }) {
 
 const short = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
 
-// Shows the edits as SQL, with buttons to save and to discard them. `reload` reads the rows again.
+// Shows the pending edits as SQL, with Save and Discard buttons. `reload` refetches the rows.
 export function editsPanel(edits, reload, signal) {
   const list = h("ol", {});
   const notice = h("div", {});
@@ -149,15 +148,15 @@ export function editsPanel(edits, reload, signal) {
   const button = h("button", { class: "primary", title: "Ctrl+S", onclick: save }, "Save");
   const element = h(
     "section",
-    { class: "edits", "aria-label": "Changes that are not saved" },
+    { class: "edits", "aria-label": "Unsaved changes" },
     list,
     notice,
     h(
       "footer",
       {},
       summary,
-      h("small", { class: "minor" }, "One transaction. It fails if one of these rows has changed meanwhile."),
-      h("label", { class: "check" }, checks, "Show the checks"),
+      h("small", { class: "minor" }, "Saved in one transaction, which fails if any of these rows has changed."),
+      h("label", { class: "check" }, checks, "Show checks"),
       discard,
       button,
     ),
@@ -186,7 +185,7 @@ export function editsPanel(edits, reload, signal) {
     element.hidden = all.length === 0;
     list.replaceChildren(...all.map(item));
     notice.replaceChildren();
-    summary.textContent = saving ? "Saving…" : `${count(all.length, "change")} not saved`;
+    summary.textContent = saving ? "Saving…" : count(all.length, "unsaved change");
     discard.disabled = button.disabled = saving;
   }
 
@@ -200,23 +199,23 @@ export function editsPanel(edits, reload, signal) {
       draw(error.edit);
       error.hint = error.isFinal
         ? `Nothing was saved. ${error.hint ?? ""}`
-        : "It is not known whether the changes were saved. Save them again: they take effect only once.";
-      notice.replaceChildren(error.conflict ? await conflict(error.edit) : problem(error));
+        : "The changes may or may not have been saved. It is safe to save again: they are applied only once.";
+      notice.replaceChildren(error.conflict ? await conflict(error.edit) : errorBox(error));
       list.querySelector(".failed")?.scrollIntoView({ block: "nearest" });
     }
   }
 
-  // Says what has happened to the row of an edit.
+  // Explains how an edit's row has changed on the server.
   async function conflict(edit) {
     const { table, row } = edit;
     const now = await new Listing(table, "").current(row, signal);
     if (!now)
-      return problem(refusal("This row was deleted meanwhile", "Nothing was saved.", "Undo the marked change."));
+      return errorBox(userError("This row no longer exists", "Nothing was saved.", "Undo the highlighted change."));
     const shown = (value) => short(literal(value instanceof Excerpt ? value.head : value), 60);
     const differences = table.columns.flatMap(({ name }, index) =>
-      same(row.values[index], now.values[index]) ? [] : [`Now ${name} is ${shown(now.values[index])}.`],
+      same(row.values[index], now.values[index]) ? [] : [`${name} is now ${shown(now.values[index])}.`],
     );
-    const box = problem(refusal("This row was changed meanwhile", ["Nothing was saved.", ...differences].join(" ")));
+    const box = errorBox(userError("Someone else changed this row", ["Nothing was saved.", ...differences].join(" ")));
     box.append(
       h(
         "div",
@@ -229,7 +228,7 @@ export function editsPanel(edits, reload, signal) {
   }
 
   edits.addEventListener("change", () => draw(), { signal });
-  // The user may have gone on to another table while the server worked.
+  // The user may have switched tables while the save was in flight.
   edits.addEventListener("saved", reload, { signal });
   addEventListener(
     "keydown",

@@ -1,23 +1,23 @@
-// Shows rows as a grid. It is one stop for the Tab key, and the arrow keys move between its cells.
+// A data grid. It is a single tab stop, and the arrow keys move between cells.
 
 import { h, size } from "./dom.js";
 import { bytesOf, Excerpt, hexOf, isBlob, isNumber, textOf } from "./values.js";
 
-// The most characters of a text, and of the base64 of a BLOB, that a cell shows.
+// Maximum number of characters of text, and of a BLOB's base64, shown in a cell.
 const TEXT_MAX = 200;
 const BLOB_MAX = 16;
-// How many rows PageUp and PageDown move.
-const LEAP = 15;
+// Number of rows that PageUp and PageDown move.
+const PAGE_ROWS = 15;
 
-// Shows a value in a cell.
+// Renders a value into a cell.
 export function fill(cell, value) {
-  const [kind, ...content] = looks(value);
+  const [kind, ...content] = render(value);
   cell.className = kind;
   cell.replaceChildren(...content);
   return cell;
 }
 
-function looks(value) {
+function render(value) {
   if (value === undefined) return ["null", "default"];
   if (value === null) return ["null", "NULL"];
   if (isNumber(value)) return ["number", textOf(value)];
@@ -28,24 +28,24 @@ function looks(value) {
     const bytes = value.bytes ?? Math.floor((head.$blob.replace(/=+$/, "").length * 3) / 4);
     return ["blob", `x'${hex}…' `, h("small", {}, size(bytes))];
   }
-  const isCut = head !== value || head.length > TEXT_MAX;
-  return ["", head.slice(0, TEXT_MAX).replace(/\r?\n/g, "⏎") + (isCut ? "…" : "")];
+  const isTruncated = head !== value || head.length > TEXT_MAX;
+  return ["", head.slice(0, TEXT_MAX).replace(/\r?\n/g, "⏎") + (isTruncated ? "…" : "")];
 }
 
 export const cell = (value) => fill(h("td", {}), value);
 
-// Whether the values of a column are numbers, by the first one.
+// Returns whether a column is numeric, judging by its first non-null value.
 export const holdsNumbers = (rows, index) => isNumber(rows.find((row) => row[index] !== null)?.[index]);
 
-// The button at the beginning of a row, which shows all of it.
+// The button at the start of a row that opens its detail view.
 export const opener = (position, onclick) =>
   h(
     "button",
-    { class: "plain", tabindex: -1, "aria-label": `Show row ${position}`, title: "Show the row", onclick },
+    { class: "plain", tabindex: -1, "aria-label": `Show row ${position}`, title: "Show row", onclick },
     "⤢",
   );
 
-// `head` are the cells of the first line, `rows` are `tr` elements. Enter presses the button of a cell, and Space its
+// `head` holds the header cells and `rows` the `tr` elements. Enter activates a cell's button, and Space toggles its
 // checkbox.
 export function grid(label, head, rows) {
   const table = h(
@@ -72,8 +72,8 @@ export function grid(label, head, rows) {
       ArrowDown: [row + 1, column],
       ArrowLeft: [row, column - 1],
       ArrowRight: [row, column + 1],
-      PageUp: [row - LEAP, column],
-      PageDown: [row + LEAP, column],
+      PageUp: [row - PAGE_ROWS, column],
+      PageDown: [row + PAGE_ROWS, column],
       Home: [event.ctrlKey ? 1 : row, 0],
       End: [event.ctrlKey ? Infinity : row, Infinity],
     };
@@ -88,7 +88,7 @@ export function grid(label, head, rows) {
   return h("div", { class: "grid" }, table);
 }
 
-// Moves the focus to a cell, or to the nearest one.
+// Focuses a cell, clamping to the grid's bounds.
 export function focusCell(table, row, column) {
   const nearest = (items, index) => items[Math.max(0, Math.min(index, items.length - 1))];
   const target = nearest(nearest(table.rows, row).cells, column);

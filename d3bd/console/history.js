@@ -1,12 +1,12 @@
-// The SQL that was run before. The browser keeps it until the user clears it or logs out.
+// Query history, kept in localStorage until the user clears it or logs out.
 
-// A proxy may serve several clusters below one origin.
+// A proxy may serve several clusters under one origin.
 const KEY = `d3b history ${location.pathname}`;
 const ENTRIES_MAX = 200;
-// Longer texts are not kept.
+// Longer statements are not saved.
 const TEXT_MAX = 10_000;
 
-// A browser may forbid the storage, and it may be full. The history is not worth an error.
+// Storage may be disabled or full. History is best-effort, so errors are ignored.
 function load() {
   try {
     return JSON.parse(localStorage.getItem(KEY)) ?? [];
@@ -25,7 +25,7 @@ function store(entries) {
 
 export const clearHistory = () => store([]);
 
-// The history of one account in one database, the newest entry first.
+// Returns one account's history for one database, newest first.
 export function historyOf(account, db) {
   const isOwn = (entry) => entry.account === account && entry.db === db;
   return {

@@ -1,35 +1,34 @@
-// Imports a CSV file into a new table or an existing one. The rows go to the server as one script, so all of them are
-// imported, or none.
+// CSV import into a new or existing table. The rows are sent as a single script, so the import is atomic.
 
 import { newKey, path, pause } from "./api.js";
 import { commonType, decode, guessSeparator, records, SEPARATORS, typeOf } from "./csv.js";
-import { count, dialog, field, h, problem, reload, size, toast } from "./dom.js";
+import { count, dialog, field, h, errorBox, reload, size, toast } from "./dom.js";
 import { cell } from "./grid.js";
 import { listColumns } from "./schema.js";
 import { coloured, folded, named, quoted } from "./syntax.js";
-import { putFile, refusal } from "./upload.js";
+import { putFile, userError } from "./upload.js";
 import { Exact, kindOf, literal } from "./values.js";
 
 // The browser holds the whole file in memory.
 const FILE_BYTES_MAX = 256 << 20;
 const COLUMNS_MAX = 2000;
 const PREVIEW_ROWS = 6;
-// The page answers the user again after this many rows.
+// Yield to the event loop after this many rows.
 const SLICE_ROWS = 20_000;
-// Up to this many rows, each is a statement, so that an error names its line. Beyond, statements have several rows,
-// which is much faster.
+// Up to this many rows, each gets its own statement, so that an error identifies its line. Larger files use multi-row
+// statements, which are much faster.
 const SINGLE_ROWS_MAX = 20_000;
 const STATEMENT_ROWS_MAX = 200;
 const STATEMENT_LENGTH_MAX = 200_000;
 const TYPES = ["TEXT", "INTEGER", "REAL", "BLOB"];
 
-export function chooseFile(take) {
-  const onchange = ({ target }) => take([...target.files]);
+export function chooseFile(onFiles) {
+  const onchange = ({ target }) => onFiles([...target.files]);
   h("input", { type: "file", accept: ".csv,.tsv,.tab,.txt", multiple: true, onchange }).click();
 }
 
-// Asks for each file what to do with it, and then shows the last table. The target is the table `shown` if the file
-// fits it. With `intended`, the user has chosen that table, or a new one if there is none.
+// Shows the import dialog for each file, then opens the last table. The default target is `shown` if the file matches
+// it. `intended` means that the user chose that table explicitly, or a new table if it is undefined.
 export async function importFiles(db, tables, files, { shown, intended }) {
   let last;
   for (const file of files) {
@@ -43,16 +42,16 @@ export async function importFiles(db, tables, files, { shown, intended }) {
 
 async function importFile(db, tables, file, shown, intended) {
   if (file.size > FILE_BYTES_MAX) {
-    throw refusal(
-      "This file is too large for a browser",
-      `Import files above ${size(FILE_BYTES_MAX)} with d3bctl import.`,
+    throw userError(
+      "File too large to import in the browser",
+      `Use d3bctl import for files over ${size(FILE_BYTES_MAX)}.`,
     );
   }
   const { text, encoding } = await decode(file);
   if (text.slice(0, 100).includes("\0")) {
-    throw refusal(
-      "This is not a CSV file",
-      `Save ${file.name} as CSV. Drop an SQLite file onto the list of databases.`,
+    throw userError(
+      "Not a CSV file",
+      `Save ${file.name} as CSV. To upload an SQLite file, drop it onto the database list.`,
     );
   }
   const stem = file.name.replace(/\.\w+$/, "");
@@ -62,7 +61,7 @@ async function importFile(db, tables, file, shown, intended) {
   const target = h(
     "select",
     {},
-    option(-1, "A new table"),
+    option(-1, "New table"),
     tables.map((table, index) => option(index, table.name, table === suggested)),
   );
   const name = h("input", { value: stem, required: true, autocomplete: "off", spellcheck: "false" });
@@ -70,21 +69,21 @@ async function importFile(db, tables, file, shown, intended) {
   const separator = h("select", {}, separators);
   const header = h("input", { type: "checkbox", checked: true });
   const skip = h("input", { type: "checkbox" });
-  const nameField = field("Name of the table", name);
-  const skipField = h("label", { class: "check" }, skip, "Skip rows whose key exists");
+  const nameField = field("Table name", name);
+  const skipField = h("label", { class: "check" }, skip, "Skip duplicate keys");
   const preview = h("div", { class: "preview" });
   const statements = h("pre", {});
   const body = h(
     "div",
     {},
     h("div", { class: "fields" }, field("Import into", target), nameField, field("Separator", separator)),
-    h("div", { class: "tools" }, h("label", { class: "check" }, header, "The first line has the names"), skipField),
+    h("div", { class: "tools" }, h("label", { class: "check" }, header, "First line is a header"), skipField),
     preview,
   );
   let reading = new AbortController();
-  // The promise of what the file holds, and of the fields that say where each of its columns goes.
+  // Promise of the parsed file and the column mapping controls.
   let prepared;
-  // A second try of the same import must not add the rows again.
+  // Idempotency key, so that a retry cannot insert the rows twice.
   let key;
 
   async function prepare() {
@@ -96,7 +95,7 @@ async function importFile(db, tables, file, shown, intended) {
     skipField.hidden = table === undefined;
     preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
     const existing = table && (await listColumns(table, signal)).filter(({ generated }) => !generated);
-    const source = await survey(text, separator.value, header.checked, signal);
+    const source = await scan(text, separator.value, header.checked, signal);
     const choices = source.names.map((_, index) => (table ? existingColumn : newColumn)(source, index, existing));
     const facts = [count(source.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
     const head = h(
@@ -113,7 +112,7 @@ async function importFile(db, tables, file, shown, intended) {
       ),
       h("div", { class: "grid" }, h("table", {}, h("thead", {}, head), rows)),
       statements,
-      h("p", { class: "hint" }, 'All rows are imported, or none. An empty field is NULL, and "" is an empty text.'),
+      h("p", { class: "hint" }, 'The import is atomic. An empty field is NULL, and "" is an empty string.'),
     );
     return { table, source, choices, rows };
   }
@@ -142,7 +141,7 @@ async function importFile(db, tables, file, shown, intended) {
       state.rows.replaceChildren(...state.source.first.map((fields) => h("tr", {}, fields.map(shownCell))));
       statements.replaceChildren(...coloured(`${create}${insert}(…)${end}`));
     } catch (error) {
-      if (error.name !== "AbortError") preview.replaceChildren(problem(error));
+      if (error.name !== "AbortError") preview.replaceChildren(errorBox(error));
     }
   }
 
@@ -157,13 +156,13 @@ async function importFile(db, tables, file, shown, intended) {
       const { results } = await putFile(path`v1/db/${db}/script`, new File([blob], file.name), options);
       const imported = results.at(-1)?.rows_affected ?? 0;
       const skipped = state.source.rows - imported;
-      toast(`Imported ${count(imported, "row")}${skipped > 0 ? `, and skipped ${count(skipped, "row")}` : ""}.`);
+      toast(`Imported ${count(imported, "row")}${skipped > 0 ? `, skipped ${count(skipped, "row")}` : ""}.`);
     } catch (error) {
       if (!error.isFinal) throw error;
       key = undefined;
       const [first, last] = ranges[error.statement] ?? [];
-      const lines = first === last ? `Line ${first}: ` : `In the lines ${first} to ${last}: `;
-      throw refusal(error.title, error.detail?.replace(/^line \d+: /, first ? lines : ""), "Nothing was imported.");
+      const lines = first === last ? `Line ${first}: ` : `Lines ${first} to ${last}: `;
+      throw userError(error.title, error.detail?.replace(/^line \d+: /, first ? lines : ""), "Nothing was imported.");
     }
     return state.table?.name ?? name.value;
   }
@@ -175,24 +174,24 @@ async function importFile(db, tables, file, shown, intended) {
   );
 }
 
-// The table, if it has all columns that the first line names.
+// Returns the table if it has every column named in the first line.
 async function fitting(table, text, separator) {
   try {
     const [{ fields }] = records(text, separator);
     const columns = await listColumns(table);
     return fields.every((name) => named(columns, name.trim())) ? table : undefined;
   } catch {
-    // There is no table, or the preview will show what is wrong.
+    // Either there is no table, or the preview will show the error.
     return undefined;
   }
 }
 
-// Reads the whole file once: the names and types of its columns, its first rows, and their number.
-async function survey(text, separator, hasHeader, signal) {
+// Scans the whole file for column names and types, preview rows and the row count.
+async function scan(text, separator, hasHeader, signal) {
   const [start] = records(text, separator);
-  if (!start) throw refusal("The file is empty", "It has no line to import.");
+  if (!start) throw userError("The file is empty", "There is nothing to import.");
   if (start.fields.length > COLUMNS_MAX)
-    throw refusal("There are too many columns", `A table may have ${COLUMNS_MAX}.`);
+    throw userError("Too many columns", `A table can have at most ${COLUMNS_MAX} columns.`);
   const names = start.fields.map((name, index) => (hasHeader && name?.trim()) || `column${index + 1}`);
   const types = names.map(() => new Set());
   const source = { names, hasHeader, first: [], rows: 0 };
@@ -210,7 +209,7 @@ async function survey(text, separator, hasHeader, signal) {
   return { ...source, types: types.map(commonType) };
 }
 
-// The fields for a column of a new table. `read` returns the column, or undefined if it is left out.
+// Controls for a column of a new table. `read` returns the column, or undefined if it is skipped.
 function newColumn({ names, types }, index) {
   const name = h("input", { value: names[index], "aria-label": `Name of column ${index + 1}`, required: true });
   const options = TYPES.map((type) => h("option", { selected: type === types[index] }, type));
@@ -218,29 +217,29 @@ function newColumn({ names, types }, index) {
     "select",
     { "aria-label": `Type of ${names[index]}` },
     options,
-    h("option", { value: "" }, "Leave out"),
+    h("option", { value: "" }, "Skip"),
   );
   const read = () => (type.value ? { name: name.value, type: type.value, kind: kindOf(type.value) } : undefined);
   return { element: [name, type], read };
 }
 
-// The same for an existing table.
+// Like newColumn(), for an existing table.
 function existingColumn({ names, hasHeader }, index, columns) {
   const match = hasHeader ? named(columns, names[index]) : columns[index];
   const options = columns.map((column, value) => h("option", { value, selected: column === match }, column.name));
   const label = `Column for ${names[index]}`;
-  const select = h("select", { "aria-label": label }, h("option", { value: -1 }, "Leave out"), options);
+  const select = h("select", { "aria-label": label }, h("option", { value: -1 }, "Skip"), options);
   return { element: [h("div", {}, names[index]), select], read: () => columns[select.value] };
 }
 
 function checkColumns(columns) {
-  if (columns.length === 0) throw refusal("All columns are left out", "Choose where at least one of them goes.");
+  if (columns.length === 0) throw userError("No columns selected", "Select at least one column to import.");
   const names = columns.map(({ name }) => folded(name));
   const twice = columns.find((_, index) => names.indexOf(names[index]) !== index);
-  if (twice) throw refusal("Two columns have the same name", `Only one column of the file can go to ${twice.name}.`);
+  if (twice) throw userError("Duplicate column", `Only one column in the file can map to ${twice.name}.`);
 }
 
-// The value of a field in its column. BLOBs are base64, as in an export.
+// Converts a field to a value for its column. BLOBs are base64, as in exports.
 function valueIn(text, { kind }) {
   if (text === null || kind === "text") return text;
   if (kind === "blob") return text.length % 4 === 0 && /^[A-Za-z0-9+/]*={0,2}$/.test(text) ? { $blob: text } : text;
@@ -248,16 +247,19 @@ function valueIn(text, { kind }) {
   return typeOf(text) === "TEXT" ? text : new Exact(text);
 }
 
-// The SQL for all rows, and for each statement the first and the last line of the file that it holds.
+// Builds the import script, and the range of file lines that each statement covers.
 async function script({ columns, create, insert, end }, source, signal) {
   const rowsMax = source.rows > SINGLE_ROWS_MAX ? STATEMENT_ROWS_MAX : 1;
   const used = [...columns.keys()].filter((index) => columns[index]);
-  // A row may refer to a later one.
+  // A row may reference a later one.
   const start = ["BEGIN;\n", "PRAGMA defer_foreign_keys = ON;\n", create].filter(Boolean);
   const ranges = start.map(() => []);
   const parts = [];
   let texts = start;
-  let [rows, length, first, done] = [[], 0, 0, 0];
+  let rows = [];
+  let length = 0;
+  let first = 0;
+  let done = 0;
   for (const { line, fields } of source.read()) {
     const row = `(${used.map((index) => literal(valueIn(fields[index], columns[index])))})`;
     if (rows.push(row) === 1) first = line;

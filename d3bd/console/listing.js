@@ -1,24 +1,24 @@
-// Which rows of a table the user has chosen, in which order, and the queries that read them. The choice is a part of
-// the address, as in #/db/shop/tables/items?gt.price=5&sort=name&page=2.
+// A table view's filters, sort order and page, and the queries that implement them. The state is kept in the URL, as in
+// #/db/shop/tables/items?gt.price=5&sort=name&page=2.
 
 import { path } from "./api.js";
 import { run } from "./query.js";
 import { named } from "./syntax.js";
-import { refusal } from "./upload.js";
+import { userError } from "./upload.js";
 import { blobIn, blobOfHex, Excerpt, numberIn, statement, textOf } from "./values.js";
 
 export const PAGE = 100;
-// A page has only the beginning of longer texts and BLOBs.
+// Longer text and BLOB values are truncated in a page.
 const TEXT_BYTES_MAX = 1000;
 const BLOB_BYTES_MAX = 64;
-// From this row on, a page in the second half is read from the end.
+// From this offset on, pages in the second half of the table are read from the end.
 const FAR = 10_000;
 
-const compare = (sign) => (column, text, bind) => `${column.sql} ${sign} ${bind(readings(column, text)[0])}`;
+const compare = (sign) => (column, text, bind) => `${column.sql} ${sign} ${bind(interpretations(column, text)[0])}`;
 
-// For each operator of a filter: what the user reads, and how its SQL is written.
+// The label and SQL generator for each filter operator.
 export const OPERATORS = {
-  eq: ["=", (column, text, bind) => among(column, readings(column, text), bind)],
+  eq: ["=", (column, text, bind) => among(column, interpretations(column, text), bind)],
   ne: ["≠", differs],
   lt: ["<", compare("<")],
   le: ["≤", compare("<=")],
@@ -31,7 +31,7 @@ export const OPERATORS = {
     (column, text, bind) =>
       among(
         column,
-        text.split(/\s*,\s*/).flatMap((item) => readings(column, item)),
+        text.split(/\s*,\s*/).flatMap((item) => interpretations(column, item)),
         bind,
       ),
   ],
@@ -39,8 +39,8 @@ export const OPERATORS = {
   notnull: ["is not NULL", (column) => `${column.sql} IS NOT NULL`],
 };
 
-// The values that a text may mean in a column, the likeliest first. In a column without a type, 7 is not '7'.
-function readings({ kind }, text) {
+// Returns the values that input could mean in a column, most likely first. In an untyped column, 7 and '7' differ.
+function interpretations({ kind }, text) {
   if (kind === "text") return [text];
   const value = numberIn(text) ?? blobIn(text);
   if (value === undefined) return [text];
@@ -53,9 +53,9 @@ function among(column, values, bind) {
     : `${column.sql} IN (${values.map(bind).join(", ")})`;
 }
 
-// Unlike <>, this keeps the rows with NULL, as people expect.
+// Unlike <>, this keeps NULL rows, as users expect.
 function differs(column, text, bind) {
-  return readings(column, text)
+  return interpretations(column, text)
     .map((value) => `${column.sql} IS NOT ${bind(value)}`)
     .join(" AND ");
 }
@@ -65,7 +65,7 @@ function like(column, before, text, bind) {
   return `${column.sql} LIKE ${bind(`${before}${escaped}%`)}${escaped === text ? "" : " ESCAPE '\\'"}`;
 }
 
-// The address of the rows that a foreign key leads to from a row. There is none if a part of the key is NULL.
+// Returns the URL of the rows that a foreign key references, or undefined if part of the key is NULL.
 export function follow(db, { here, other, there }, values) {
   const key = here.map((index) => values[index]);
   if (key.some((value) => value === null || value === undefined || value instanceof Excerpt)) return undefined;
@@ -74,7 +74,7 @@ export function follow(db, { here, other, there }, values) {
 }
 
 export class Listing {
-  // How many rows the filters leave, once they are counted.
+  // Number of matching rows, once counted.
   total;
 
   constructor(table, address) {
@@ -109,7 +109,7 @@ export class Listing {
     return this.filters.length > 0 || this.find !== "";
   }
 
-  // All chosen rows, as a person would ask for them.
+  // Returns a human-readable SELECT for all matching rows.
   select(columns = "*") {
     return statement((bind) => `SELECT ${columns} ${this.#from(bind)}${this.sort ? this.#order(false) : ""}`);
   }
@@ -119,8 +119,8 @@ export class Listing {
     this.total = Number(rows[0][0]);
   }
 
-  // The rows of the page, and whether more follow. SQLite must step over all rows before a page, so a late page is read
-  // in the opposite order.
+  // Loads the page's rows, and whether more follow. OFFSET scans every skipped row, so late pages are read in reverse
+  // order.
   async load(signal) {
     const { key, columns, sql } = this.table;
     const { offset } = this;
@@ -132,7 +132,7 @@ export class Listing {
     const order = this.#order(reverse);
     const { rows } = await this.#run((bind) => {
       let rest = `${this.#from(bind)}${order} LIMIT ${limit} OFFSET ${skipped}`;
-      // SQLite sorts keys several times as fast as whole rows.
+      // Sorting keys is several times faster than sorting whole rows.
       if (this.sort && key.length > 0) rest = `FROM ${sql} WHERE (${key}) IN (SELECT ${key} ${rest})${order}`;
       return `SELECT ${[...key, ...columns.map(shortened)]} ${rest}`;
     }, signal);
@@ -141,7 +141,7 @@ export class Listing {
     return { rows: found, more: reverse ? left > PAGE : rows.length > PAGE };
   }
 
-  // A row as it is now, if it still exists.
+  // Refetches a row. Returns undefined if it no longer exists.
   async current(row, signal) {
     const { key, columns, sql } = this.table;
     const write = (bind) =>
@@ -150,7 +150,7 @@ export class Listing {
     return found && this.#row(found);
   }
 
-  // Sets `row.whole`: the values of a row without excerpts.
+  // Sets `row.whole` to the row's untruncated values.
   async complete(row, signal) {
     if (!row.values.some((value) => value instanceof Excerpt)) row.whole = row.values;
     if (row.whole) return;
@@ -160,7 +160,7 @@ export class Listing {
         ? `FROM ${sql} WHERE ${unchanged(this.table, row, bind)}`
         : `${this.#from(bind)}${this.#order(false)} LIMIT 1 OFFSET ${row.position}`;
     [row.whole] = (await this.#run((bind) => `SELECT ${columns.map(({ sql }) => sql)} ${rest(bind)}`, signal)).rows;
-    if (!row.whole) throw refusal("This row has changed", "Refresh the table to see it as it is now.");
+    if (!row.whole) throw userError("This row has changed", "Refresh the table to see its current values.");
   }
 
   #run(write, signal) {
@@ -177,7 +177,7 @@ export class Listing {
     const { name: table, columns, sql } = this.table;
     const conditions = this.filters.map(({ name, operator, text }) => {
       const column = named(columns, name);
-      if (!column) throw refusal("This filter does not fit", `${table} has no column ${name}.`, "Remove the filter.");
+      if (!column) throw userError("Invalid filter", `${table} has no column ${name}.`, "Remove the filter.");
       return OPERATORS[operator][1](column, text, bind);
     });
     if (this.find) {
@@ -194,7 +194,7 @@ export class Listing {
     return `FROM ${sql}${conditions.length > 0 ? ` WHERE ${conditions.join(" AND ")}` : ""}`;
   }
 
-  // The key orders equal values, so that no row is on two pages. It has their direction, so that an index can serve.
+  // The key breaks ties, so that no row appears on two pages. It uses the same direction, so that an index can be used.
   #order(reverse) {
     const terms = [...new Set([...(this.sort ? [this.sort.sql] : []), ...this.table.key])];
     const direction = (this.sort !== undefined && this.descending) !== reverse ? " DESC" : "";
@@ -202,8 +202,8 @@ export class Listing {
   }
 }
 
-// Selects a column without fetching large values. Texts and BLOBs come as a text: "t" or "b", the size if the value is
-// cut, a space, and the value or its beginning.
+// Selects a column without fetching large values. Text and BLOBs are encoded as "t" or "b", the full size if truncated,
+// a space, and the value or its prefix.
 function shortened({ sql }) {
   const cut = (bytes) => `iif(octet_length(${sql}) > ${bytes}, octet_length(${sql}), '')`;
   const text = `iif(octet_length(${sql}) > ${TEXT_BYTES_MAX}, substr(${sql}, 1, ${TEXT_BYTES_MAX}), ${sql})`;
@@ -218,48 +218,49 @@ function unshortened(value) {
   return bytes === "" ? head : new Excerpt(head, Number(bytes));
 }
 
-// The condition that finds a row.
+// Returns the WHERE condition that identifies a row.
 export function byKey({ key }, row, bind) {
   return key.map((sql, index) => `${sql} = ${bind(row.key[index])}`).join(" AND ");
 }
 
-// The most bytes of long values that a condition repeats. A statement may have 1 MiB.
+// Maximum total size of long values compared in a condition. Statements are limited to 1 MiB.
 const COMPARED_BYTES_MAX = 500_000;
-// SQLite takes patterns of 50,000 bytes.
+// SQLite limits patterns to 50,000 bytes.
 const PATTERN_LETTERS_MAX = 10_000;
 
-// The condition that finds a row only if it has the values that the console has read of it.
+// Returns a WHERE condition that matches a row only if it still has the values that the console read.
 export function unchanged(table, row, bind) {
   // A collation such as NOCASE would hide a change.
   const exactly = /\bCOLLATE\b/i.test(table.definition) ? " COLLATE BINARY" : "";
-  let room = COMPARED_BYTES_MAX;
+  let budget = COMPARED_BYTES_MAX;
   const conditions = table.columns.flatMap(({ sql, generated }, index) => {
     let value = row.values[index];
     if (generated || table.key.includes(sql)) return [];
-    if (value instanceof Excerpt && row.whole && value.bytes <= room) {
-      room -= value.bytes;
+    if (value instanceof Excerpt && row.whole && value.bytes <= budget) {
+      budget -= value.bytes;
       value = row.whole[index];
     }
-    const isCut = value instanceof Excerpt;
-    const known = isCut ? value.head : value;
-    const size = isCut ? [`octet_length(${sql}) = ${value.bytes}`] : [];
+    const isTruncated = value instanceof Excerpt;
+    const known = isTruncated ? value.head : value;
+    const size = isTruncated ? [`octet_length(${sql}) = ${value.bytes}`] : [];
     const isText = typeof known === "string";
-    if (isText && known.includes("\ufffd")) return [...size, `${sql} GLOB ${bind(patternOf(known, isCut))}`];
-    const compared = isCut ? `substr(${sql}, 1, ${isText ? TEXT_BYTES_MAX : BLOB_BYTES_MAX})` : sql;
+    if (isText && known.includes("\ufffd")) return [...size, `${sql} GLOB ${bind(patternOf(known, isTruncated))}`];
+    const compared = isTruncated ? `substr(${sql}, 1, ${isText ? TEXT_BYTES_MAX : BLOB_BYTES_MAX})` : sql;
     return [...size, `${compared} IS ${bind(known)}${isText ? exactly : ""}`];
   });
   return joined([byKey(table, row, bind), ...conditions], "AND");
 }
 
-// The server sends U+FFFD in place of bytes that are not UTF-8, so such a text cannot be sent back. This pattern has all
-// the rest of it. SQLite may take those bytes for a part of the letter before them.
-function patternOf(text, isCut) {
+// The server replaces invalid UTF-8 with U+FFFD, so such text cannot be sent back. This GLOB pattern matches the rest
+// of it. SQLite may treat the invalid bytes as part of the preceding character.
+function patternOf(text, isTruncated) {
   const letters = [...text];
   const literal = letters.slice(0, PATTERN_LETTERS_MAX).join("").replace(/[*?[]/g, "[$&]");
-  return literal.replace(/[^\0-\x7f]?\ufffd+/gu, "*") + (isCut || letters.length > PATTERN_LETTERS_MAX ? "*" : "");
+  const suffix = isTruncated || letters.length > PATTERN_LETTERS_MAX ? "*" : "";
+  return literal.replace(/[^\0-\x7f]?\ufffd+/gu, "*") + suffix;
 }
 
-// SQLite refuses a chain of 1,000 terms, and a table may have 2,000 columns.
+// SQLite limits expression depth to 1,000, but a table can have 2,000 columns.
 function joined(terms, operator) {
   if (terms.length <= 500) return terms.join(` ${operator} `);
   return `(${joined(terms.slice(0, 500), operator)}) ${operator} (${joined(terms.slice(500), operator)})`;

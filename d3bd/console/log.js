@@ -1,49 +1,49 @@
-// Shows the replicated log as a timeline and as a table, and follows it.
+// The log page: a live timeline and table of the replicated log.
 
-import { getJson, lines, path, pause, persist, send } from "./api.js";
-import { count, h, number, problem, time, whileVisible } from "./dom.js";
+import { getJson, lines, path, pause, withRetries, send } from "./api.js";
+import { count, h, number, errorBox, time, whileVisible } from "./dom.js";
 import { session } from "./session.js";
 import { hasFailed, timeline } from "./timeline.js";
 
 const PAGE = 500;
-// The most entries that are kept while the log is followed.
+// Maximum number of entries kept while following the log.
 const ENTRIES_MAX = 1000;
-// The pause before the log is followed again after an error, in milliseconds.
-const AGAIN = 2_000;
-// New entries are shown together after this time, because a busy cluster has thousands in a second.
-const GATHER = 500;
+// Delay before reconnecting after an error, in milliseconds.
+const RETRY_DELAY = 2_000;
+// Interval for rendering new entries in batches, in milliseconds. A busy cluster produces thousands per second.
+const RENDER_INTERVAL = 500;
 
-export async function logPage(place, [db], signal) {
+export async function logPage(container, [db], signal) {
   const page = (before) => getJson("v1/log", { query: { limit: PAGE, group: true, db, before }, signal });
   const first = await page();
-  // The entries on the page, and those that wait to be shown. Both begin with the oldest.
+  // Displayed entries and entries waiting to be displayed, both oldest first.
   let entries = first.entries;
   const arrived = [];
   const body = h("tbody", {}, entries.map(row).reverse());
-  const lanes = h("div", { class: "timeline", role: "group", "aria-label": "The entries below, by database and time" });
+  const lanes = h("div", { class: "timeline", role: "group", "aria-label": "Log entries by database and time" });
   const draw = () => lanes.replaceChildren(...timeline(entries, lanes.parentElement.clientWidth * 0.75, choose));
-  // Older entries are before this slot.
+  // Cursor for loading older entries.
   let before = first.next;
-  // Entries that are not applied yet come again, with their outcomes.
+  // Unapplied entries are sent again once they have an outcome.
   const open = entries.find(({ state }) => state !== "applied");
   let next = open?.slot ?? Math.max(first.commit, entries.at(-1)?.slot ?? 0) + 1;
 
   const follow = h("input", { type: "checkbox", checked: true });
   const filter = h("input", {
     type: "search",
-    placeholder: "Only this database",
-    "aria-label": "Only this database",
+    placeholder: "Filter by database",
+    "aria-label": "Filter by database",
     value: db,
   });
   filter.addEventListener("change", () => (location.hash = filter.value ? path`#/log/${filter.value}` : "#/log"));
   const notice = h("div", {});
-  const empty = h("p", { class: "empty" }, db ? `The log has no changes of ${db}.` : "The log is empty.");
+  const empty = h("p", { class: "empty" }, db ? `No log entries for ${db}.` : "The log is empty.");
   const older = h("button", { onclick: showOlder, hidden: first.next === undefined }, "Show older entries");
   const titles = [["Slot", "number"], ["Time", "minor"], ["Database"], ["Change"], ["Outcome"]];
   if (session.access) titles.splice(2, 0, ["Account", "minor"]);
   const head = titles.map(([text, kind]) => h("th", { scope: "col", class: kind }, text));
   const table = h("table", { class: "list log" }, h("thead", {}, h("tr", {}, head)), body);
-  place.append(
+  container.append(
     h(
       "div",
       { class: "head" },
@@ -53,8 +53,8 @@ export async function logPage(place, [db], signal) {
     h(
       "p",
       { class: "hint" },
-      "Every change of the cluster, newest first. All replicas apply them in this order. ",
-      "A bar of the timeline leads to its entries, and is red if one has failed.",
+      "All changes to the cluster, newest first. Every replica applies them in slot order. ",
+      "Click a timeline bar to jump to its entries. Red bars contain a failed entry.",
     ),
     notice,
     lanes,
@@ -64,7 +64,7 @@ export async function logPage(place, [db], signal) {
   draw();
   addEventListener("resize", draw, { signal });
 
-  // Marks the rows of some entries, and goes to them. New rows would push them away.
+  // Highlights and scrolls to some entries. Stops following, since new rows would push them out of view.
   function choose(chosen) {
     follow.checked = false;
     const slots = new Set(chosen.map(({ slot }) => slot));
@@ -73,7 +73,7 @@ export async function logPage(place, [db], signal) {
   }
 
   async function showOlder() {
-    // New entries would push the old ones out again.
+    // New entries would evict the old ones again.
     follow.checked = false;
     older.disabled = true;
     try {
@@ -85,7 +85,7 @@ export async function logPage(place, [db], signal) {
       body.append(...found.entries.map(row).reverse());
       draw();
     } catch (error) {
-      notice.replaceChildren(problem(error));
+      notice.replaceChildren(errorBox(error));
     } finally {
       older.disabled = false;
     }
@@ -105,13 +105,13 @@ export async function logPage(place, [db], signal) {
     if (entries.length === ENTRIES_MAX) [before, older.hidden] = [entries[0].slot, false];
     draw();
   }
-  const gathering = setInterval(showArrived, GATHER);
-  signal.addEventListener("abort", () => clearInterval(gathering));
+  const renderTimer = setInterval(showArrived, RENDER_INTERVAL);
+  signal.addEventListener("abort", () => clearInterval(renderTimer));
 
-  const take = async (both) => {
-    const response = await persist(
-      () => send("GET", "v1/log/follow", { query: { from: next, db }, signal: both }),
-      both,
+  const stream = async (visible) => {
+    const response = await withRetries(
+      () => send("GET", "v1/log/follow", { query: { from: next, db }, signal: visible }),
+      visible,
     );
     notice.replaceChildren();
     for await (const line of lines(response)) {
@@ -126,22 +126,22 @@ export async function logPage(place, [db], signal) {
       arrived.push(entry);
     }
   };
-  whileVisible(signal, async (both) => {
+  whileVisible(signal, async (visible) => {
     for (;;) {
       try {
-        if (follow.checked) await take(both);
+        if (follow.checked) await stream(visible);
       } catch (error) {
-        if (both.aborted) throw error;
-        notice.replaceChildren(problem(error));
+        if (visible.aborted) throw error;
+        notice.replaceChildren(errorBox(error));
       }
-      await pause(AGAIN, both);
+      await pause(RETRY_DELAY, visible);
     }
   });
 }
 
 function row(entry) {
   const { slot, last_slot: last, time: at, db, kind, change, outcome, key, state, account } = entry;
-  // The beginning of a digest is enough to tell files apart.
+  // A digest's prefix is enough to identify a file.
   const changes = [...statementsOf(entry), change?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…")].filter(Boolean);
   const what = changes.length > 0 ? changes.join("; ") : kind;
   const result = outcome ?? (state === "applied" ? "" : state);
@@ -157,7 +157,7 @@ function row(entry) {
   );
 }
 
-// A list counts the statements of a large entry, such as an import, instead of sending each.
+// For a large entry, such as an import, the server sends statement counts instead of every statement.
 function statementsOf({ sql = [], counts = [], statements = 0 }) {
   const texts = sql.map((text, index) => (counts[index] > 1 ? `${number(counts[index])} × ${text}` : text));
   const others = counts.reduce((rest, counted) => rest - counted, statements);

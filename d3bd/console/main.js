@@ -1,23 +1,23 @@
-// The frame of the console: finds the page for an address, and shows who leads the cluster.
+// The console's entry point: routing, navigation and the cluster status indicator.
 
 import { getJson, path, pause, staleness } from "./api.js";
 import { accountsPage } from "./accounts.js";
 import { clusterPage, summary } from "./cluster.js";
 import { databasePage } from "./database.js";
 import { databasesPage } from "./databases.js";
-import { h, problem, toast, whileVisible } from "./dom.js";
+import { h, errorBox, toast, whileVisible } from "./dom.js";
 import { logPage } from "./log.js";
 import { logOut, may, session, startSession } from "./session.js";
 
 const PAGES = { "": databasesPage, db: databasePage, log: logPage, cluster: clusterPage, accounts: accountsPage };
 const LINKS = { "": "Databases", log: "Log", cluster: "Cluster", accounts: "Accounts" };
-// How often the state of the cluster is looked at, in milliseconds.
-const LOOK = 5_000;
+// Poll interval for the cluster status, in milliseconds.
+const POLL_INTERVAL = 5_000;
 
 const main = document.getElementById("main");
 let leaving = new AbortController();
 
-// Shows the page of the address, such as #/db/shop/sql. What follows a "?" is for the page itself.
+// Renders the page for the current URL, such as #/db/shop/sql. The page handles anything after "?" itself.
 async function show({ focus = true } = {}) {
   leaving.abort();
   leaving = new AbortController();
@@ -32,18 +32,18 @@ async function show({ focus = true } = {}) {
     if (shown) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  const place = h("div", { class: "page" });
-  main.replaceChildren(place);
+  const container = h("div", { class: "page" });
+  main.replaceChildren(container);
   try {
-    await page(place, rest, signal);
+    await page(container, rest, signal);
   } catch (error) {
     if (signal.aborted) return;
-    place.append(problem(error));
+    container.append(errorBox(error));
   }
   if (signal.aborted) return;
   const title = main.querySelector("h1")?.textContent;
   document.title = title ? `${title} – d3b` : "d3b";
-  // A page may have put the focus where the user goes on.
+  // The page may have set the focus already.
   const isSet = main.contains(document.activeElement) || document.querySelector("dialog[open]");
   if (focus && !isSet) main.focus({ preventScroll: true });
 }
@@ -80,10 +80,10 @@ function frame() {
   whileVisible(new AbortController().signal, (signal) => watch(state, signal));
 }
 
-// Says in the corner of the page whether the cluster is well.
+// Keeps the status indicator in the header up to date.
 async function watch(state, signal) {
   for (;;) {
-    let [kind, text] = ["bad", "No answer"];
+    let [kind, text] = ["bad", "Unreachable"];
     try {
       [kind, text] = summary(await getJson("v1/cluster", { signal }));
     } catch (error) {
@@ -91,29 +91,29 @@ async function watch(state, signal) {
     }
     state.className = `state ${kind}`;
     state.textContent = text;
-    await pause(LOOK, signal);
+    await pause(POLL_INTERVAL, signal);
   }
 }
 
 staleness.addEventListener("change", ({ detail: stale }) => {
   const text =
-    "No majority of the replicas can be reached. You see what this replica has, which may be old. Changes must wait.";
+    "The cluster has no quorum. Showing this replica's data, which may be stale. Writes are unavailable.";
   document.getElementById("banner").replaceChildren(...(stale ? [h("p", {}, text)] : []));
 });
 
 addEventListener("hashchange", show);
-// The address names the page, so this link cannot lead to a place on it by itself.
+// The URL fragment selects the page, so the skip link cannot use a normal anchor.
 document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
-// A file that misses its target must not replace the page.
+// A file dropped outside a drop target must not navigate away.
 for (const type of ["dragover", "drop"]) {
   addEventListener(type, (event) => {
     if (!event.target.closest?.("input, textarea")) event.preventDefault();
   });
 }
-// An error of a button that has no place of its own for it.
+// Show errors that no dialog or panel has handled as a toast.
 addEventListener("unhandledrejection", (event) => {
   if (event.reason?.name !== "AbortError" && event.reason?.title === undefined) return;
   event.preventDefault();
@@ -124,5 +124,5 @@ try {
   frame();
   await show({ focus: false });
 } catch (error) {
-  main.replaceChildren(problem(error));
+  main.replaceChildren(errorBox(error));
 }

@@ -1,37 +1,37 @@
-// The media files of a database.
+// The media tab of a database.
 
-import { change, path, persist, read, send } from "./api.js";
+import { change, path, withRetries, read, send } from "./api.js";
 import { count, dialog, field, h, onDrop, pageOf, reload, size, toast } from "./dom.js";
 import { may } from "./session.js";
-import { putFile, refusal } from "./upload.js";
+import { putFile, userError } from "./upload.js";
 
-// The largest picture that the list shows, in bytes.
-const PICTURE_MAX = 1 << 20;
+// Maximum size of an image shown as a thumbnail, in bytes.
+const THUMBNAIL_BYTES_MAX = 1 << 20;
 
-export async function showMedia(place, { name: db }, _, signal) {
+export async function showMedia(container, { name: db }, _, signal) {
   const next = async (after) =>
     (await read(path`v1/db/${db}/media`, { query: { limit: 100, after }, signal })).json();
   const first = await next();
   const writer = may("writer", db);
   if (writer) {
-    onDrop(`Drop files to store them in ${db}`, signal, (files) => store(db, files));
-    place.append(
+    onDrop(`Drop files to upload them to ${db}`, signal, (files) => store(db, files));
+    container.append(
       h("div", { class: "tools" }, h("button", { class: "primary", onclick: () => store(db, []) }, "Upload files")),
     );
   }
   if (first.media.length === 0) {
-    place.append(
+    container.append(
       h(
         "p",
         { class: "empty" },
-        "There are no media files. They are stored beside the tables, and can be changed in one step with rows.",
+        "No media files yet. Media files are stored alongside tables and can be changed atomically with rows.",
       ),
     );
     return;
   }
   const row = (file) => {
     const url = path`v1/db/${db}/media/${file.file_id}`;
-    const shown = file.type.startsWith("image/") && file.size <= PICTURE_MAX;
+    const shown = file.type.startsWith("image/") && file.size <= THUMBNAIL_BYTES_MAX;
     const item = h(
       "tr",
       {},
@@ -53,7 +53,7 @@ export async function showMedia(place, { name: db }, _, signal) {
     return item;
   };
   const head = [[""], ["File"], ["Size", "number"], ["Type", "minor"], [""]];
-  place.append(pageOf(head, first, "media", row, next));
+  container.append(pageOf(head, first, "media", row, next));
 }
 
 async function remove(db, { file_id: id }, item) {
@@ -77,8 +77,8 @@ async function store(db, dropped) {
     body: [
       dropped.length > 0
         ? h("p", {}, dropped.length === 1 ? dropped[0].name : count(dropped.length, "file"))
-        : field("Files", choose, "Each is stored under its name."),
-      h("label", { class: "check" }, replace, "Replace files that have the same names"),
+        : field("Files", choose, "Each file is stored under its own name."),
+      h("label", { class: "check" }, replace, "Overwrite existing files"),
     ],
     action: "Upload",
     submit: async ({ signal, status }) => {
@@ -86,32 +86,32 @@ async function store(db, dropped) {
       for (const [index, file] of files.entries()) {
         const url = path`v1/db/${db}/media/${file.name}`;
         if (!replace.checked && (await exists(url, signal))) {
-          const before = index > 0 ? ` ${count(index, "file")} before it ${index > 1 ? "are" : "is"} stored.` : "";
-          throw refusal(
-            "This file exists",
-            `${db} has a file ${file.name} already.${before}`,
-            "Rename the file, or allow to replace it.",
+          const before = index > 0 ? ` Uploaded ${count(index, "file")} before it.` : "";
+          throw userError(
+            "File already exists",
+            `${db} already has a file named ${file.name}.${before}`,
+            "Rename the file, or allow overwriting.",
           );
         }
-        const place = h("div", {});
-        status.replaceChildren(files.length > 1 ? `${index + 1} of ${files.length}: ${file.name}` : "", place);
+        const container = h("div", {});
+        status.replaceChildren(files.length > 1 ? `${index + 1} of ${files.length}: ${file.name}` : "", container);
         await putFile(url, file, {
           headers: { "Content-Type": file.type || "application/octet-stream" },
           signal,
-          status: place,
+          status: container,
         });
       }
       return files.length;
     },
   });
-  // Some files may be stored even if the user has cancelled.
+  // Some files may have been uploaded even if the user cancelled.
   reload();
-  if (stored) toast(`Stored ${count(stored, "file")}.`);
+  if (stored) toast(`Uploaded ${count(stored, "file")}.`);
 }
 
 async function exists(url, signal) {
   try {
-    await persist(() => send("HEAD", url, { query: { level: "linearizable" }, signal }), signal);
+    await withRetries(() => send("HEAD", url, { query: { level: "linearizable" }, signal }), signal);
     return true;
   } catch (error) {
     if (error.status === 404) return false;

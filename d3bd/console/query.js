@@ -1,9 +1,9 @@
-// Runs one statement, and reads its rows.
+// Runs a statement and reads its rows.
 
-import { change, lines, path, Problem, read } from "./api.js";
+import { change, lines, path, ApiError, read } from "./api.js";
 import { parseExactly } from "./values.js";
 
-// Sends a statement whose rows come as lines. Without `timeout`, the server gives a large table the time it needs.
+// Sends a statement and streams its rows. No `timeout` is set, so that the server allows enough time for a large table.
 export function stream(db, sql, args, { signal, write = false, accept = "application/x-ndjson" }) {
   const options = { json: { sql, args }, headers: { Accept: accept }, signal };
   const url = path`v1/db/${db}/query`;
@@ -11,21 +11,21 @@ export function stream(db, sql, args, { signal, write = false, accept = "applica
   return read(url, { method: "POST", query: { timeout: undefined }, ...options });
 }
 
-// The rows of such a response. What else it tells goes to `facts`.
-export async function* rowsOf(response, facts) {
+// Yields the rows of a streamed response, and merges its other lines into `metadata`.
+export async function* rowsOf(response, metadata) {
   for await (const line of lines(response)) {
     if (line.startsWith("[")) {
       yield parseExactly(line);
       continue;
     }
     const { error, rows, ...part } = JSON.parse(line);
-    if (error) throw new Problem(error.status, error);
-    Object.assign(facts, part);
+    if (error) throw new ApiError(error.status, error);
+    Object.assign(metadata, part);
   }
-  if (!facts.end) throw Problem.unreachable();
+  if (!metadata.end) throw ApiError.unreachable();
 }
 
-// Runs a statement, and reads its first rows. If there are more, the server stops there.
+// Runs a statement and reads up to `rows` rows, then stops the query.
 export async function run(db, sql, args, { rows: limit = 10_000, ...options }) {
   const result = { columns: [], rows: [], more: false };
   for await (const row of rowsOf(await stream(db, sql, args, options), result)) {

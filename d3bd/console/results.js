@@ -1,4 +1,4 @@
-// Shows what a statement has returned: as a table, as a chart, or as the tree of its plan.
+// Renders a statement's result as a table, a chart or a query plan.
 
 import { chart } from "./chart.js";
 import { count, h } from "./dom.js";
@@ -7,12 +7,12 @@ import { cell, grid, holdsNumbers, opener } from "./grid.js";
 import { showRow } from "./row.js";
 import { Exact, isNumber, textOf } from "./values.js";
 
-// The most series that a chart shows before the user has chosen, and the most that it offers.
+// Number of series charted by default, and the maximum number offered.
 const SERIES = 4;
 const SERIES_MAX = 20;
-const MOMENT = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?$/;
+const TIMESTAMP = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?$/;
 
-// `plan` has the rows of EXPLAIN QUERY PLAN. `reads` says that the statement can run again without a change.
+// `plan` holds the rows of EXPLAIN QUERY PLAN. `reads` means that the statement is read-only and safe to rerun.
 export function showResult(db, { sql, columns, rows, more, rows_affected: affected, plan, reads, time }) {
   const title = h("code", { class: columns.length > 0 && "minor" }, sql.length > 80 ? `${sql.slice(0, 80)}…` : sql);
   const facts = (...texts) =>
@@ -45,7 +45,7 @@ export function showResult(db, { sql, columns, rows, more, rows_affected: affect
     "div",
     { class: "tools" },
     tabs.length > 1 && h("div", { class: "switch" }, tabs),
-    plan ? facts() : facts(more ? `the first ${count(rows.length, "row")}` : count(rows.length, "row")),
+    plan ? facts() : facts(more ? `first ${count(rows.length, "row")}` : count(rows.length, "row")),
     reads && !plan && h("button", { onclick: () => exportRows(db, "result", () => ({ sql })) }, "Export"),
   );
   return h("section", {}, tools, content);
@@ -73,14 +73,14 @@ function isNumeric(rows, index) {
   return holdsNumbers(rows, index) && rows.every((row) => row[index] === null || isNumber(row[index]));
 }
 
-// A chart, with fields for its kind and its columns. It begins with the first column along the bottom.
+// A chart with controls for its type and columns. The first column is the default x axis.
 function plot(columns, rows, numeric) {
   const first = numeric.some((index) => index > 0) ? 0 : -1;
   const options = columns.map((name, value) => h("option", { value, selected: value === first }, name));
-  const along = h("select", {}, h("option", { value: -1 }, "Number of the row"), options);
+  const xColumn = h("select", {}, h("option", { value: -1 }, "Row number"), options);
   const kind = h(
     "select",
-    { "aria-label": "Kind of the chart" },
+    { "aria-label": "Chart type" },
     h("option", { value: "bar" }, "Bars"),
     h("option", { value: "line" }, "Lines"),
   );
@@ -89,50 +89,51 @@ function plot(columns, rows, numeric) {
     numeric.map((index) => [index, h("input", { type: "checkbox", checked: shown.includes(index) })]),
   );
   const labels = [...boxes].map(([index, box]) => h("label", { class: "check" }, box, columns[index]));
-  const place = h("div", { class: "plot" });
+  const container = h("div", { class: "plot" });
 
   function draw() {
     const numberOf = (value) => (value instanceof Exact ? Number(value) : null);
     const series = numeric
       .filter((index) => boxes.get(index).checked)
       .map((index) => ({ name: columns[index], values: rows.map((row) => numberOf(row[index])) }));
-    const { x, time } = axis(rows, Number(along.value), kind.value);
-    const nothing = () => h("p", { class: "empty" }, "Choose a column of numbers.");
-    place.replaceChildren(series.length > 0 ? chart({ kind: kind.value, x, series, time }) : nothing());
+    const { x, time } = axis(rows, Number(xColumn.value), kind.value);
+    const nothing = () => h("p", { class: "empty" }, "Select a numeric column.");
+    container.replaceChildren(series.length > 0 ? chart({ kind: kind.value, x, series, time }) : nothing());
   }
 
   if (axis(rows, first, "line").x.every(Number.isFinite) && rows.length > 12) kind.value = "line";
   draw();
-  const tools = h("div", { class: "tools", onchange: draw }, kind, labels, h("label", { class: "check" }, "by", along));
-  return h("div", {}, tools, place);
+  const xLabel = h("label", { class: "check" }, "by", xColumn);
+  const tools = h("div", { class: "tools", onchange: draw }, kind, labels, xLabel);
+  return h("div", {}, tools, container);
 }
 
-// The values along the bottom of a chart. A line has dates at their distances. They are shown as they are written, so
-// one without a zone counts as local time.
+// Returns the x values. Line charts put dates on a time scale. A date without a zone is treated as local time, so that
+// it is displayed as written.
 function axis(rows, index, kind) {
   const values = rows.map((row, position) => (index < 0 ? new Exact(String(position + 1)) : row[index]));
   if (values.every((value) => value instanceof Exact)) return { x: values.map(Number) };
   const timeOf = (text) =>
-    MOMENT.test(text) ? Date.parse(text.length === 10 ? `${text}T00:00` : text.replace(" ", "T")) : NaN;
+    TIMESTAMP.test(text) ? Date.parse(text.length === 10 ? `${text}T00:00` : text.replace(" ", "T")) : NaN;
   const texts = values.map((value) => (value === null ? "NULL" : textOf(value).slice(0, 100)));
   const times = texts.map(timeOf);
   return kind === "line" && times.every(Number.isFinite) ? { x: times, time: true } : { x: texts };
 }
 
-// What a step of a plan means for its speed.
+// Performance hints for query plan steps.
 const REMARKS = [
-  [/AUTOMATIC/, "slow", "builds an index for this query"],
+  [/AUTOMATIC/, "slow", "temporary index"],
   [/^SCAN (CONSTANT ROW|\d+ CONSTANT ROWS|.* VIRTUAL TABLE)/],
-  [/^SCAN .* INDEX/, "slow", "reads a whole index"],
-  [/^SCAN/, "slow", "reads all rows"],
-  [/^SEARCH .* USING/, "fast", "looks up"],
-  [/TEMP B-TREE/, "slow", "sorts"],
+  [/^SCAN .* INDEX/, "slow", "full index scan"],
+  [/^SCAN/, "slow", "full table scan"],
+  [/^SEARCH .* USING/, "fast", "index lookup"],
+  [/TEMP B-TREE/, "slow", "sort"],
   [/^CORRELATED/, "slow", "runs for each row"],
 ];
 
-// Each row of a plan has its id, that of its parent, and at the end its text.
+// Each plan row has its ID, its parent's ID and, last, its description.
 function tree(plan) {
-  if (plan.length === 0) return h("p", { class: "empty" }, "This statement searches no table.");
+  if (plan.length === 0) return h("p", { class: "empty" }, "This statement does not read any table.");
   const lists = new Map([["0", h("ul", {})]]);
   for (const [id, parent, , detail] of plan) {
     const [, speed, remark] = REMARKS.find(([pattern]) => pattern.test(detail)) ?? [];

@@ -1,30 +1,30 @@
-// One row in a dialog: all of its values, to read or to change.
+// The dialog for viewing or editing a single row.
 
 import { dialog, h, save, size } from "./dom.js";
 import { follow } from "./listing.js";
-import { refusal } from "./upload.js";
+import { userError } from "./upload.js";
 import { blobOf, bytesOf, hexOf, isBlob, same, textOf, valueOf } from "./values.js";
 
-// The most characters of a text that are shown or edited.
+// Maximum number of characters of text to show or edit.
 export const TEXT_MAX = 200_000;
-// The most bytes of a BLOB that are edited as digits, and of a file that becomes a BLOB. A statement may have 1 MiB.
+// Maximum size of a BLOB edited as hex, and of a file stored as a BLOB. Statements are limited to 1 MiB.
 const HEX_BYTES_MAX = 256;
 const FILE_BYTES_MAX = 1_000_000;
 const IMAGES = { "89504e47": "image/png", ffd8ff: "image/jpeg", 47494638: "image/gif" };
 
-// Shows all values of one row in full. With its `table`, there are links to related rows.
+// Shows a row's full values. If `table` is given, includes links to related rows.
 export function showRow(names, values, table) {
   const items = names.flatMap((name, index) => [h("dt", {}, name), h("dd", {}, whole(values[index], name))]);
   const body = [h("dl", { class: "row" }, items), table && related(table, values)].flat();
-  return dialog({ title: table ? `Row of ${table.name}` : "Row", body, wide: true });
+  return dialog({ title: table ? `Row in ${table.name}` : "Row", body, wide: true });
 }
 
-// Lets the user change a row, or fill a new one. Returns the new values by the indexes of their columns.
+// Opens an editor for an existing or new row. Resolves to the changed values by column index.
 export function editRow(table, values, isNew) {
   const fields = table.columns.map((column, index) => valueField(table, column, values[index]));
   const items = fields.flatMap(({ label, content }) => [h("dt", {}, label), h("dd", {}, content)]);
   return dialog({
-    title: `${isNew ? "New row" : "Row"} of ${table.name}`,
+    title: `${isNew ? "New row" : "Row"} in ${table.name}`,
     body: [h("dl", { class: "row" }, items), ...(isNew ? [] : related(table, values))],
     wide: true,
     action: isNew ? "Add" : "Apply",
@@ -35,7 +35,7 @@ export function editRow(table, values, isNew) {
   });
 }
 
-// The field for one value. `old` is undefined in a new row, and stays so until the user touches the field.
+// The input for one value. In a new row, `old` is undefined, and the value stays undefined until the user edits it.
 function valueField(table, column, old) {
   const { name, type, kind, required, initial, generated } = column;
   const label = [name, " ", h("small", {}, [type, generated && "generated"].filter(Boolean).join(", "))];
@@ -71,8 +71,8 @@ function valueField(table, column, old) {
     if (isNull.checked) return null;
     const [chosen] = file ? file.files : [];
     if (chosen?.size > FILE_BYTES_MAX) {
-      const detail = `${chosen.name} has ${size(chosen.size)}, and a statement may have 1 MiB.`;
-      throw refusal("This file is too large for a BLOB", detail, "Store it under Media, and its name in the row.");
+      const detail = `${chosen.name} is ${size(chosen.size)}, but statements are limited to 1 MiB.`;
+      throw userError("File too large for a BLOB", detail, "Upload it under Media and store its name in the row.");
     }
     if (chosen) return blobOf(new Uint8Array(await chosen.arrayBuffer()));
     if (isLong || (placeholder && text.value === "" && kind !== "text")) return old;
@@ -81,19 +81,20 @@ function valueField(table, column, old) {
   return { label, content, read };
 }
 
-// Links to the rows that this row refers to, and to those that refer to it.
+// Links to the rows that this row references, and to those that reference it.
 function related({ db, columns, parents, children }, values) {
-  const links = (title, ways, names) => {
-    const found = ways.flatMap((way) => {
-      const href = follow(db, way, values);
+  const links = (title, relations, names) => {
+    const found = relations.flatMap((relation) => {
+      const href = follow(db, relation, values);
       const onclick = ({ target }) => target.closest("dialog").close();
-      return href ? [h("span", {}, h("a", { href, onclick }, way.other), ` by ${names(way).join(", ")}`)] : [];
+      const via = ` via ${names(relation).join(", ")}`;
+      return href ? [h("span", {}, h("a", { href, onclick }, relation.other), via)] : [];
     });
     return found.length > 0 && h("p", { class: "facts" }, h("strong", {}, title), found);
   };
   return [
-    links("Refers to", parents, ({ here }) => here.map((index) => columns[index].name)),
-    links("Used in", children, ({ there }) => there),
+    links("References", parents, ({ here }) => here.map((index) => columns[index].name)),
+    links("Referenced by", children, ({ there }) => there),
   ];
 }
 
@@ -104,7 +105,7 @@ function whole(value, name) {
     const start = hexOf(bytes.subarray(0, 4));
     const type = Object.entries(IMAGES).find(([magic]) => start.startsWith(magic))?.[1];
     const blob = new Blob([bytes], { type: type ?? "application/octet-stream" });
-    const button = h("button", { type: "button", class: "plain", onclick: () => save(blob, name) }, "Save as a file");
+    const button = h("button", { type: "button", class: "plain", onclick: () => save(blob, name) }, "Save as file");
     return [type && picture(blob, name), h("p", {}, `${size(bytes.length)} `, button)];
   }
   const text = textOf(value);

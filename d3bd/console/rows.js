@@ -1,7 +1,7 @@
-// The page of one table: its tools, its filters, its rows, and the way through them.
+// The table browser: toolbar, filters, rows and pagination.
 
 import { path, pause } from "./api.js";
-import { count, dialog, field, h, number, problem, reload as redraw, whileVisible } from "./dom.js";
+import { count, dialog, field, h, number, errorBox, reload as redraw, whileVisible } from "./dom.js";
 import { editsPanel } from "./edits.js";
 import { exportRows } from "./export.js";
 import { focusCell } from "./grid.js";
@@ -13,13 +13,13 @@ import { draft } from "./sql.js";
 import { coloured } from "./syntax.js";
 import { same } from "./values.js";
 
-// How long the search waits for the next letter, in milliseconds.
-const TYPING = 250;
-// The page looks for new rows after this many milliseconds. It waits 10 times as long as a slow look has taken.
-const LOOK = 1000;
+// Debounce delay for the search box, in milliseconds.
+const SEARCH_DELAY = 250;
+// Poll interval for changed rows, in milliseconds. After a slow poll, the page waits 10 times its duration instead.
+const POLL_INTERVAL = 1000;
 
-// `importFile` asks for a CSV file, and imports it.
-export async function showRows(place, table, { edits, importFile, signal }) {
+// `importFile` prompts for a CSV file and imports it.
+export async function showRows(container, table, { edits, importFile, signal }) {
   const listing = new Listing(table, location.hash);
   const button = (text, onclick, kind) => h("button", { class: kind, onclick }, text);
   const search = h("input", { type: "search", placeholder: "Search", "aria-label": "Search all columns" });
@@ -35,10 +35,10 @@ export async function showRows(place, table, { edits, importFile, signal }) {
   search.value = listing.find;
   search.addEventListener("input", () => {
     clearTimeout(typing);
-    typing = setTimeout(() => choose({ find: search.value, total: undefined }), TYPING);
+    typing = setTimeout(() => choose({ find: search.value, total: undefined }), SEARCH_DELAY);
   });
   remove.hidden = true;
-  place.append(
+  container.append(
     h(
       "div",
       { class: "tools" },
@@ -62,7 +62,7 @@ export async function showRows(place, table, { edits, importFile, signal }) {
   await load();
   whileVisible(signal, follow);
 
-  // Shows what others write, but moves no row while the user works with it or points at it.
+  // Shows other clients' writes, but never moves rows while the user is editing or pointing at them.
   async function follow(visible) {
     let pointedAt = -Infinity;
     content.addEventListener("pointermove", () => (pointedAt = performance.now()), { signal: visible });
@@ -72,27 +72,27 @@ export async function showRows(place, table, { edits, importFile, signal }) {
       sheet?.selected.size > 0 ||
       document.querySelector("dialog[open], .editing") ||
       !getSelection().isCollapsed ||
-      performance.now() - pointedAt < 2 * LOOK;
+      performance.now() - pointedAt < 2 * POLL_INTERVAL;
     for (let seen, took = 0; ; ) {
-      await pause(Math.max(LOOK, 10 * took), visible);
+      await pause(Math.max(POLL_INTERVAL, 10 * took), visible);
       if (isInUse()) continue;
-      const [began, both] = [performance.now(), AbortSignal.any([visible, loading.signal])];
+      const [started, combined] = [performance.now(), AbortSignal.any([visible, loading.signal])];
       try {
-        const { rows: version } = await run(table.db, "PRAGMA data_version", [], { signal: both });
-        const found = same(version, seen) ? undefined : await listing.load(both);
+        const { rows: version } = await run(table.db, "PRAGMA data_version", [], { signal: combined });
+        const found = same(version, seen) ? undefined : await listing.load(combined);
         if (found && !isInUse()) {
           [seen, listing.total] = [version, undefined];
-          await show(found, both, same(found, page) ? () => {} : () => draw(true));
+          await show(found, combined, same(found, page) ? () => {} : () => draw(true));
         }
       } catch (error) {
-        // The table has other columns, or is gone. After other errors the rows stay.
+        // The table was altered or dropped. On other errors, keep the current rows.
         if (error.code === "sql-error" && page.rows.length > 0 && !isInUse()) return redraw();
       }
-      took = performance.now() - began;
+      took = performance.now() - started;
     }
   }
 
-  // Changes the choice of rows. The button Back of the browser leads to the one before, but not to each typed letter.
+  // Updates the filters, sort order or page. Adds a browser history entry, except while refining a search.
   function choose(choice) {
     if (signal.aborted) return;
     const isRefined = listing.find !== "" && choice.find !== undefined;
@@ -109,39 +109,39 @@ export async function showRows(place, table, { edits, importFile, signal }) {
   async function load({ stay = false } = {}) {
     loading.abort();
     loading = new AbortController();
-    const both = AbortSignal.any([signal, loading.signal]);
+    const combined = AbortSignal.any([signal, loading.signal]);
     chips.replaceChildren(...listing.filters.map(chip));
     content.ariaBusy = true;
     let found;
     try {
-      found = await listing.load(both);
+      found = await listing.load(combined);
     } catch (error) {
-      if (both.aborted) return;
+      if (combined.aborted) return;
       content.ariaBusy = false;
-      const unsorted = listing.sort && button("Do not sort", () => choose({ sort: undefined }));
-      content.replaceChildren(h("div", {}, problem(error), unsorted));
+      const unsorted = listing.sort && button("Clear sort", () => choose({ sort: undefined }));
+      content.replaceChildren(h("div", {}, errorBox(error), unsorted));
       pager.show({ rows: [], more: false });
       return;
     }
     content.ariaBusy = false;
-    show(found, both, () => draw(stay));
+    show(found, combined, () => draw(stay));
   }
 
-  // Shows the rows first, and counts them afterwards.
-  async function show(found, both, drawRows) {
+  // Shows the rows first and counts them afterwards.
+  async function show(found, combined, drawRows) {
     page = found;
     if (!page.more && (page.rows.length > 0 || listing.page === 1)) listing.total = listing.offset + page.rows.length;
     drawRows();
     pager.show(page);
     if (listing.total !== undefined) return;
-    // The rows can be used without their number.
-    await listing.count(both).then(
+    // The rows are usable without the count.
+    await listing.count(combined).then(
       () => pager.show(page),
       () => {},
     );
   }
 
-  // The columns and the cell with the focus stay where they were. With `stay`, so do the rows.
+  // Preserves the horizontal scroll position and the focused cell. With `stay`, also the vertical position.
   function draw(stay) {
     const { scrollLeft = 0, scrollTop = 0 } = sheet?.element ?? {};
     const focused = content.contains(document.activeElement) && document.activeElement.closest("td, th");
@@ -151,14 +151,14 @@ export async function showRows(place, table, { edits, importFile, signal }) {
     };
     sheet = new Sheet(listing, page.rows, edits, { onSort, onSelect, signal });
     onSelect();
-    const nothing = listing.page > 1 ? "on this page" : listing.isFiltered ? "that match" : "yet";
-    if (sheet.rows.length === 0) sheet.element.append(h("p", { class: "empty" }, `There are no rows ${nothing}.`));
+    const nothing = listing.page > 1 ? "on this page" : listing.isFiltered ? "match" : "yet";
+    if (sheet.rows.length === 0) sheet.element.append(h("p", { class: "empty" }, `No rows ${nothing}.`));
     content.replaceChildren(sheet.element);
     sheet.element.scrollTo(scrollLeft, stay ? scrollTop : 0);
     if (focused) focusCell(sheet.element.firstChild, focused.parentElement.rowIndex, focused.cellIndex);
   }
 
-  // Ascending, then descending, then in the order of the key again.
+  // Cycles through ascending, descending and key order.
   function onSort(column) {
     if (listing.sort !== column) choose({ sort: column, descending: false });
     else choose(listing.descending ? { sort: undefined } : { descending: true });
@@ -199,7 +199,7 @@ export async function showRows(place, table, { edits, importFile, signal }) {
     draw(true);
   }
 
-  // An INSERT cannot have generated columns.
+  // INSERT statements cannot include generated columns.
   function exported(format) {
     const stored = table.columns.filter(({ generated }) => !generated).map(({ sql }) => sql);
     return listing.select(format === "sql" ? stored.join(", ") : "*");
@@ -240,7 +240,7 @@ function askFilter({ columns }, old) {
   });
 }
 
-// Says where the page lies, and leads to the others.
+// Pagination controls.
 class Pager {
   constructor(listing, go) {
     const button = (text, page) => h("button", { onclick: () => go(page()) }, text);

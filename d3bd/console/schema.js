@@ -1,4 +1,4 @@
-// Finds out which tables a database has, and how they are made.
+// Schema introspection.
 
 import { run } from "./query.js";
 import { may } from "./session.js";
@@ -21,19 +21,19 @@ export async function listColumns({ db, name }, signal) {
     sql: quoted(name),
     type,
     kind: kindOf(type),
-    // The place in the primary key, from 1.
+    // 1-based position in the primary key.
     pk: Number(pk),
     required: Number(required) === 1,
-    // The SQL of the default, or null.
+    // The default value's SQL, or null.
     initial,
     generated: Number(hidden) > 1,
   }));
 }
 
-// Only the routes for databases and accounts write to the catalogue.
+// The catalogue can only be written through the database and account routes.
 export const mayWrite = (db) => may("writer", db) && db !== "schemas";
 
-// A table of `listTables` with its columns, its key, its definition, and the foreign keys from it and to it.
+// Extends a table from `listTables` with its columns, key, definition and foreign keys in both directions.
 export async function describe(table, signal) {
   const { db, name } = table;
   const sql = "SELECT sql || ';' FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOT NULL ORDER BY rowid";
@@ -49,23 +49,23 @@ export async function describe(table, signal) {
     sql: quoted(name),
     columns,
     key,
-    // Edits name columns by their indexes, so they belong to a table only as long as this stays the same.
+    // Edits refer to columns by index, so they are valid only while this is unchanged.
     shape: JSON.stringify([name, columns.map(({ name }) => name)]),
     writable: key.length > 0 && mayWrite(db),
     definition,
-    parents: foreignKeys.filter(({ child }) => child === name).map((link) => way(link.from, link.parent, link.to)),
+    parents: foreignKeys.filter(({ child }) => child === name).map((link) => relation(link.from, link.parent, link.to)),
     children: foreignKeys
       .filter(({ parent }) => folded(parent) === folded(name))
-      .map((link) => way(link.to, link.child, link.from)),
+      .map((link) => relation(link.to, link.child, link.from)),
   };
 
-  // A foreign key as seen from this table: the indexes of columns here, and the names of those in the other table.
-  function way(here, other, there) {
+  // A foreign key from this table's side: local column indexes, and the other table's column names.
+  function relation(here, other, there) {
     return { here: here.map((column) => columns.indexOf(named(columns, column))), other, there };
   }
 }
 
-// A foreign key without columns of its parent means the primary key.
+// A foreign key without parent columns references the primary key.
 async function listForeignKeys({ db, name }, signal) {
   const sql = `SELECT t.name, f."table", json_group_array(f."from"), json_group_array(
       coalesce(f."to", (SELECT name FROM temp.pragma_table_info(f."table") WHERE pk = f.seq + 1), ''))
@@ -76,7 +76,8 @@ async function listForeignKeys({ db, name }, signal) {
   return rows.map(([child, parent, from, to]) => ({ child, parent, from: JSON.parse(from), to: JSON.parse(to) }));
 }
 
-// The SQL of the columns that name one row. A view has none. Other primary keys than these may hold NULL many times.
+// Returns the SQL for the columns that identify a row, or none for a view. Other primary keys can contain duplicate
+// NULLs, so the rowid is used instead.
 function keyOf({ type, withoutRowid }, columns, definition) {
   if (type === "view") return [];
   const primary = columns.filter(({ pk }) => pk > 0).sort((one, other) => one.pk - other.pk);

@@ -1,4 +1,4 @@
-// Who uses the console, and what that account may do.
+// The current user's session and permissions.
 
 import { getJson, onUnauthorized, send } from "./api.js";
 import { dialog, field, h } from "./dom.js";
@@ -6,17 +6,17 @@ import { clearHistory } from "./history.js";
 
 const RANKS = ["reader", "writer", "admin"];
 
-// The answer of GET /v1/session, once there is one.
+// The latest response from GET /v1/session.
 export let session;
 
-// Whether the account has a role, or a higher one, for a database. Without `db`, it must have it for all databases.
+// Returns whether the account has at least `role` on `db`, or on all databases if `db` is omitted.
 export function may(role, db) {
   if (!session.access) return true;
   const listed = session.databases.length === 0 || session.databases.includes(db);
   return listed && RANKS.indexOf(session.role) >= RANKS.indexOf(role);
 }
 
-// Whether the account may replace and delete a database: only its owner and admins may.
+// Returns whether the account can replace and delete a database. Only its owner and admins can.
 export function owns(info) {
   return may("admin", info.name) || (may("writer", info.name) && info.owner === session.account);
 }
@@ -26,13 +26,14 @@ export async function startSession() {
   await renewSession();
 }
 
-// Asks for the password if the session has expired. For what cannot ask by itself, such as a download by the browser.
+// Prompts for the password if the session has expired. Call before requests that cannot prompt, such as browser
+// downloads.
 export async function renewSession() {
   session = await getJson("v1/session");
 }
 
 let login;
-// Shows one login form, however many requests wait for it.
+// Shows a single login form, however many requests are waiting for it.
 function showLogin() {
   login ??= askPassword().finally(() => (login = undefined));
   return login;
@@ -51,7 +52,7 @@ async function askPassword() {
   await dialog({
     title: "Log in to d3b",
     body: [
-      before?.account && h("p", {}, "Your session has ended. Log in again to go on where you were."),
+      before?.account && h("p", {}, "Your session has ended. Log in again to continue."),
       field("Account", account),
       field("Password", password),
     ],
@@ -59,7 +60,7 @@ async function askPassword() {
     required: true,
     submit: () => openSession(account.value, password.value),
   });
-  // What is on the page belongs to the other account.
+  // The page still shows the previous account's data.
   if (before && before.account !== session.account) location.reload();
 }
 
@@ -73,9 +74,9 @@ export async function openSession(account, password) {
 }
 
 export async function logOut() {
-  // Until the page is loaded again, its other requests must not ask for a password.
+  // Keep other requests from prompting for a password before the page reloads.
   onUnauthorized(() => new Promise(() => {}));
-  // The next person at this browser must not read the statements of this one.
+  // The next user of this browser must not see this user's queries.
   clearHistory();
   try {
     await send("DELETE", "v1/session");

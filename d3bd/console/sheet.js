@@ -1,4 +1,4 @@
-// The rows of one page of a table, whose cells the user can select and edit.
+// One page of table rows, with selectable and editable cells.
 
 import { h, toast } from "./dom.js";
 import { cell, fill, focusCell, grid, holdsNumbers, opener } from "./grid.js";
@@ -7,15 +7,15 @@ import { editRow, showRow, TEXT_MAX } from "./row.js";
 import { Excerpt, isBlob, textOf, valueOf } from "./values.js";
 
 export class Sheet {
-  // The rows whose checkboxes are set.
+  // The checked rows.
   selected = new Set();
 
-  // `onSort` is called with a column, and `onSelect` when `selected` has changed.
+  // `onSort` is called with a column, and `onSelect` whenever `selected` changes.
   constructor(listing, loaded, edits, { onSort, onSelect, signal }) {
     const { table } = listing;
     Object.assign(this, { listing, table, edits, onSelect, signal });
     const added = edits.all.filter((edit) => edit.kind === "insert" && edit.table.shape === table.shape);
-    // An edited row stays as the user has seen it, because its check compares with that.
+    // An edited row keeps the values that the user saw, because its conflict check compares against them.
     this.rows = [...added.map(({ row }) => row), ...loaded.map((row) => edits.of(row)?.row ?? row)];
     const values = loaded.map((row) => row.values);
     const all = this.#checkbox("Select all rows", this.rows);
@@ -67,7 +67,7 @@ export class Sheet {
     return line;
   }
 
-  // The values of a row with its edits.
+  // Returns a row's values with pending edits applied.
   #values(row, known = row.whole ?? row.values) {
     const edited = this.edits.of(row)?.values;
     return this.table.columns.map((_, index) => (edited?.has(index) ? edited.get(index) : known[index]));
@@ -79,12 +79,12 @@ export class Sheet {
     const values = this.#values(row, row.values);
     line.className = edit?.kind ?? "";
     for (const [index, value] of values.entries()) {
-      const place = fill(line.cells[index + 1], value);
-      place.classList.toggle("edited", edit?.kind === "update" && edit.values.has(index));
-      const way = this.table.parents.find(({ here }) => here.includes(index));
-      const href = way && follow(this.table.db, way, values);
-      const title = `Show this row of ${way?.other}`;
-      if (href) place.append(h("a", { href, class: "follow", tabindex: -1, title, "aria-label": title }, "→"));
+      const td = fill(line.cells[index + 1], value);
+      td.classList.toggle("edited", edit?.kind === "update" && edit.values.has(index));
+      const relation = this.table.parents.find(({ here }) => here.includes(index));
+      const href = relation && follow(this.table.db, relation, values);
+      const title = `Show referenced row in ${relation?.other}`;
+      if (href) td.append(h("a", { href, class: "follow", tabindex: -1, title, "aria-label": title }, "→"));
     }
   }
 
@@ -130,7 +130,7 @@ export class Sheet {
     else this.#update(row, [[index, null]]);
   }
 
-  // Edits a cell in its place. `typed` replaces its value.
+  // Edits a cell inline. `typed` replaces its value.
   async #edit(row, index, typed) {
     if (row.values[index] instanceof Excerpt) await this.listing.complete(row, this.signal);
     const old = this.#values(row)[index];
@@ -139,18 +139,18 @@ export class Sheet {
 
     const column = this.table.columns[index];
     const line = this.lines.get(row);
-    const place = line.cells[index + 1];
+    const td = line.cells[index + 1];
     const text = h("textarea", { rows: 1, "aria-label": column.name, spellcheck: "false" });
-    const note = h("small", { role: "status" }, "Enter applies, Esc cancels");
+    const note = h("small", { role: "status" }, "Enter to apply, Esc to cancel");
     const clear = h("button", { class: "plain", tabindex: -1, onclick: () => end(() => null) }, "Set NULL");
     const box = h("div", { class: "inline" }, text, h("footer", {}, note, !column.required && clear));
     let isTouched = typed !== undefined;
-    let isOver = false;
+    let isClosed = false;
     text.value = typed ?? textOf(old);
 
-    // Returns whether the editor has closed. It stays open with a value that does not fit.
+    // Returns whether the editor closed. It stays open if the value is invalid.
     const end = (read = () => (isTouched ? valueOf(text.value, column, old) : old)) => {
-      if (isOver) return true;
+      if (isClosed) return true;
       try {
         const value = read();
         if (value !== old) this.edits.update(this.table, row, [[index, value]]);
@@ -159,14 +159,14 @@ export class Sheet {
         note.textContent = `${error.title}. ${error.detail}`;
         return false;
       }
-      isOver = true;
-      if (box.contains(document.activeElement)) place.focus();
+      isClosed = true;
+      if (box.contains(document.activeElement)) td.focus();
       this.#paint(row);
       return true;
     };
     text.addEventListener("input", () => (isTouched = true));
     text.addEventListener("blur", () => document.hasFocus() && end());
-    // The button must not take the focus, which would end the editor before the click.
+    // The button must not take focus, which would close the editor before the click.
     clear.addEventListener("mousedown", (event) => event.preventDefault());
     text.addEventListener("keydown", (event) => {
       const { key, shiftKey, ctrlKey, metaKey } = event;
@@ -178,8 +178,8 @@ export class Sheet {
       else return;
       event.preventDefault();
     });
-    place.classList.add("editing");
-    place.append(box);
+    td.classList.add("editing");
+    td.append(box);
     text.focus();
     if (typed === undefined) text.select();
     box.scrollIntoView({ block: "nearest", inline: "nearest" });

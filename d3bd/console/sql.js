@@ -1,27 +1,27 @@
-// Runs the SQL that the user writes.
+// The SQL tab of a database.
 
 import { change, path } from "./api.js";
 import { Names } from "./completion.js";
-import { h, problem, time } from "./dom.js";
+import { h, errorBox, time } from "./dom.js";
 import { Editor } from "./editor.js";
 import { historyOf } from "./history.js";
-import { meant, placeOf } from "./mistake.js";
+import { suggestName, errorRange } from "./diagnostics.js";
 import { run } from "./query.js";
 import { showResult } from "./results.js";
 import { may, session } from "./session.js";
 import { split, tokens } from "./syntax.js";
 import { parseExactly } from "./values.js";
 
-// The most rows of a result that are shown.
+// Maximum number of result rows shown.
 const ROWS_MAX = 1000;
 const EXPLAIN = /^EXPLAIN\s+(QUERY\s+PLAN\s+)?/i;
 const PLAN = "EXPLAIN QUERY PLAN ";
 
-// The text that was last written for each database.
+// The latest editor contents for each database.
 const drafts = new Map();
 export const draft = (db, text) => drafts.set(db, text);
 
-export async function showSql(place, { name: db }, _, signal) {
+export async function showSql(container, { name: db }, _, signal) {
   const names = new Names(db, signal);
   const editor = new Editor(drafts.get(db) ?? "", (...where) => names.complete(...where));
   const { field } = editor;
@@ -37,15 +37,15 @@ export async function showSql(place, { name: db }, _, signal) {
   const past = historyList(historyOf(session.account, db), (text) => editor.replace(text));
   const results = h("div", { class: "results", "aria-live": "polite" });
   const rule = may("writer", db)
-    ? "Several statements take effect together, or not at all."
-    : "Your account may only read.";
-  const help = h("small", { class: "minor" }, `Ctrl+Enter runs the text, or what is selected of it. ${rule}`);
+    ? "Multiple statements are applied atomically."
+    : "Your account is read-only.";
+  const help = h("small", { class: "minor" }, `Ctrl+Enter runs the query or the selection. ${rule}`);
   const tools = h("div", { class: "tools" }, go, explain, stop, help);
-  place.append(h("div", { class: "sql" }, h("div", {}, editor.element, tools, results), past.element));
+  container.append(h("div", { class: "sql" }, h("div", {}, editor.element, tools, results), past.element));
   field.focus();
 
   let running;
-  // With `explains`, nothing runs, and the plans are shown.
+  // If `explains` is set, shows the query plans instead of running the statements.
   async function execute(explains) {
     if (running) return;
     const { selectionStart: begin, selectionEnd: end, value } = field;
@@ -72,7 +72,7 @@ export async function showSql(place, { name: db }, _, signal) {
         return;
       }
       failed = true;
-      results.replaceChildren(problem(error));
+      results.replaceChildren(errorBox(error));
       const statement = statements[error.statement];
       if (!statement || !error.isFinal || field.value !== value) return;
       if (error.offset !== undefined) error.offset -= sent[error.statement].length - statement.sql.length;
@@ -85,21 +85,21 @@ export async function showSql(place, { name: db }, _, signal) {
     }
   }
 
-  // Underlines an error in the statement that begins at `start`, and puts the cursor there.
+  // Underlines an error in the statement at offset `start`, and moves the cursor to it.
   async function mark(error, sql, start) {
     const box = results.firstChild;
-    const [from, to] = placeOf(error, sql).map((at) => start + at);
+    const [from, to] = errorRange(error, sql).map((at) => start + at);
     const lines = field.value.slice(0, from).split("\n");
     editor.underline(from, to);
     field.focus();
     field.setSelectionRange(from, from);
-    const name = await meant(error, sql, names);
-    const where = `The error is in line ${lines.length}, column ${lines.at(-1).length + 1}.`;
+    const name = await suggestName(error, sql, names);
+    const where = `Error at line ${lines.length}, column ${lines.at(-1).length + 1}.`;
     box.append(h("p", { class: "hint" }, where, name && [" Did you mean ", h("code", {}, name), "?"]));
   }
 }
 
-// A batch is a transaction by itself, and takes no BEGIN and COMMIT around its statements.
+// Strips an outer BEGIN and COMMIT, because a batch is already a transaction and does not accept them.
 function atomic(statements) {
   const begins = statements.length > 1 && /^BEGIN\b/i.test(statements[0].sql);
   return begins && /^(COMMIT|END)\b/i.test(statements.at(-1).sql) ? statements.slice(1, -1) : statements;
@@ -107,12 +107,12 @@ function atomic(statements) {
 
 function onlyReads(sql) {
   if (!/^WITH\b/i.test(sql)) return /^(SELECT|VALUES|EXPLAIN)\b/i.test(sql);
-  // INSERT and REPLACE both have an INTO, while replace() is a function.
+  // INSERT and REPLACE statements both contain INTO, unlike the replace() function.
   return ![...tokens(sql)].some(({ upper }) => ["INTO", "UPDATE", "DELETE"].includes(upper));
 }
 
-// Statements that only read run one by one, because a batch needs the role writer, and an entry of the log. So do all
-// statements of a reader: the server says which one is not allowed.
+// Read-only statements run one by one, because a batch needs the writer role and a log entry. So do all of a reader's
+// statements, so that the server reports which one is not allowed.
 async function runAll(db, statements, signal) {
   if (statements.length > 1 && may("writer", db) && !statements.every(onlyReads)) return batch(db, statements, signal);
   const results = [];
@@ -126,14 +126,14 @@ async function runAll(db, statements, signal) {
   return results;
 }
 
-const since = (begun) => `${Math.round(performance.now() - begun)} ms`;
+const since = (started) => `${Math.round(performance.now() - started)} ms`;
 
-// A plain EXPLAIN returns the program of SQLite's virtual machine. Most people who write it want the plan.
+// Plain EXPLAIN returns SQLite bytecode, but most users want the query plan.
 async function runOne(db, sql, signal) {
   const reads = onlyReads(sql);
-  const begun = performance.now();
+  const started = performance.now();
   const result = { ...(await run(db, sql, undefined, { rows: ROWS_MAX, signal, write: !reads })), sql, reads };
-  result.time = since(begun);
+  result.time = since(started);
   if (!EXPLAIN.test(sql)) return result;
   return {
     ...result,
@@ -145,7 +145,7 @@ const planOf = ({ columns, rows }) => (columns.join() === "id,parent,notused,det
 
 async function batch(db, statements, signal) {
   const json = { statements: statements.map((sql) => ({ sql })) };
-  const begun = performance.now();
+  const started = performance.now();
   const response = await change("POST", path`v1/db/${db}/batch`, { json, signal });
   return parseExactly(await response.text()).results.map((result, index) => ({
     ...result,
@@ -154,21 +154,21 @@ async function batch(db, statements, signal) {
     plan: planOf(result),
     rows: result.rows.slice(0, ROWS_MAX),
     more: result.rows.length > ROWS_MAX,
-    time: since(begun),
+    time: since(started),
   }));
 }
 
-// Shows what was run before. `choose` gets the text that the user wants again.
+// The query history panel. `choose` receives the selected SQL.
 function historyList(history, choose) {
   const list = h("ul", {});
   const search = h("input", {
     type: "search",
     placeholder: "Search",
-    "aria-label": "Search the history",
+    "aria-label": "Search history",
     oninput: fill,
   });
   const clear = h("button", { class: "plain", onclick: () => fill(history.clear()) }, "Clear");
-  const empty = h("p", { class: "empty" }, "What you run is kept here, in this browser.");
+  const empty = h("p", { class: "empty" }, "Your queries are saved here, in this browser only.");
   const head = h("div", { class: "head" }, h("h2", {}, "History"), clear);
 
   function fill() {

@@ -1,4 +1,4 @@
-// The text of SQL: its tokens, its statements, and names that need quotes.
+// SQL tokenizing, statement splitting, identifier quoting and syntax highlighting.
 
 import { h } from "./dom.js";
 
@@ -27,7 +27,7 @@ const KINDS = Object.entries({
 const TOKEN = new RegExp(KINDS.map(([, pattern]) => `(${pattern.source})`).join("|"), "g");
 const TRIGGER = /^(EXPLAIN (QUERY PLAN )?)?CREATE (TEMP |TEMPORARY )?TRIGGER /;
 
-// All parts of a text, with their places. `upper` is the text of a word in upper case.
+// Yields the tokens of `text` with their offsets. `upper` is a word's text in uppercase.
 export function* tokens(text) {
   for (const match of text.matchAll(TOKEN)) {
     const [kind] = KINDS[match.indexOf(match[0], 1) - 1];
@@ -39,8 +39,8 @@ export function* tokens(text) {
 
 export const isCode = ({ kind }) => kind !== "space" && kind !== "comment";
 
-// Returns the statements with their places in the text, without semicolons. As in SQLite's own shell, a trigger ends
-// with "; END;".
+// Splits SQL into statements with their offsets, without semicolons. As in the SQLite shell, a trigger ends at ";
+// END;".
 export function split(text) {
   const statements = [];
   let start;
@@ -66,26 +66,26 @@ export function split(text) {
   return statements;
 }
 
-// A name as SQL, with quotes if it needs them.
+// Quotes an identifier if necessary.
 export function quoted(name) {
   const isPlain = /^[a-z_]\w*$/i.test(name) && !KEYWORDS.has(name.toUpperCase());
   return isPlain ? name : `"${name.replaceAll('"', '""')}"`;
 }
 
-// The name that a token stands for.
+// Returns a token's identifier without quotes.
 export function unquoted({ kind, text }) {
   return kind === "name" ? text.slice(1, -1).replaceAll(text[0] + text[0], text[0]) : text;
 }
 
-// SQLite ignores the case of ASCII letters in names, and of no others.
+// SQLite identifiers are case-insensitive for ASCII letters only.
 export const folded = (name) => name.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
 export const named = (items, name) => items.find((item) => folded(item.name) === folded(name));
 
 const COLOURED = new Set(["keyword", "string", "number", "comment"]);
-// A longer text gets no colours, so that typing stays fast.
+// Longer input is not highlighted, to keep typing responsive.
 const COLOURED_MAX = 30_000;
 
-// A text as nodes with colours.
+// Returns syntax-highlighted DOM nodes.
 export function coloured(text) {
   if (text.length > COLOURED_MAX) return [text];
   const node = ({ kind, text }) => (COLOURED.has(kind) ? h("span", { class: `sql-${kind}` }, text) : text);

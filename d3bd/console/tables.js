@@ -1,19 +1,19 @@
-// The tables of a database, beside the rows of one of them.
+// The tables tab of a database: a table list next to the selected table's rows.
 
 import { path } from "./api.js";
-import { h, onDrop, problem } from "./dom.js";
+import { h, onDrop, errorBox } from "./dom.js";
 import { editsOf } from "./edits.js";
 import { chooseFile, importFiles } from "./import.js";
 import { showRows } from "./rows.js";
 import { describe, listTables, mayWrite } from "./schema.js";
 import { named } from "./syntax.js";
 
-// The number of tables from which on the list has a filter.
+// The list gets a filter box above this many tables.
 const MANY = 15;
-// On such a screen the list and the rows take turns. tables.css has the same width.
+// On narrow screens, either the list or the rows are shown. Must match the breakpoint in tables.css.
 const NARROW = matchMedia("(max-width: 46rem)");
 
-export async function showTables(place, info, [chosen], signal) {
+export async function showTables(container, info, [chosen], signal) {
   const db = info.name;
   const tables = await listTables(db, signal);
   if (tables.length === 1 || !NARROW.matches) chosen ??= tables[0]?.name;
@@ -22,17 +22,17 @@ export async function showTables(place, info, [chosen], signal) {
   const drop = (files) => importFiles(db, tables, files, { shown: table });
   if (mayWrite(db)) onDrop("Drop a CSV file to import it", signal, drop);
   if (tables.length === 0) {
-    place.append(welcome(db, () => importFile()));
+    container.append(welcome(db, () => importFile()));
     return;
   }
 
   const rows = h("section", { class: "rows" });
   const side = sideList(tables, table);
   if (mayWrite(db)) side.append(h("button", { class: "plain", onclick: () => importFile() }, "New table from CSV"));
-  place.append(h("div", { class: table ? "split chosen" : "split" }, side, rows));
+  container.append(h("div", { class: table ? "split chosen" : "split" }, side, rows));
   side.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
   if (!table) {
-    const text = chosen === undefined ? "Choose a table to see its rows." : `There is no table ${chosen}.`;
+    const text = chosen === undefined ? "Select a table to see its rows." : `Table ${chosen} not found.`;
     rows.append(h("p", { class: "empty" }, text));
     return;
   }
@@ -40,7 +40,7 @@ export async function showTables(place, info, [chosen], signal) {
     const options = { edits: editsOf(info), importFile: () => importFile(table), signal };
     await showRows(rows, await describe(table, signal), options);
   } catch (error) {
-    rows.append(problem(error));
+    rows.append(errorBox(error));
   }
 }
 

@@ -1,30 +1,30 @@
-// Draws entries of the log as a timeline, with a lane for each database.
+// A timeline of log entries, with one lane per database.
 
 import { path } from "./api.js";
 import { nameOf, roundTimes, svg } from "./chart.js";
 import { count, h, number } from "./dom.js";
 
-// The busiest databases have a lane of their own, and the others share one.
+// The busiest databases get their own lane, and the rest share one.
 const LANES_MAX = 10;
-// The shortest time that is shown, in milliseconds.
+// Minimum time span shown, in milliseconds.
 const SPAN_MIN = 5_000;
-// The lanes that are no database. The name of a database has no slash.
+// Special lanes. They cannot collide with database names, which contain no slash.
 const [CLUSTER, OTHERS] = ["/cluster", "/others"];
 
 export const hasFailed = ({ outcome }) => outcome !== undefined && outcome !== "ok";
 const timeOf = (entry) => Date.parse(entry.time);
 
-// Returns the parts of a timeline that is about `width` pixels wide. A click on a bar calls `choose` with its entries.
+// Returns the elements of a timeline about `width` pixels wide. Clicking a bar calls `choose` with its entries.
 export function timeline(entries, width, choose) {
   entries = entries.filter((entry) => timeOf(entry) > 0);
   if (entries.length === 0) return [];
   const end = entries.reduce((last, entry) => Math.max(last, timeOf(entry)), 0) + 1;
   const start = entries.reduce((first, entry) => Math.min(first, timeOf(entry)), end - SPAN_MIN);
-  const share = (time) => (time - start) / (end - start);
+  const fraction = (time) => (time - start) / (end - start);
   const columns = Math.max(20, Math.floor(width / 9));
-  const ticks = roundTimes(start, end, width / 120).map(([time, text]) => ({ x: `${100 * share(time)}%`, text }));
+  const ticks = roundTimes(start, end, width / 120).map(([time, text]) => ({ x: `${100 * fraction(time)}%`, text }));
   const lanes = lanesOf(entries).map(([name, own]) => {
-    return { name, own, bars: [...Map.groupBy(own, (entry) => Math.floor(share(timeOf(entry)) * columns))] };
+    return { name, own, bars: [...Map.groupBy(own, (entry) => Math.floor(fraction(timeOf(entry)) * columns))] };
   });
   const most = Math.max(...lanes.flatMap(({ bars }) => bars.map(([, own]) => own.length)));
 
@@ -42,7 +42,7 @@ export function timeline(entries, width, choose) {
   return [
     ...lanes.flatMap(({ name, own, bars }) => [
       isDatabase(name)
-        ? h("a", { href: path`#/log/${name}`, title: `Only ${name}` }, name)
+        ? h("a", { href: path`#/log/${name}`, title: `Show only ${name}` }, name)
         : h("span", {}, name.slice(1)),
       svg("svg", { class: isDatabase(name) ? "colour-0" : "colour-7" }, ...grid(), ...bars.map(bar)),
       h("small", { class: "number" }, number(own.length)),
@@ -51,7 +51,7 @@ export function timeline(entries, width, choose) {
   ];
 }
 
-// Pairs of a name and its entries, ordered by name. An entry of a database that the account may not read has no name.
+// Returns [name, entries] pairs sorted by name. Entries for databases that the account cannot read have no name.
 function lanesOf(entries) {
   const laneOf = ({ db, kind }) => db ?? (kind === "noop" || kind === "configuration" ? CLUSTER : OTHERS);
   const busiest = [...Map.groupBy(entries, laneOf)].sort(([, a], [, b]) => b.length - a.length).slice(0, LANES_MAX);

@@ -1,10 +1,9 @@
-// The values of SQLite: null, an Exact number, a string, {$blob} or {$real}. They go to SQL, to text, and back
-// unchanged.
+// SQLite values: null, an Exact number, a string, {$blob} or {$real}. They round-trip losslessly through SQL and text.
 
-import { refusal } from "./upload.js";
+import { userError } from "./upload.js";
 
-// A number exactly as the server wrote it. JavaScript's numbers cannot hold every integer of 64 bits, and
-// write 1.0 as 1.
+// A number exactly as the server wrote it. JavaScript numbers cannot represent every 64-bit integer, and print 1.0 as
+// 1.
 export class Exact {
   constructor(text) {
     this.text = text;
@@ -14,12 +13,12 @@ export class Exact {
   }
   toJSON() {
     if (JSON.rawJSON) return JSON.rawJSON(this.text);
-    // An old browser would round a large integer. A column of numbers takes it as text, too.
+    // Older browsers would round a large integer. Numeric columns also accept it as text.
     return /^-?\d{16,}$/.test(this.text) ? this.text : Number(this.text);
   }
 }
 
-// The beginning of a long text or BLOB, and the size of all of it.
+// The prefix of a long text or BLOB value, with its full size.
 export class Excerpt {
   constructor(head, bytes) {
     this.head = head;
@@ -42,14 +41,14 @@ export const hexOf = (bytes) => Array.from(bytes, (byte) => byte.toString(16).pa
 export const blobOf = (bytes) => ({ $blob: btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join("")) });
 export const blobOfHex = (hex) => blobOf((hex.match(/../g) ?? []).map((digits) => parseInt(digits, 16)));
 
-// A value as a person types it.
+// Formats a value as a user would type it.
 export function textOf(value) {
   if (value === null || value === undefined) return "";
   if (value.$real) return value.$real.replace("inf", "Inf");
   return value.$blob === undefined ? String(value) : `x'${hexOf(bytesOf(value))}'`;
 }
 
-// A value as SQL.
+// Formats a value as a SQL literal.
 export function literal(value) {
   if (value === null) return "NULL";
   if (value.$real) return value.$real.replace("inf", "9e999");
@@ -57,8 +56,8 @@ export function literal(value) {
   return `'${value.replaceAll("'", "''").replaceAll("\0", "' || char(0) || '")}'`;
 }
 
-// A statement with arguments for the server, and the same as `text` for people. `write` makes the SQL, and calls its
-// parameter for each value.
+// Builds a parameterized statement, plus a readable `text` with the values inlined. `write` generates the SQL and calls
+// its argument for each value.
 export function statement(write) {
   const args = [];
   const sql = write((value) => `?${args.push(value)}`);
@@ -71,7 +70,7 @@ export function statement(write) {
   };
 }
 
-// The number in a text, if SQLite can hold it.
+// Parses a number, if SQLite can represent it.
 export function numberIn(text) {
   text = text.trim();
   if (/^[+-]?\d+$/.test(text)) {
@@ -83,14 +82,14 @@ export function numberIn(text) {
   return new Exact(String(Number(text)).replace(/^-?\d+$/, "$&.0"));
 }
 
-// The BLOB in a text such as x'00ff'.
+// Parses a BLOB literal such as x'00ff'.
 export function blobIn(text) {
   const hex = /^x'([0-9a-f]*)'$/i.exec(text.trim())?.[1];
   return hex?.length % 2 === 0 ? blobOfHex(hex) : undefined;
 }
 
-// What a column is for, by its declared type: "number", "text", "blob", "any", or "numeric" for such as DATE, which
-// holds numbers and texts.
+// Classifies a declared column type as "number", "text", "blob", "any", or "numeric" for types such as DATE that hold
+// both numbers and text.
 export function kindOf(type) {
   if (/\b(TINY|SMALL|MEDIUM|BIG)?INT(EGER|\d)?\b|REAL|FLOA|DOUB|DECIMAL/i.test(type)) return "number";
   if (/CHAR|CLOB|TEXT/i.test(type)) return "text";
@@ -98,16 +97,16 @@ export function kindOf(type) {
   return /^(ANY)?$/i.test(type) ? "any" : "numeric";
 }
 
-// The value that a person means by a text in a column. Where SQLite allows several types, that of the old value stays.
+// Converts user input to a value for a column. Where SQLite allows several types, the old value's type is kept.
 export function valueOf(text, { name, type, kind }, old) {
   const wasText = typeof old === "string";
-  // A field of a page knows only one kind of line end.
+  // A textarea normalizes line endings.
   if (wasText && text === old.replace(/\r\n?/g, "\n")) return old;
   if (wasText && old.includes("\r\n")) text = text.replaceAll("\n", "\r\n");
   if (isBlob(old) || (kind !== "text" && !wasText)) {
     const blob = blobIn(text);
     if (blob) return blob;
-    if (/^x'/i.test(text)) throw refusal("This is not a BLOB", "Write two digits for each byte, as in x'00ff'.");
+    if (/^x'/i.test(text)) throw userError("Invalid BLOB", "Use two hex digits per byte, as in x'00ff'.");
   }
   if (kind === "text" || (wasText && (kind === "any" || kind === "blob"))) return text;
   if (text.trim() === "" && (kind === "number" || isNumber(old))) return null;
@@ -115,8 +114,8 @@ export function valueOf(text, { name, type, kind }, old) {
   if (number !== undefined) return kind === "any" && /^(0\d|\+)/.test(text) ? text : number;
   if (kind !== "number" || wasText) return text;
   const isLarge = /^[+-]?\d+$/.test(text.trim());
-  throw refusal(
-    isLarge ? "This number needs more than 64 bits" : "This is not a number",
-    `${name} has the type ${type}.`,
+  throw userError(
+    isLarge ? "Integer does not fit in 64 bits" : "Not a number",
+    `${name} has type ${type}.`,
   );
 }

@@ -1,4 +1,4 @@
-// Draws what the replicas have measured in the last hour.
+// Charts of the last hour of cluster metrics.
 
 import { getJson } from "./api.js";
 import { chart, nameOf } from "./chart.js";
@@ -6,51 +6,54 @@ import { h, number, size } from "./dom.js";
 
 const MINUTE = 60_000;
 const SPANS = { "5 min": 5 * MINUTE, "15 min": 15 * MINUTE, "1 hour": 60 * MINUTE };
-// A replica may get older samples later, after a restart or a partition. So all are fetched again from time to time.
+// Older samples can arrive late, after a restart or partition, so refetch everything every this many refreshes.
 const FETCH_ALL_EVERY = 30;
-// How many changes of the leader are listed.
+// Number of leader changes to list.
 const LISTED_MAX = 5;
 
-// The colour of a replica. The last one of chart.css is for the whole cluster.
+// Returns a replica's colour. The last colour in chart.css is reserved for the whole cluster.
 export const colourOf = (id) => (id - 1) % 7;
 const CLUSTER_COLOUR = 7;
 
-// The cards of the page. `series` computes the curves from the steps. `now` sums up their newest values.
+// The metric cards. `series` computes the lines from the steps, and `now` summarizes their latest values.
 const CARDS = [
-  rateCard("Writes a second", "writes"),
-  rateCard("Reads a second", "reads"),
-  latencyCard("Latency of writes", "writes"),
-  latencyCard("Latency of reads", "reads"),
-  { title: "Lag in entries", series: lags, now: (values) => number(Math.max(...values)) },
+  rateCard("Writes/s", "writes"),
+  rateCard("Reads/s", "reads"),
+  latencyCard("Write latency", "writes"),
+  latencyCard("Read latency", "reads"),
+  { title: "Replication lag (entries)", series: lags, now: (values) => number(Math.max(...values)) },
   {
-    title: "Free disk",
+    title: "Free disk space",
     unit: "B",
     series: (steps) => byReplica(steps, (sample) => sample.disk_free_bytes),
     now: (values) => size(Math.min(...values)),
   },
   {
-    title: "Size of the log",
+    title: "Log size",
     unit: "B",
     series: (steps) => byReplica(steps, (sample) => sample.log_bytes),
     now: (values) => size(Math.max(...values)),
   },
   {
-    title: "Newest backup",
+    title: "Latest backup",
     unit: "s",
     series: (steps) => [{ name: "age", colour: CLUSTER_COLOUR, values: steps.map(backupAge) }],
     now: ([seconds]) => (seconds < 120 ? `${seconds.toFixed(1)} s ago` : `${number(Math.round(seconds / 60))} min ago`),
-    absent: ({ backup }) => !backup && "There is no continuous backup. The setting backup.url starts one.",
+    absent: ({ backup }) => !backup && "Continuous backup is off. Set backup.url to enable it.",
   },
 ];
 
-// Makes the part of the page that has the curves. Its method renew() fetches new samples and draws them.
-export function curves() {
-  let [samples, stepMs, rounds, cluster] = [[], 0, 0];
+// Creates the metrics section. Its refresh() method fetches new samples and redraws.
+export function metricsPanel() {
+  let samples = [];
+  let stepMs = 0;
+  let rounds = 0;
+  let cluster;
   const cards = CARDS.map(card);
   const leaders = h("p", { class: "hint" });
   const options = Object.keys(SPANS).map((name) => h("option", { selected: name === "1 hour" }, name));
-  const span = h("select", { "aria-label": "Time shown", onchange: draw }, options);
-  const head = h("div", { class: "head" }, h("h2", {}, "Measurements"), span);
+  const span = h("select", { "aria-label": "Time range", onchange: draw }, options);
+  const head = h("div", { class: "head" }, h("h2", {}, "Metrics"), span);
   const element = h("section", { class: "curves" }, head, h("div", { class: "cards" }, cards), leaders);
 
   function draw() {
@@ -59,10 +62,10 @@ export function curves() {
     const marks = elections(samples);
     for (const one of cards) one.show({ steps, first, marks, cluster });
     const listed = marks.slice(-LISTED_MAX).map(({ x, title }) => `${title} at ${nameOf(x, true).split(" ")[1]}.`);
-    leaders.textContent = listed.length > 0 ? `Dashed lines mark changes of the leader. ${listed.join(" ")}` : "";
+    leaders.textContent = listed.length > 0 ? `Dashed lines mark leader changes. ${listed.join(" ")}` : "";
   }
 
-  element.renew = async (now, signal) => {
+  element.refresh = async (now, signal) => {
     const known = rounds++ % FETCH_ALL_EVERY === 0 ? [] : samples;
     const since = known.length > 0 ? known.at(-1).time_ms - MINUTE / 2 : 0;
     const query = { since: new Date(since).toISOString() };
@@ -80,7 +83,7 @@ function card({ title, unit, series: compute, now, absent }) {
   const picture = chart({ x: [], series: [] });
   const element = h("div", { class: "card" }, h("header", {}, h("h3", {}, title), newest), note, picture);
   element.show = ({ steps, first, marks, cluster }) => {
-    note.textContent = absent?.(cluster) || (steps.length === 0 ? "The first sample comes in a few seconds." : "");
+    note.textContent = absent?.(cluster) || (steps.length === 0 ? "Waiting for the first sample…" : "");
     picture.hidden = note.textContent !== "";
     note.hidden = !picture.hidden;
     const shown = compute(steps, cluster).map((one) => ({ ...one, values: one.values.slice(first) }));
@@ -92,19 +95,19 @@ function card({ title, unit, series: compute, now, absent }) {
   return element;
 }
 
-// Groups samples by their time. The steps have no gaps, and cover between two minutes and an hour.
+// Groups samples by time into gapless steps that span between two minutes and an hour.
 function stepsOf(samples, stepMs) {
   if (samples.length === 0) return [];
   const byTime = Map.groupBy(samples, (sample) => sample.time_ms);
   let end = samples.at(-1).time_ms;
-  // The newest samples of the other replicas may still be on their way. Without them, the sums would dip.
+  // The other replicas' latest samples may still be in flight, which would make the totals dip.
   if (byTime.get(end).length < byTime.get(end - stepMs)?.length) end -= stepMs;
   const start = Math.max(Math.min(samples[0].time_ms, end - 2 * MINUTE), end - SPANS["1 hour"]);
   const times = Array.from({ length: (end - start) / stepMs + 1 }, (_, index) => start + index * stepMs);
   return times.map((time) => ({ time, samples: byTime.get(time) ?? [] }));
 }
 
-// A curve for each replica that has a sample.
+// Returns one series per replica that has samples.
 function byReplica(steps, valueOf) {
   const ids = [...new Set(steps.flatMap(({ samples }) => samples.map(({ replica }) => replica)))];
   return ids
@@ -146,13 +149,13 @@ function latencyCard(title, kind) {
     unit: "ms",
     series: (steps) => [
       { name: "mean", colour: CLUSTER_COLOUR, values: curve(steps, mean) },
-      { name: "99 % at the slowest replica", colour: 4, values: curve(steps, worst) },
+      { name: "p99 (slowest replica)", colour: 4, values: curve(steps, worst) },
     ],
     now: ([milliseconds]) => `${number(milliseconds)} ms`,
   };
 }
 
-// How far each replica is behind the newest chosen slot. A member without a sample stays at its last slot, and so falls back.
+// Each replica's lag behind the latest chosen slot. A member without samples stays at its last slot, so its lag grows.
 function lags(steps, cluster) {
   const commits = steps.map(({ samples }) => Math.max(...samples.map(({ commit }) => commit)));
   return byReplica(steps, (sample) => sample.applied).map((one) => {
@@ -166,21 +169,21 @@ function lags(steps, cluster) {
   });
 }
 
-// The leader knows the backup best: the others learn from it.
+// The lowest age is the leader's, because the others learn the backup status from it.
 function backupAge({ samples }) {
   const ages = samples.flatMap((sample) => sample.backup_age_ms ?? []);
   return ages.length > 0 ? rounded(Math.min(...ages) / 1000) : null;
 }
 
-// The changes of the leader, as marks. A leader that is cut off may still report its old ballot, which does not count.
+// Returns leader changes as chart marks. Ignores old ballots, which a partitioned leader may still report.
 function elections(samples) {
   const marks = [];
   let newest;
   for (const { time_ms: x, replica, leads } of samples.filter((sample) => sample.leads)) {
     const round = Number(leads.split(".")[0]);
     if (newest && (round - newest.round || replica - newest.replica) <= 0) continue;
-    const title = `Replica ${replica} ${replica === newest?.replica ? "was elected again" : "took over"}`;
-    if (newest) marks.push({ x, label: `${replica} leads`, title });
+    const title = `Replica ${replica} ${replica === newest?.replica ? "was re-elected" : "became leader"}`;
+    if (newest) marks.push({ x, label: `leader ${replica}`, title });
     newest = { round, replica };
   }
   return marks;

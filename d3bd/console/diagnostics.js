@@ -1,14 +1,14 @@
-// Finds the place of an error in a statement, and the name that the user may have meant.
+// Locates an error in a statement and suggests the name that the user may have meant.
 
 import { folded, isCode, tokens, unquoted } from "./syntax.js";
 
-// The name in a message of SQLite.
+// Extracts the name from a SQLite error message.
 const NAMED =
   /(?:no such (?:table|view|index|trigger|column|function|collation sequence):|no column named) "?(.+?)(?:" - .*)?$/s;
 const TAKEN = /^(?:table|index|view|trigger) "?(.+?)"? already exists$/s;
 
-// Returns [from, to] within the statement. For many errors SQLite gives no offset, but a name.
-export function placeOf({ offset, detail = "" }, sql) {
+// Returns the error's [from, to] range in the statement. For many errors, SQLite reports a name but no offset.
+export function errorRange({ offset, detail = "" }, sql) {
   const code = [...tokens(sql)].filter(isCode);
   const span = (first, last = first) => [first.start, last.end];
   if (offset !== undefined) {
@@ -25,8 +25,8 @@ export function placeOf({ offset, detail = "" }, sql) {
 
 const lastPart = (name) => name.split(".").at(-1);
 
-// The known name that is nearest to the unknown one of an error. `names` is a Names of completion.js.
-export async function meant({ detail = "" }, sql, names) {
+// Returns the known name closest to the unknown one in an error. `names` is a Names from completion.js.
+export async function suggestName({ detail = "" }, sql, names) {
   const unknown = NAMED.exec(detail)?.[1];
   if (!unknown) return undefined;
   let known = [];
