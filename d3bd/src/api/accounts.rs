@@ -78,7 +78,7 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> 
 }
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    let AccountChanges { password, role, databases, keep_tokens: kept } = ctx.read_json().await?;
+    let AccountChanges { password, role, databases, keep_tokens } = ctx.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
         let known = ctx.handle().accounts().await?;
         let before = known.by_name.get(&name).map(|account| account.rights.clone());
@@ -94,8 +94,8 @@ async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
         Some(password) => Some(ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?),
         None => None,
     };
-    let options = options(ctx, &["change", name.as_str(), &rights_text, &kept.join(",")])?;
-    let change = AccessChange::ChangeAccount { name, password, keep_tokens: kept, rights };
+    let options = options(ctx, &["change", name.as_str(), &rights_text, &keep_tokens.join(",")])?;
+    let change = AccessChange::ChangeAccount { name, password, keep_tokens, rights };
     Ok(changed(StatusCode::OK, ctx.handle().change_access(change, options).await?))
 }
 
