@@ -129,6 +129,11 @@ impl QuerySpec {
             for list in schema.values_mut().filter_map(Value::as_array_mut) {
                 list.retain(|item| !(item.is_null() || item == "null" || item["type"] == "null"));
             }
+            for key in ["type", "anyOf"] {
+                if let Some([only]) = schema.get(key).and_then(Value::as_array).cloned().as_deref() {
+                    schema.insert(key.to_owned(), only.get(key).unwrap_or(only).clone());
+                }
+            }
             let description = schema.remove("description").unwrap_or_default();
             self.parameters.push(Parameter {
                 name: name.clone(),
@@ -386,6 +391,7 @@ mod tests {
         sql: String,
         #[serde(default)]
         force: Flag,
+        since: Option<Timestamp>,
     }
 
     fn spec() -> QuerySpec {
@@ -416,7 +422,7 @@ mod tests {
     fn decodes_form_encoding_and_flags() {
         let (query, options) = parse("sql=SELECT+1%2B1&&format=objects&ints=string&force").unwrap();
         assert_eq!(query.sql, "SELECT 1+1");
-        assert!(query.force.0);
+        assert!(query.force.0 && query.since.is_none());
         assert_eq!((options.rows, options.integers), (Rows::Objects, Integers::Strings));
         assert!(!parse("sql=&force=0").unwrap().0.force.0);
     }
@@ -449,6 +455,8 @@ mod tests {
         let sql = spec.find("sql").unwrap();
         assert!(sql.is_required && sql.description == "The statement");
         assert!(!spec.find("force").unwrap().is_required);
+        assert_eq!(spec.find("slot").unwrap().schema["type"], "integer");
+        assert_eq!(spec.find("since").unwrap().schema["anyOf"][0]["format"], "date-time");
         assert_eq!(spec.find("ints").unwrap().schema["enum"], serde_json::json!(["number", "string"]));
     }
 
