@@ -48,7 +48,7 @@ pub enum Event<D> {
     /// A linearizable client read.
     Read(ReadRequest),
     /// A client is doing stale reads or following a change feed. It is enough to report this once per half
-    /// [`CLIENT_ACTIVITY_WINDOW`](crate::CLIENTS_STAY).
+    /// [`CLIENT_ACTIVITY_WINDOW`](crate::CLIENT_ACTIVITY_WINDOW).
     LocalRead,
     /// A transaction requests the write lock. Completed by [`Effect::TurnDone`].
     Turn(TurnRequest),
