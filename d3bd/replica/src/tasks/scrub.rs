@@ -273,7 +273,7 @@ impl ScrubRound {
                 return;
             }
             match log.check(next, end, LOG_BYTES) {
-                LogCheck::Sound { last, bytes } => {
+                LogCheck::Intact { last, bytes } => {
                     if last < next || !self.speed.read(bytes) || !self.speed.rest() {
                         return;
                     }
