@@ -5,7 +5,7 @@ use std::io::{BufRead, ErrorKind, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use d3b_replica::offline::{self, Asking, RecoverError};
+use d3b_replica::offline::{self, Confirmation, RecoverError};
 use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::{cert, daemon, demo, logging};
@@ -63,9 +63,9 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
         }
         DaemonCommand::Recover(RecoverArguments { yes, flags }) => {
             let mut input = std::io::stdin().lock();
-            let answers = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
-            let asking = Asking { yes, answers, out: &mut std::io::stdout() };
-            offline::recover(&settings(&flags)?.replica.data_dir, asking)?;
+            let input = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
+            let confirmation = Confirmation { yes, input, out: &mut std::io::stdout() };
+            offline::recover(&settings(&flags)?.replica.data_dir, confirmation)?;
         }
     }
     Ok(())

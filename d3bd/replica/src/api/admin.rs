@@ -165,8 +165,8 @@ fn read_log(log: &LogReader) -> Result<LogVerified, ApiError> {
     let mut corrupt = None;
     while next <= last {
         match log.check(next, last, READ_BYTES) {
-            LogCheck::Sound { last: end, .. } if end >= next => next = end.next(),
-            LogCheck::Sound { .. } => break,
+            LogCheck::Intact { last: end, .. } if end >= next => next = end.next(),
+            LogCheck::Intact { .. } => break,
             LogCheck::Corrupt { slot, .. } if slot < log.base() => {
                 // The record was compacted concurrently; it is not corrupt.
                 base = log.base();

@@ -258,30 +258,30 @@ mod tests {
 
     #[test]
     fn limits_client_to_half_and_releases_on_drop() {
-        let shares = PermitPool::new("read permits", 8);
-        let mut held: Vec<Permit> = (0..4).map(|_| shares.take(&client(1), 1).unwrap()).collect();
-        let overloaded = shares.take(&client(1), 1).unwrap_err();
+        let permits = PermitPool::new("read permits", 8);
+        let mut held: Vec<Permit> = (0..4).map(|_| permits.take(&client(1), 1).unwrap()).collect();
+        let overloaded = permits.take(&client(1), 1).unwrap_err();
         assert_eq!((overloaded.code, overloaded.retry_after), (Code::Overloaded, Some(1)));
         assert_eq!(overloaded.detail, "address 10.0.0.1 holds 4 of 8 read permits");
-        let mut other = shares.take(&client(2), 1).unwrap();
+        let mut other = permits.take(&client(2), 1).unwrap();
         other.grow(1).unwrap();
-        assert_eq!((other.amount(), shares.taken()), (2, 6));
+        assert_eq!((other.amount(), permits.taken()), (2, 6));
         assert!(other.grow(1).is_err());
-        let overloaded = shares.take(&client(3), 3).unwrap_err();
+        let overloaded = permits.take(&client(3), 3).unwrap_err();
         assert_eq!(overloaded.detail, "other clients hold too many of the 8 read permits");
         held.clear();
         drop(other);
-        assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
     async fn serves_waiting_clients_round_robin() {
-        let shares = PermitPool::new("permits", 1);
+        let permits = PermitPool::new("permits", 1);
         let busy = client(1);
         let other = client(2);
-        let first = shares.take(&busy, 1).unwrap();
-        let [mut many, mut more] = [(); 2].map(|()| Box::pin(shares.wait(&busy, 1, later())));
-        let mut one = pin!(shares.wait(&other, 1, later()));
+        let first = permits.take(&busy, 1).unwrap();
+        let [mut many, mut more] = [(); 2].map(|()| Box::pin(permits.wait(&busy, 1, later())));
+        let mut one = pin!(permits.wait(&other, 1, later()));
         assert!(poll(many.as_mut()).is_none() && poll(more.as_mut()).is_none() && poll(one.as_mut()).is_none());
         drop(first);
         let second = poll(many.as_mut()).unwrap().unwrap();
@@ -290,23 +290,23 @@ mod tests {
         let third = poll(one.as_mut()).expect("served before the busy client's last request").unwrap();
         drop(third);
         drop(poll(more.as_mut()).unwrap().unwrap());
-        assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
     async fn abandoned_requests_do_not_block_others() {
-        let shares = PermitPool::new("permits", 2);
-        let first = shares.take(&client(1), 1).unwrap();
-        let overloaded = shares.wait(&client(1), 1, Instant::now()).await.unwrap_err();
+        let permits = PermitPool::new("permits", 2);
+        let first = permits.take(&client(1), 1).unwrap();
+        let overloaded = permits.wait(&client(1), 1, Instant::now()).await.unwrap_err();
         assert_eq!(overloaded.detail, "address 10.0.0.1 holds 1 of 2 permits");
-        let second = shares.take(&client(2), 1).unwrap();
+        let second = permits.take(&client(2), 1).unwrap();
         let third = client(3);
-        let mut granted = Box::pin(shares.wait(&third, 1, later()));
+        let mut granted = Box::pin(permits.wait(&third, 1, later()));
         assert!(poll(granted.as_mut()).is_none());
         drop(first);
-        assert_eq!(shares.taken(), 2, "the permit is granted to the waiting client");
+        assert_eq!(permits.taken(), 2, "the permit is granted to the waiting client");
         drop(granted);
         drop(second);
-        assert_eq!((shares.taken(), shares.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
     }
 }

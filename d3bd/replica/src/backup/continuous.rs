@@ -143,8 +143,9 @@ impl Term {
     fn run(&self) {
         d3b_engine::ThreadPriority::of_this_thread().lower(2);
         std::thread::scope(|scope| {
-            let keeper = std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
-            if let Err(error) = keeper.spawn_scoped(scope, || self.keep()) {
+            let retention_task =
+                std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+            if let Err(error) = retention_task.spawn_scoped(scope, || self.keep()) {
                 self.report(1, Err(io_error(error)));
             }
             let mut shipper = None;
@@ -209,23 +210,23 @@ impl Term {
     fn keep(&self) {
         d3b_engine::ThreadPriority::of_this_thread().lower(10);
         let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
-        let mut keeper = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
+        let mut retention_task = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);
         let mut backoff = TICK;
         self.wait(|| self.state().shipped.is_some());
         while !self.has_ended() {
             let TermState { shipped, skipped, .. } = *self.state();
-            let done = keeper.round(&self.repository, self, shipped.unwrap_or(0));
-            backoff = if done.is_ok() && keeper.base.is_some() { TICK } else { backoff.min(round) * 2 };
+            let done = retention_task.round(&self.repository, self, shipped.unwrap_or(0));
+            backoff = if done.is_ok() && retention_task.base.is_some() { TICK } else { backoff.min(round) * 2 };
             let mut state = self.state();
-            state.base = keeper.base;
-            state.settled = keeper.settled;
+            state.base = retention_task.base;
+            state.settled = retention_task.settled;
             drop(state);
             let incomplete = |db| {
                 let detail = format!("the latest snapshot has no intact copy of corrupt database {db}");
                 Err(ApiError::new(Code::DatabaseFenced, detail))
             };
-            self.report(1, done.and(keeper.corrupt.first().map_or(Ok(()), incomplete)));
+            self.report(1, done.and(retention_task.corrupt.first().map_or(Ok(()), incomplete)));
             let due = Instant::now() + if backoff == TICK { round } else { backoff.min(round) };
             let must_retake = || backoff == TICK && self.distrusts_snapshot();
             self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());

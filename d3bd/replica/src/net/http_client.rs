@@ -4,6 +4,7 @@
 use std::error::Error;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use d3b::ReplicaId;
@@ -17,7 +18,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::peer::PeerStream;
-use crate::storage::blobs::Connect;
+
+/// Opens an authenticated HTTP stream to a peer.
+pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
 
 /// Sends one request to a peer over a new connection. Dropping the future closes the connection.
 pub(crate) async fn send<B>(

@@ -18,8 +18,7 @@ use tokio::sync::Semaphore;
 
 use super::BlobStore;
 use super::partial::Partial;
-use crate::net::http_client::send;
-use crate::net::peer::PeerStream;
+use crate::net::http_client::{Connect, send};
 use crate::tasks::blocking::{NoResult, blocking, on_own_thread};
 
 const CONCURRENT_MAX: usize = 4;
@@ -64,9 +63,6 @@ impl From<NoResult> for FetchError {
         io::Error::from(error).into()
     }
 }
-
-/// Opens an authenticated HTTP stream to a peer.
-pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
 
 type SharedFetch = Shared<BoxFuture<'static, Result<(), FetchError>>>;
 
@@ -329,6 +325,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::api::open_transactions::Transactions;
+    use crate::net::peer::PeerStream;
     use crate::net::service::PeerService;
     use crate::tasks::throttle::RateLimiter;
 

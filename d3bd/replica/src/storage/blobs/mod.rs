@@ -17,9 +17,9 @@ mod store;
 mod stream;
 mod writeback;
 
-pub(crate) use crate::net::http_client::send;
+pub(crate) use crate::net::http_client::{Connect, send};
 pub(crate) use bucket::{Census, MediaBucket};
-pub use fetcher::{Connect, FetchError, Fetcher};
+pub use fetcher::{FetchError, Fetcher};
 pub use forward::Forwarder;
 pub use prefetch::Prefetcher;
 pub use server::{BlobBody, OnServed, handle_request, status};

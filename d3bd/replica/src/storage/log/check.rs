@@ -9,7 +9,7 @@ use super::store;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogCheck {
     /// Every record up to `last` is intact. The check stops early at `upto` or at the end of the log.
-    Sound {
+    Intact {
         /// The last slot checked, or the slot before the range if there was none.
         last: Slot,
         /// Number of entry bytes read.
@@ -39,7 +39,7 @@ pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slo
         Ok(None) if bytes < bytes_max && last < store::last(connection).unwrap_or(Slot::ZERO).min(upto) => {
             LogCheck::Corrupt { slot: last.next(), reason: store::MISSING.to_owned() }
         }
-        Ok(None) => LogCheck::Sound { last, bytes },
+        Ok(None) => LogCheck::Intact { last, bytes },
         Ok(Some((slot, reason))) => LogCheck::Corrupt { slot, reason: reason.to_owned() },
         Err(error) if d3b_engine::is_checksum_mismatch(&error) => {
             LogCheck::Corrupt { slot: last.next(), reason: "page checksum mismatch".to_owned() }
