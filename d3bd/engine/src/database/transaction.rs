@@ -51,7 +51,7 @@ pub(crate) fn replay(
         // stored.
         let time_ms = step.time_ms.min(entry.time_ms);
         let outcome = run(database, step, time_ms, entry.execution)?;
-        let differs = digest(&outcome, step.shown) != step.answer && !mutant!(ResultsNotCompared);
+        let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
         // An error with the same message may roll back the transaction here even though it did not for the client.
         if differs || database.has_ended() {
             let rejection = match outcome {
