@@ -115,5 +115,7 @@ pub fn free(path: &Path) -> u64 {
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: the path is NUL-terminated, and the struct outlives the call.
     let known = unsafe { libc::statvfs(path.as_ptr(), &raw mut found) } == 0 && found.f_blocks > 0;
-    if known { found.f_bavail.saturating_mul(found.f_frsize) } else { u64::MAX }
+    #[allow(clippy::useless_conversion, reason = "block counts are 32 bits wide on macOS")]
+    let blocks = u64::from(found.f_bavail);
+    if known { blocks.saturating_mul(found.f_frsize) } else { u64::MAX }
 }

@@ -322,7 +322,7 @@ mod tests {
             .collect();
         for file in ["packaging/grafana.json", "packaging/alerts.yml", "man/d3b-http.7", "man/d3b-recovery.7"] {
             let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
-            let page = std::fs::read_to_string(path).unwrap();
+            let page = std::fs::read_to_string(path).unwrap().replace("\\fB", " ");
             let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             let named: BTreeSet<&str> =
                 words.filter(|word| word.starts_with("d3b_") && *word != "d3b_session").collect();
