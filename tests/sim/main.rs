@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use d3b_tests::sim::scenario::{Fault, Scale};
-use d3b_tests::sim::{MachineKind, RunFailure, RunOptions, RunReport, backups};
+use d3b_sim::scenario::{Fault, Scale};
+use d3b_sim::{MachineKind, RunFailure, RunOptions, RunReport, backups};
 
 /// Simulates one cluster per seed under faults and checks its invariants
 #[derive(Debug, Parser)]
@@ -107,7 +107,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Readers => Scale::Readers,
         RunSize::Backups => return backups::run(seed, arguments.trace),
     };
-    d3b_tests::sim::run(
+    d3b_sim::run(
         seed,
         RunOptions { engine: arguments.machine.of(seed), scale, record_trace: arguments.trace, mutant: None },
     )

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use d3b::mutants::{self, Mutant};
-use d3b_tests::sim::scenario::Scale;
-use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run};
+use d3b_sim::scenario::Scale;
+use d3b_sim::{self as sim, MachineKind, RunFailure, RunOptions, RunReport, run};
 
 /// Maximum number of seeds to try per mutant.
 const SEEDS_MAX: u64 = 3_000;

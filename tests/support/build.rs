@@ -33,11 +33,11 @@ fn build() -> Programs {
     };
     let target = directory.parent().expect("the profile's directory lies in the target directory");
     let mut command = Command::new(env!("CARGO"));
-    command.args(["build", "--quiet", "-p", "d3bd", "-p", "d3bctl", "--bins", "--profile", profile, "--target-dir"]);
-    command.arg(target).current_dir(workspace());
+    command.args(["build", "--quiet", "--workspace", "--bin", "d3bd", "--bin", "d3bctl", "--profile", profile]);
+    command.arg("--target-dir").arg(target).current_dir(workspace());
     if profile == "dev" {
-        // Match the features of the tests to reuse their build artifacts. Mutants are inert until a test enables one.
-        command.args(["-p", "d3b", "-p", "d3b-sqlite", "--features", "d3b/mutants,d3b-sqlite/testing"]);
+        // Selecting a test enables the same features as `cargo test`, which has already built everything.
+        command.args(["--test", "tidy"]);
     }
     // Cargo describes the package of the running test in the environment. Some build scripts depend on these variables, so
     // everything above them would be built again, here and by the next call of cargo.

@@ -8,23 +8,17 @@
 
 pub mod build;
 pub mod cluster;
-pub mod consensus;
-pub mod durability;
 pub mod faults;
 pub mod http;
 pub mod linearizability;
 pub mod load;
 pub mod measure;
-pub mod oracle;
 pub mod process;
 pub mod raw;
 pub mod recorder;
 pub mod replica;
 pub mod rng;
 pub mod sample;
-pub mod serializability;
-#[path = "../sim/world/mod.rs"]
-pub mod sim;
 pub mod wait;
 pub mod workers;
 

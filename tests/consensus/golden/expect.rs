@@ -3,7 +3,7 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::Role;
 use d3b_paxos::types::{Ballot, Epoch};
-use d3b_tests::oracle::ensure;
+use d3b_sim::paxos::oracle::ensure;
 
 use super::format;
 use super::player::ScenePlayer;

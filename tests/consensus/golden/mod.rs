@@ -19,7 +19,7 @@ use page::{ScenePage, first_difference};
 use player::ScenePlayer;
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("consensus/golden/scenes")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/scenes")
 }
 
 /// Plays a scene and compares the result with its file, or updates the file if `D3B_BLESS` is set.

@@ -6,9 +6,9 @@ use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Ballot, Change, Configuration, Epoch, ProposalId, ReadId, Record, Ticks};
 use d3b_paxos::{Input, Replica, Reply, Role, Status};
-use d3b_tests::consensus::{CoreCluster, CoreNode, CoreOutput, founding, settings};
-use d3b_tests::oracle::{Checked, ensure};
-use d3b_tests::sim::network::Link;
+use d3b_sim::network::Link;
+use d3b_sim::paxos::oracle::{Checked, ensure};
+use d3b_sim::paxos::{CoreCluster, CoreNode, CoreOutput, founding, settings};
 
 use super::format;
 use super::script::SceneCommand;

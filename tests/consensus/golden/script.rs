@@ -2,8 +2,8 @@
 
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::Change;
-use d3b_tests::consensus::disk_of;
-use d3b_tests::sim::network::Link;
+use d3b_sim::network::Link;
+use d3b_sim::paxos::disk_of;
 
 use super::expect::{self, SceneExpectation};
 

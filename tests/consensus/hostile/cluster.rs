@@ -8,10 +8,10 @@ use d3b_driver::{ApplyReport, Driver, Effect, Event, PeerMessage, Phase, Repair,
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Now, Payload, Ticks};
 use d3b_paxos::{PersistBatch, Storage as _};
-use d3b_tests::consensus::{CLOCK_MS, disk_of, founding, settings};
+use d3b_sim::SimDriver;
+use d3b_sim::disk::{Disk, Written};
+use d3b_sim::paxos::{CLOCK_MS, disk_of, founding, settings};
 use d3b_tests::rng::Random;
-use d3b_tests::sim::SimDriver;
-use d3b_tests::sim::disk::{Disk, Written};
 
 use super::forge::{Forge, Sent};
 

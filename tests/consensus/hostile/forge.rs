@@ -8,7 +8,7 @@ use d3b_paxos::formation::Hello;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{OwnStarts, StartId, StartMessage};
 use d3b_paxos::types::{Ballot, Configuration, Entry, Epoch, LogTime, Member, Payload, ReadId, Record, Stamp};
-use d3b_tests::consensus::CLOCK_MS;
+use d3b_sim::paxos::CLOCK_MS;
 use d3b_tests::rng::Random;
 
 /// Maximum number of real messages kept for replay and mutation.

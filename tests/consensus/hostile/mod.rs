@@ -17,7 +17,7 @@ use d3b::{ReplicaId, Slot, Ticket};
 use d3b_driver::{PeerMessage, Phase};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Entry, LogTime, Payload, ReadId, Stamp};
-use d3b_tests::consensus::CLOCK_MS;
+use d3b_sim::paxos::CLOCK_MS;
 
 use cluster::{DriverCluster, INFLIGHT_BYTES_MAX};
 use forge::Sent;

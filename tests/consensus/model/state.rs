@@ -25,8 +25,8 @@ use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{OwnStarts, StartCheck, StartId, Starts, is_known};
 use d3b_paxos::types::{Ballot, Configuration, Entry, Now, ProposalId, ReadId, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Role};
-use d3b_tests::consensus::{self, CoreCluster, Hashed, MemoryLog, hash_of};
-use d3b_tests::oracle::Checked;
+use d3b_sim::paxos::oracle::Checked;
+use d3b_sim::paxos::{self as consensus, CoreCluster, Hashed, MemoryLog, hash_of};
 
 use super::scene::Scene;
 

@@ -6,7 +6,7 @@ use d3b_paxos::types::{
     Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp,
 };
 use d3b_paxos::{Input, Reply, Role};
-use d3b_tests::consensus::{CLOCK_MS, MemoryLog, disk_of, founding};
+use d3b_sim::paxos::{CLOCK_MS, MemoryLog, disk_of, founding};
 
 use super::single_core::{SingleCore, accept, accepted, ballot, empty_log, entry, log_after, promise, record};
 

@@ -7,7 +7,7 @@ use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, LogTime, ProposalId, ReadId, Ticks};
 use d3b_paxos::{ConfirmedRead, Input, Proposal, Reply, Role};
-use d3b_tests::consensus::CLOCK_MS;
+use d3b_sim::paxos::CLOCK_MS;
 
 use super::single_core::{SingleCore, accept, accepted, ballot, promise, record};
 

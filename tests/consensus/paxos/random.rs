@@ -3,7 +3,7 @@
 
 use d3b::ReplicaId;
 use d3b_paxos::Input;
-use d3b_tests::oracle::Checked;
+use d3b_sim::paxos::oracle::Checked;
 
 use super::schedule::RandomSchedule;
 

@@ -4,7 +4,7 @@ use d3b::{ClusterId, DiskId, ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Change, Epoch, LogTime, Payload, ReadId};
 use d3b_paxos::{Input, Reply, Role, Status};
-use d3b_tests::consensus::{CLOCK_MS, founding};
+use d3b_sim::paxos::{CLOCK_MS, founding};
 
 use super::single_core::{SingleCore, accept, accepted, ballot, empty_log, entry, log_after, promise, record};
 

@@ -6,8 +6,8 @@ use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Change, Configuration, ProposalId, ReadId};
 use d3b_paxos::{CoreSettings, Input, Replica, Reply};
-use d3b_tests::consensus::{self, CLOCK_MS, CoreCluster, CoreNode, MemoryLog, founding};
-use d3b_tests::oracle::{Checked, ensure};
+use d3b_sim::paxos::oracle::{Checked, ensure};
+use d3b_sim::paxos::{self as consensus, CLOCK_MS, CoreCluster, CoreNode, MemoryLog, founding};
 use d3b_tests::rng::Random;
 
 /// The schedule's per-replica state.

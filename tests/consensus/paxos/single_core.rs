@@ -7,7 +7,7 @@ use d3b_paxos::types::{
     Ballot, Configuration, Entry, LogTime, Now, Payload, PersistId, ProposalId, ReadId, Record, Stamp, Ticks,
 };
 use d3b_paxos::{CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role};
-use d3b_tests::consensus::{CLOCK_MS, MemoryLog, disk_of, founding, start};
+use d3b_sim::paxos::{CLOCK_MS, MemoryLog, disk_of, founding, start};
 
 use super::schedule::settings;
 

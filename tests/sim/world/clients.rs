@@ -10,9 +10,9 @@ use super::scenario::Scenario;
 use super::shapes::SimCopy;
 use super::transfers::BankTransfer;
 use super::workload::{self, Register};
-use crate::linearizability::{Observed, RegisterAction, RegisterOperation};
-use crate::rng::Random;
 use crate::serializability::ObservedTransaction;
+use d3b_tests::linearizability::{Observed, RegisterAction, RegisterOperation};
+use d3b_tests::rng::Random;
 
 /// Maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 6;

@@ -13,7 +13,7 @@ use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{PersistId, Record};
 use d3b_paxos::{PersistBatch, Storage, StorageError};
 
-use crate::consensus::MemoryLog;
+use crate::paxos::MemoryLog;
 
 /// The simulated log's proof that a batch is durable.
 #[derive(Debug)]

@@ -26,7 +26,7 @@ use super::machine::{Audit, Machine, ScrubbedContent, file_value};
 use super::shapes::{LIVE_ROWS, SimCopy};
 use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{self, DATABASE, Register, TEMPORARY};
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// One replica's database files.
 #[derive(Debug)]

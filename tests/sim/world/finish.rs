@@ -11,7 +11,7 @@ use super::members::REQUEST_LIFETIME_US;
 use super::oracle::{Violation, ensure};
 use super::workload::Register;
 use super::world::{SimEvent, World};
-use crate::linearizability::{self, RegisterAction};
+use d3b_tests::linearizability::{self, RegisterAction};
 
 /// Time limit for each liveness check after healing, in simulated microseconds. A replica may wait 30 seconds just to
 /// abandon a stalled snapshot transfer.

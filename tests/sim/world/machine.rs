@@ -20,7 +20,7 @@ use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{
     self, ACCOUNT, ACCOUNTS, CHANGE, DATABASE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
 };
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// State machine contents, as read by the final checks.
 #[derive(Debug, Clone, PartialEq, Eq)]

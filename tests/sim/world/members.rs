@@ -11,7 +11,7 @@ use super::machine::Machine;
 use super::node::Node;
 use super::oracle::{Violation, ensure};
 use super::world::{SimEvent, World, address, disk_id};
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// How long a request can still take effect. No message is in flight, or queued at a paused process, for longer.
 pub(super) const REQUEST_LIFETIME_US: u64 = 10_000_000;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::ReplicaId;
 
 use super::scenario::Scenario;
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// One direction of a connection, as (sender, receiver).
 pub type Link = (ReplicaId, ReplicaId);

@@ -12,7 +12,7 @@ use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Payload};
 
 use super::machine::ScrubbedContent;
-use crate::oracle;
+use crate::paxos::oracle;
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ impl From<String> for Violation {
 macro_rules! ensure {
     ($condition:expr, $($text:tt)+) => {
         if !$condition {
-            return Err($crate::sim::oracle::Violation(format!($($text)+)));
+            return Err($crate::oracle::Violation(format!($($text)+)));
         }
     };
 }

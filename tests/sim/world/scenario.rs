@@ -2,7 +2,7 @@
 //! picks its own subset of faults (swarm testing), because enabling everything at once hides bugs that need only one
 //! kind.
 
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,8 +13,8 @@ use super::machine::{Audit, Machine};
 use super::oracle::{Violation, ensure};
 use super::workload::{ACCOUNT, ACCOUNTS, AMOUNT, CHANGE, TOTAL, TRANSFERRED, statement};
 use super::world::World;
-use crate::rng::Random;
 use crate::serializability::{self, RowVersion};
+use d3b_tests::rng::Random;
 
 /// An account as read by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

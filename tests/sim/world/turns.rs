@@ -16,8 +16,8 @@ use super::machine::Machine;
 use super::oracle::{Violation, ensure};
 use super::workload::{self, Register};
 use super::world::{SimEvent, World};
-use crate::linearizability::{Observed, RegisterAction};
 use crate::serializability::ObservedTransaction;
+use d3b_tests::linearizability::{Observed, RegisterAction};
 
 impl<M: Machine> World<M> {
     /// Schedules a client's next step.

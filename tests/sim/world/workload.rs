@@ -6,7 +6,7 @@ use d3b::{
     Operation, Statement, Value,
 };
 
-use crate::linearizability::RegisterAction;
+use d3b_tests::linearizability::RegisterAction;
 
 /// The database that holds the rows and media.
 pub const DATABASE: &str = "kv";

@@ -21,7 +21,7 @@ use super::queue::Queue;
 use super::repairs::allowed_in_quarantine;
 use super::scenario::{Fault, Scenario};
 use super::trace::{describe, fact};
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 /// A run that reaches this many events is considered livelocked.
 const EVENTS_MAX: u64 = 20_000_000;

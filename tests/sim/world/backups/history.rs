@@ -6,7 +6,7 @@ use d3b::{ApiError, BlobReference, Digest};
 use d3b_backup::repository::{BackupFile, LoggedEntry};
 use d3b_backup::restore::RestorePlan;
 
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 

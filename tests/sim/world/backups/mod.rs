@@ -31,7 +31,7 @@ use history::{AgreedLog, NAMES, blob_of, media_of, rebuild};
 use store::{FaultyStore, failure};
 
 use super::{RunFailure, RunReport};
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Number of steps during which faults are injected.

@@ -7,7 +7,7 @@ use d3b::{ApiError, Code};
 use d3b_backup::retention::SETTLE_MS;
 use d3b_backup::store::FolderListing;
 
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 
 #[derive(Default)]
 pub(super) struct FaultyStore {

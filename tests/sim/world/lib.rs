@@ -33,11 +33,13 @@ mod members;
 pub mod network;
 mod node;
 mod oracle;
+pub mod paxos;
 mod poison;
 mod processes;
 mod queue;
 mod repairs;
 pub mod scenario;
+pub mod serializability;
 mod shapes;
 mod snapshots;
 mod trace;
@@ -50,7 +52,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use crate::rng::Random;
+use d3b_tests::rng::Random;
 use engine::Real;
 use machine::{Fake, Machine};
 use scenario::{Fault, Scale, Scenario};

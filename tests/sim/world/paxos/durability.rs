@@ -4,7 +4,7 @@ use d3b::Slot;
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Ballot, Entry, Record};
 
-use crate::consensus::MemoryLog;
+use crate::paxos::MemoryLog;
 
 /// A claim in a message that the sender's disk does not back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

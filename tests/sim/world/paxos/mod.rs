@@ -1,8 +1,10 @@
 //! Shared fixtures for Paxos core tests: an in-memory cluster, configurations and settings.
 
 mod cluster;
+pub mod durability;
 mod hashed;
 mod log;
+pub mod oracle;
 
 use d3b::{ClusterId, DiskId, ReplicaId, Slot};
 use d3b_paxos::types::{Configuration, Member, Now, Ticks};

@@ -7,8 +7,8 @@ use d3b_paxos::PersistBatch;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Ballot, Change, Configuration, Entry, Epoch, Payload, Record};
 
-use crate::consensus::MemoryLog;
-use crate::durability;
+use crate::paxos::MemoryLog;
+use crate::paxos::durability;
 
 /// The error describes the violated invariant or why the test cannot continue.
 pub type Checked<T = ()> = Result<T, String>;

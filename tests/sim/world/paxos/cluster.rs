@@ -12,7 +12,7 @@ use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, ProposalId, ReadId
 use d3b_paxos::{ConfirmedRead, CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role};
 
 use super::{CLOCK_MS, Hashed, MemoryLog, disk_of, start};
-use crate::oracle::{Checked, LogOracle, ensure};
+use crate::paxos::oracle::{Checked, LogOracle, ensure};
 
 /// Steps for a stopped replica are ignored. Steps for an unknown replica ID panic.
 #[derive(Debug, Clone, PartialEq, Hash)]
