@@ -135,9 +135,7 @@ pub fn prepare_single<'c>(
     guard.announce(sql);
     let _limited = Limited::apart();
     match connection.prepare(sql) {
-        Ok(statement) if word.is_empty() && is_empty(&statement) => {
-            Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement")))
-        }
+        Err(rusqlite::Error::Empty) => Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement"))),
         Ok(statement) => Ok(match guard.check_prepared(sql) {
             Ok(()) => Ok(statement),
             Err(Denial { detail, hint }) => Err(Rejection { hint, ..Rejection::new(Code::StatementDenied, detail) }),
@@ -148,9 +146,4 @@ pub fn prepare_single<'c>(
         }
         Err(error) => rejection(error, guard).map(Err),
     }
-}
-
-/// Whether the SQL consisted only of whitespace and comments.
-fn is_empty(statement: &Statement<'_>) -> bool {
-    statement.expanded_sql().is_none()
 }

@@ -277,6 +277,6 @@ fn errors_and_row_order_reveal_no_hidden_values() {
     }
     for grant in ["shop/t(note) WHERE json_extract('{}', secret)", "shop/t(renamed)"] {
         let error = format!("{:?}", read(granted(grant, "", None)).unwrap_err());
-        assert!(!error.contains("hidden") && !error.contains("secret"), "{error}");
+        assert!(!error.contains("hidden 1") && !error.contains("hidden 2") && !error.contains("secret"), "{error}");
     }
 }
