@@ -155,9 +155,10 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     // `integrity_check` does not detect surplus entries in a partial index.
     let counts = || indexes.iter().map(|index| index.count_selected(copy)).collect::<rusqlite::Result<Vec<_>>>();
     let own_counts = counts()?;
-    let digits = ffi::SQLITE_DBCONFIG_FP_DIGITS;
-    // SAFETY: the connection is open. This setting takes an integer and a nullable pointer.
-    unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
+    // Convert REALs to text with 15 digits, like older versions. Since 3.55, only a test control can change this.
+    let digits = ffi::SQLITE_TESTCTRL_FP_DIGITS;
+    // SAFETY: the connection is open. This control takes a connection, an integer and a nullable pointer.
+    unsafe { ffi::sqlite3_test_control(digits, copy.handle(), 15 as c_int, std::ptr::null_mut::<c_int>()) };
     let other_counts = math::with_other_rounding(counts)?;
     let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
     let mut check = |argument: &str| {

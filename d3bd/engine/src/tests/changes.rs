@@ -104,11 +104,8 @@ fn omits_rolled_back_changes() {
         ("INSERT INTO p VALUES(5, 'a') ON CONFLICT(s) DO UPDATE SET id = 2", vec![]),
         ("REPLACE INTO p VALUES(1, 'bad')", vec![]),
         ("DELETE FROM p", vec![]),
-        // This fails, but SQLite has no statement journal to roll it back with.
-        (
-            "DELETE FROM code WHERE id = '03'",
-            vec![r#"code: - [Text("03")] + []"#.to_owned(), "coded: - [Integer(3)] + [Null]".to_owned()],
-        ),
+        // SQLite 3.54.1 failed this statement without rolling it back.
+        ("DELETE FROM code WHERE id = '03'", vec![r#"code: - [Text("03")] + []"#.to_owned()]),
     ] {
         let overlay = lab.engine().readers().overlay(&name("shop"), true, d3b::Counters::default(), EXECUTION);
         let mut overlay = overlay.unwrap();

@@ -71,8 +71,8 @@ fn deferred_foreign_keys_behave_like_stock_sqlite() {
         (&[DEFER, "INSERT INTO item VALUES(7)", "INSERT INTO owner VALUES(7)"], false),
         // One counter ends at +1 and the other at -1. SQLite only checks their sum.
         (&[DEFER, "INSERT INTO item VALUES(8)", "INSERT INTO parent VALUES(7)"], true),
-        // No orphan is involved: '007' matches 7 as a parent key.
-        (&["INSERT INTO coded VALUES(8)", "INSERT INTO code VALUES('007'), ('8')"], false),
+        // SQLite 3.54.1 rejected this, because it counted '007' as a parent of 7.
+        (&["INSERT INTO coded VALUES(8)", "INSERT INTO code VALUES('007'), ('8')"], true),
         (&["INSERT INTO child VALUES(8)"], false),
     ];
     for (statements, commits) in cases {
@@ -89,6 +89,31 @@ fn deferred_foreign_keys_behave_like_stock_sqlite() {
             let code = outcome.err().map(|rejection| rejection.code);
             assert_eq!(code, (!commits).then_some(Code::Constraint), "{operation:?}");
         }
+    }
+}
+
+/// SQLite 3.54.1 stored an orphan in both cases.
+#[test]
+fn foreign_key_actions_leave_no_orphans() {
+    for statements in [
+        &[
+            "CREATE TABLE node(id INTEGER PRIMARY KEY, up REFERENCES node ON DELETE SET NULL)",
+            "REPLACE INTO node VALUES(1, 99)",
+        ][..],
+        &[
+            "CREATE TABLE p(k TEXT PRIMARY KEY)",
+            "CREATE TABLE c(k REFERENCES p ON DELETE CASCADE)",
+            "INSERT INTO p VALUES('7')",
+            "INSERT INTO c VALUES(7)",
+            "DELETE FROM p",
+        ],
+    ] {
+        let mut lab = Lab::with_database("shop");
+        results(&lab.one(sql("shop", &statements[..1])));
+        for statement in &statements[1..] {
+            lab.one(sql("shop", &[statement]));
+        }
+        assert_eq!(lab.rows("shop", "PRAGMA foreign_key_check").len(), 0, "{statements:?}");
     }
 }
 

@@ -1,7 +1,7 @@
-//! Shows that the tests can fail: a test finds each planted bug.
+//! Mutation tests: each engine mutant must be caught by some test.
 //!
-//! A planted bug is active in a whole process. So this test starts its own program again for each bug, with the test
-//! that must find it. With `D3B_MUTANTS_ALL` it prints which other tests find the bug too, and how fast.
+//! A mutant is enabled for a whole process, so this test re-executes its own binary for each one. With
+//! `D3B_MUTANTS_ALL`, it also reports which other tests catch each mutant, and how quickly.
 
 use std::env;
 use std::process::Command as Process;
@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use d3b::mutants::{ENV_VAR, Mutant};
 
-/// The fastest test that finds a bug.
-fn finder(planted: Mutant) -> &'static str {
-    match planted {
+/// The fastest test that catches a mutant.
+fn finder(mutant: Mutant) -> &'static str {
+    match mutant {
         Mutant::AppliedSlotOutsideTransaction | Mutant::KeysOutsideTransaction => {
             "tests::crash::recovers_from_crash_at_any_write"
         }
@@ -53,12 +53,12 @@ fn finder(planted: Mutant) -> &'static str {
         Mutant::OldCopyAccepted => "tests::repair::peer_copy_replaces_corrupt_database_while_entries_wait",
         Mutant::ShapePartsReadAtLatest => "tests::shapes::paginated_copy_is_consistent_at_one_slot",
         Mutant::RejectionsNotStored => "tests::keys::stores_rejections",
-        _ => panic!("no test is assigned to {planted:?}"),
+        _ => panic!("no test is assigned to {mutant:?}"),
     }
 }
 
-/// All groups of tests, for `D3B_MUTANTS_ALL`.
-const LAYERS: &[&str] = &[
+/// All test modules, for `D3B_MUTANTS_ALL`.
+const MODULES: &[&str] = &[
     "tests::slow",
     "tests::crash",
     "tests::keys",
@@ -71,12 +71,12 @@ const LAYERS: &[&str] = &[
     "tests::generated",
 ];
 
-/// Runs tests in a process with a bug. Describes the failure; `None` if they pass.
-fn run(planted: Mutant, tests: &str) -> Option<String> {
-    let began = Instant::now();
+/// Runs tests with a mutant enabled. Returns a description of the failure, or `None` if they pass.
+fn run(mutant: Mutant, tests: &str) -> Option<String> {
+    let started = Instant::now();
     let output = Process::new(env::current_exe().unwrap())
         .args([tests, "--test-threads=1"])
-        .env(ENV_VAR, format!("{planted:?}"))
+        .env(ENV_VAR, format!("{mutant:?}"))
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
@@ -89,25 +89,25 @@ fn run(planted: Mutant, tests: &str) -> Option<String> {
     let slot = stdout.lines().find_map(|line| line.split_once("slot ").map(|(_, rest)| rest));
     let slot = slot.and_then(|rest| rest.split([':', ' ']).next()).unwrap_or("?");
     let where_found = seed.map_or_else(|| failed.join(", "), |seed| format!("{seed}, slot {slot}"));
-    Some(format!("{where_found} ({:.1?})", began.elapsed()))
+    Some(format!("{where_found} ({:.1?})", started.elapsed()))
 }
 
 #[test]
-fn every_planted_bug_is_found() {
+fn every_mutant_is_caught() {
     if env::var_os(ENV_VAR).is_some() {
         return;
     }
     let all = env::var_os("D3B_MUTANTS_ALL").is_some();
     let mut missed = Vec::new();
-    for planted in Mutant::ENGINE {
-        match run(*planted, finder(*planted)) {
-            Some(found) => println!("{planted:?}: {found}"),
-            None => missed.push(*planted),
+    for mutant in Mutant::ENGINE {
+        match run(*mutant, finder(*mutant)) {
+            Some(found) => println!("{mutant:?}: {found}"),
+            None => missed.push(*mutant),
         }
-        for layer in LAYERS.iter().filter(|_| all) {
-            let found = run(*planted, layer);
-            println!("    {layer}: {}", found.unwrap_or_else(|| "not found".to_owned()));
+        for module in MODULES.iter().filter(|_| all) {
+            let found = run(*mutant, module);
+            println!("    {module}: {}", found.unwrap_or_else(|| "not found".to_owned()));
         }
     }
-    assert!(missed.is_empty(), "nothing has found {missed:?}");
+    assert!(missed.is_empty(), "no test caught {missed:?}");
 }
