@@ -4,7 +4,7 @@
 
 mod digests;
 mod profile;
-mod refusal;
+mod error;
 mod transport;
 
 use std::collections::HashSet;

@@ -1,6 +1,7 @@
-//! Blocking HTTP for `object_store`, with kept connections, timeouts and retries. Each of its errors is a [`ApiError`].
+//! A blocking HTTP transport for `object_store`, with connection pooling, timeouts and retries. Request failures are
+//! reported as [`ApiError`]s.
 //!
-//! It repeats any request, so none may have a condition. It reads each answer into memory.
+//! Any request may be retried, so conditional requests must not be used. Responses are buffered in memory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,21 +16,22 @@ use object_store::client::{
 use ureq::http::{Method, Request, Response, StatusCode, request};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::{bad_setting, refusal};
+use super::{bad_setting, error};
 
-/// The pauses between the attempts of a request, in milliseconds. The first failure is often a kept connection that has been closed.
-const PAUSES_MS: [u64; 5] = [0, 50, 200, 500, 1500];
-/// No attempt begins later than this after the first.
+/// Retry delays in milliseconds. The first retry is immediate, because the usual cause is a pooled connection that the
+/// server has closed.
+const RETRY_DELAYS_MS: [u64; 5] = [0, 50, 200, 500, 1500];
+/// No retry is scheduled once this much time has passed since the first attempt.
 const RETRY_WINDOW: Duration = Duration::from_secs(30);
-/// The longest attempt, even if bytes move: 8 MiB at 10 kB/s.
+/// Overall timeout per attempt, even if the transfer is making progress. Allows 8 MiB at 10 kB/s.
 const ATTEMPT_MAX: Duration = Duration::from_secs(840);
-const ANSWER_BYTES_MAX: u64 = 1 << 30;
+const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Clone)]
 pub(super) struct S3Transport(ureq::Agent);
 
 impl S3Transport {
-    /// Trusts the CAs in a file, or those of Mozilla.
+    /// Creates a transport that trusts the CA certificates in `ca`, or Mozilla's root certificates by default.
     pub(super) fn new(ca: Option<&Path>) -> Result<S3Transport, ApiError> {
         let cas = ca.map(d3b::tls::read_certificates).transpose().map_err(|error| bad_setting(error.to_string()))?;
         let roots =
@@ -48,49 +50,51 @@ impl S3Transport {
     }
 
     fn send(&self, head: &request::Parts, body: &[u8]) -> Result<Response<Bytes>, ApiError> {
-        // The other requests ask for the credentials of a role. Most machines have none, and users must learn that soon.
+        // Unsigned requests fetch role credentials. Most machines have no role, so these requests should fail fast.
         let is_signed = head.headers.contains_key("x-amz-date");
-        let mut pauses = PAUSES_MS.into_iter().take(if is_signed { PAUSES_MS.len() } else { 1 });
-        let begun = Instant::now();
-        let mut patience = Duration::from_secs(if is_signed { 4 } else { 2 });
+        let mut delays = RETRY_DELAYS_MS.into_iter().take(if is_signed { RETRY_DELAYS_MS.len() } else { 1 });
+        let started = Instant::now();
+        let mut timeout = Duration::from_secs(if is_signed { 4 } else { 2 });
         loop {
-            let (problem, may_pass) = match self.attempt(head, body, patience) {
-                Ok(answer) => match refusal::in_answer(head, &answer) {
-                    Some(refused) => refused,
-                    None => return Ok(answer),
+            let (error, retryable) = match self.attempt(head, body, timeout) {
+                Ok(response) => match error::from_response(head, &response) {
+                    Some(failure) => failure,
+                    None => return Ok(response),
                 },
                 Err(error) => {
-                    patience *= if matches!(error, ureq::Error::Timeout(_)) { 3 } else { 1 };
-                    refusal::without_answer(head, &error)
+                    timeout *= if matches!(error, ureq::Error::Timeout(_)) { 3 } else { 1 };
+                    error::from_transport(head, &error)
                 }
             };
-            let Some(pause_ms) = pauses.next().filter(|_| may_pass && begun.elapsed() < RETRY_WINDOW) else {
-                return Err(if is_signed { problem } else { refusal::without_role(&problem) });
+            let Some(delay_ms) = delays.next().filter(|_| retryable && started.elapsed() < RETRY_WINDOW) else {
+                return Err(if is_signed { error } else { error::without_role(&error) });
             };
-            tracing::debug!(problem = problem.detail, "a request to the store is repeated");
-            std::thread::sleep(Duration::from_millis(pause_ms));
+            tracing::debug!(error = error.detail, "a request to the store is repeated");
+            std::thread::sleep(Duration::from_millis(delay_ms));
         }
     }
 
-    /// `patience` is how long the server may be silent. It is short at first, because a lost answer delays the whole backup.
-    fn attempt(&self, head: &request::Parts, body: &[u8], patience: Duration) -> Result<Response<Bytes>, ureq::Error> {
-        // A listing may take the server long. A body may still be in the buffers of a slow line: up to 2 MiB at 16 KiB/s.
-        let more_s = if head.method == Method::GET { 15 } else { body.len().min(2 << 20) as u64 >> 14 };
+    /// Sends the request once. `timeout` is the idle timeout. It starts short, because a lost response delays the whole
+    /// backup.
+    fn attempt(&self, head: &request::Parts, body: &[u8], timeout: Duration) -> Result<Response<Bytes>, ureq::Error> {
+        // Allow extra time for slow listings, and for a request body that is still buffered on a slow link (up to 2 MiB
+        // at 16 KiB/s).
+        let extra_secs = if head.method == Method::GET { 15 } else { body.len().min(2 << 20) as u64 >> 14 };
         let request = self
             .0
             .configure_request(Request::from_parts(head.clone(), ()))
-            .timeout_connect(Some(patience))
-            .timeout_per_read(Some(patience + Duration::from_secs(more_s)));
-        // Plain HTTP is for the local network and the credentials of the machine, which no proxy should see.
+            .timeout_connect(Some(timeout))
+            .timeout_per_read(Some(timeout + Duration::from_secs(extra_secs)));
+        // Bypass the proxy for plain HTTP, which is used for local stores and instance credentials.
         let request = if head.uri.scheme_str() == Some("https") { request } else { request.proxy(None) }.build();
         let has_body = [Method::PUT, Method::POST].contains(&head.method);
-        let answer = if has_body { self.0.run(request.map(|()| body)) } else { self.0.run(request) };
-        let (mut head, body) = answer?.into_parts();
-        // rclone 1.73.3 sends a range with the status 200.
+        let response = if has_body { self.0.run(request.map(|()| body)) } else { self.0.run(request) };
+        let (mut head, body) = response?.into_parts();
+        // rclone 1.73.3 responds to range requests with status 200 instead of 206.
         if head.status == StatusCode::OK && head.headers.contains_key("content-range") {
             head.status = StatusCode::PARTIAL_CONTENT;
         }
-        Ok(Response::from_parts(head, body.into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?.into()))
+        Ok(Response::from_parts(head, body.into_with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?.into()))
     }
 }
 
@@ -104,7 +108,7 @@ impl HttpConnector for S3Transport {
 impl HttpService for S3Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
-        let answer = self.send(&head, &body.collect().await?.to_bytes());
-        Ok(answer.map_err(|problem| HttpError::new(HttpErrorKind::Unknown, problem))?.map(Into::into))
+        let response = self.send(&head, &body.collect().await?.to_bytes());
+        Ok(response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.map(Into::into))
     }
 }

@@ -20,7 +20,7 @@ fn server(request: &request::Parts) -> &str {
 }
 
 /// Returns the error and whether it is retryable, or `None` if the response is a success.
-pub(super) fn in_answer(request: &request::Parts, response: &Response<Bytes>) -> Option<(ApiError, bool)> {
+pub(super) fn from_response(request: &request::Parts, response: &Response<Bytes>) -> Option<(ApiError, bool)> {
     let status = response.status();
     let body = String::from_utf8_lossy(&response.body()[..response.body().len().min(4096)]);
     // An HTML page must not be mistaken for an empty listing.
@@ -72,7 +72,7 @@ pub(super) fn in_answer(request: &request::Parts, response: &Response<Bytes>) ->
     ))
 }
 
-pub(super) fn without_answer(request: &request::Parts, error: &ureq::Error) -> (ApiError, bool) {
+pub(super) fn from_transport(request: &request::Parts, error: &ureq::Error) -> (ApiError, bool) {
     let cause = match error {
         ureq::Error::Io(error) => error.to_string(),
         ureq::Error::Timeout(_) => "timed out".to_owned(),
