@@ -39,7 +39,7 @@ fn read_or_create(path: &Path) -> io::Result<ClusterKey> {
     if !fs::exists(path)? {
         create(path)?;
     }
-    // Another user may have planted a file or a symlink in the temporary directory.
+    // Another user may have created a file or symlink at this path in the temporary directory.
     let metadata = fs::symlink_metadata(path)?;
     if !metadata.is_file() || metadata.uid() != user() || metadata.mode() & 0o077 != 0 {
         return Err(io::Error::other("must be a regular file with mode 0600, owned by the user that runs d3bd"));

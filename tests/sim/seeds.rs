@@ -26,10 +26,10 @@ fn check(options: RunOptions, seeds: Range<u64>) {
     for seed in seeds {
         let report = run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
         compared += report.copies_compared;
-        completed = completed + report.completed;
-        chosen = chosen + report.chosen;
-        committed = committed + report.committed;
-        conflicts = conflicts + report.conflicts;
+        completed += report.completed;
+        chosen += report.chosen;
+        committed += report.committed;
+        conflicts += report.conflicts;
     }
     println!(
         "{chosen} slots chosen, {completed} operations completed, {committed} transactions committed, \
@@ -68,8 +68,8 @@ fn fixed_seeds_with_sqlite_upgrades() {
         let mut copies = 0;
         for seed in seeds {
             let report = run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}"));
-            switches = switches + report.switches;
-            copies = copies + report.repaired + report.rebuilt;
+            switches += report.switches;
+            copies += report.repaired + report.rebuilt;
         }
         println!("{engine:?}: {switches} switches, {copies} copies");
         assert!(switches > 0 && copies > 0, "the runs exercised no version switch or no repair");

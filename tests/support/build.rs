@@ -1,4 +1,4 @@
-//! Builds the programs under test, once in every test process. So no test runs an outdated program.
+//! Builds the programs under test, once per test process, so tests never run a stale binary.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +12,7 @@ pub struct Programs {
 
 static PROGRAMS: OnceLock<Programs> = OnceLock::new();
 
-/// Builds them with the profile and the target directory of the running test.
+/// Builds the binaries with the running test's profile and target directory.
 pub fn programs() -> &'static Programs {
     PROGRAMS.get_or_init(build)
 }
@@ -39,8 +39,8 @@ fn build() -> Programs {
         // Selecting a test enables the same features as `cargo test`, which has already built everything.
         command.args(["--test", "tidy"]);
     }
-    // Cargo describes the package of the running test in the environment. Some build scripts depend on these variables, so
-    // everything above them would be built again, here and by the next call of cargo.
+    // Cargo sets environment variables for the test's package. Some build scripts depend on these variables, so
+    // their dependents would be rebuilt, both here and by the next cargo invocation.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);

@@ -51,6 +51,10 @@ impl<'a> LineFollower<'a> {
 
     /// Returns the next line, or `None` after the last slot. Calls `flush` before blocking, so that lines received
     /// together are written together.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request fails, the server sends a malformed line or an error, or `flush` fails.
     pub fn next(&mut self, mut flush: impl FnMut() -> Result<(), CliError>) -> Result<Option<String>, CliError> {
         loop {
             if self.reader.as_ref().is_none_or(|reader| !reader.buffer().contains(&b'\n')) {

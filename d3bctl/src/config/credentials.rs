@@ -135,6 +135,9 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// # Errors
+///
+/// Fails if the password cannot be read.
 pub fn password_of(account: &str) -> Result<String, CliError> {
     prompt(&format!("Password for {account}: "))
 }

@@ -47,10 +47,16 @@ impl SavedLogin {
 }
 
 impl Logins {
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or parsed.
     pub fn load() -> Result<Logins, CliError> {
         files::load(FILE)
     }
 
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, parsed or written.
     pub fn update<R>(change: impl FnOnce(&mut Logins) -> R) -> Result<R, CliError> {
         files::update(FILE, change)
     }

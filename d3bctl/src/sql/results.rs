@@ -63,6 +63,9 @@ pub struct ResultReader {
 }
 
 impl ResultReader {
+    /// # Errors
+    ///
+    /// Fails if the first line of the response cannot be read or is not a valid column header.
     pub fn new(response: Response) -> Result<ResultReader, CliError> {
         let mut result = ResultReader {
             reader: BufReader::with_capacity(64 << 10, response),

@@ -13,6 +13,9 @@ use crate::sql::results::select;
 pub struct Tables(BTreeMap<String, Vec<String>>);
 
 impl Tables {
+    /// # Errors
+    ///
+    /// Fails if the schema query fails.
     pub fn fetch(session: &Session, db: &str) -> Result<Tables, CliError> {
         const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type IN ('table', 'view') AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY s.name, c.cid";

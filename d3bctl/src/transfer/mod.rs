@@ -84,6 +84,9 @@ impl InputFile {
         InputFile::copy_of(&mut file, at(path))
     }
 
+    /// # Errors
+    ///
+    /// Fails if the temporary file cannot be created or the copy fails.
     pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
         let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
         let length = io::copy(reader, &mut file).map_err(error)?;
@@ -122,6 +125,9 @@ impl InputFile {
         if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
     }
 
+    /// # Errors
+    ///
+    /// Fails if the file handle cannot be duplicated.
     pub fn body(&self) -> io::Result<Body> {
         Ok(Body::file(self.file.try_clone()?, self.length))
     }
@@ -144,6 +150,9 @@ impl Expected {
         Expected { size: response.number("content-length"), digest: response.digest() }
     }
 
+    /// # Errors
+    ///
+    /// Returns [`CliError::Corrupt`] if the size or digest differs from the expected value.
     pub fn check(&self, hasher: Hasher) -> Result<(), CliError> {
         let found = hasher.length();
         if let Some(expected) = self.size
@@ -269,6 +278,9 @@ impl OutputFile {
         }
     }
 
+    /// # Errors
+    ///
+    /// Fails if the file or standard output cannot be written.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.hasher.update(bytes);
         let written = self.file.write_all(bytes);

@@ -409,7 +409,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             applied: self.local.peers.applied(id),
             compared: self.fingerprints.agreed(id),
             reachable: self.local.is_reachable(id),
-            link: self.local.links.problem(id, self.local.unavailable().is_none(), self.local.now.ticks),
+            link: self.local.links.link_error(id, self.local.unavailable().is_none(), self.local.now.ticks),
             stalled: self.local.stall_of(id).map(|stall| stall.slot),
             failed: self.local.failed_on(id).iter().map(|entry| entry.slot).collect(),
             accounts_changed: self.local.peers.get(id).map_or(Slot::ZERO, |peer| peer.accounts_changed),

@@ -184,7 +184,7 @@ impl Engine {
             }
             self.router.route(&entry, &mut self.scheduler).map_err(failed(slot))?;
             self.queued = slot;
-            count = count + 1;
+            count += 1;
         }
         self.readers.progress().set_queued(self.queued);
         Ok(count)

@@ -1,4 +1,4 @@
-//! The replicated state machine of d3b: deterministic SQL over many SQLite files.
+//! d3b's replicated state machine: deterministic SQL over many SQLite files.
 //!
 //! [`Engine::apply`] applies log entries to the databases in slot order. The same entries produce the same rows and
 //! results on every replica, regardless of when they are applied or how they are batched. The engine is independent of

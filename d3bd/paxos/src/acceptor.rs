@@ -43,7 +43,7 @@ struct PendingBatch {
 pub(crate) enum Persisted {
     /// The ID does not match the batch in progress.
     Nothing,
-    /// A promise or records.
+    /// The batch persisted a promise or records.
     Records,
     /// A configuration to adopt, and possibly a promise or records.
     Adopted(Configuration),

@@ -72,7 +72,8 @@ enum StoredVersions {
 }
 
 impl From<StoredConfiguration> for Configuration {
-    fn from((cluster, epoch, slot, members, next_id, versions, voided): StoredConfiguration) -> Configuration {
+    fn from(stored: StoredConfiguration) -> Configuration {
+        let (cluster, epoch, slot, members, next_id, versions, voided) = stored;
         let (execution, sqlite) = match versions {
             StoredVersions::Named(execution, sqlite) => (execution, sqlite),
             StoredVersions::First => (FIRST_EXECUTION, ActiveSqlite::founding(SqliteVersion::FIRST)),

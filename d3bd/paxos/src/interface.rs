@@ -19,7 +19,7 @@ pub enum Input {
     Propose(Proposal),
     /// This batch is durable.
     Persisted(PersistId),
-    /// The state machine has applied every slot up to this one.
+    /// The state machine has applied all slots up to and including this one.
     Applied(Slot),
     /// Requests a read index for a linearizable read.
     Read(ReadId),

@@ -29,13 +29,13 @@ pub struct OwnStarts {
 
 impl OwnStarts {
     /// The number of starts retained. A member that has missed more than this cannot detect a rollback.
-    pub const KEPT_MAX: usize = 1_000;
+    pub const RETAINED_MAX: usize = 1_000;
     /// Higher start numbers are invalid: no replica restarts that often.
     const NUMBER_MAX: u64 = 1 << 60;
 
     /// Appends a start to the history.
     pub fn begin(&mut self, id: StartId) {
-        if self.ids.len() >= OwnStarts::KEPT_MAX {
+        if self.ids.len() >= OwnStarts::RETAINED_MAX {
             self.ids.remove(0);
             self.dropped += 1;
         }
@@ -55,7 +55,7 @@ impl OwnStarts {
 
     /// Returns whether the history is within the limits that a correct replica observes.
     fn is_valid(&self) -> bool {
-        self.ids.len() <= OwnStarts::KEPT_MAX && self.dropped <= OwnStarts::NUMBER_MAX
+        self.ids.len() <= OwnStarts::RETAINED_MAX && self.dropped <= OwnStarts::NUMBER_MAX
     }
 }
 
@@ -199,7 +199,7 @@ mod tests {
     fn ignores_invalid_history() {
         let mut starts = Starts::default();
         let endless = OwnStarts { dropped: u64::MAX, ids: vec![StartId(1)] };
-        let long = OwnStarts { dropped: 0, ids: vec![StartId(1); OwnStarts::KEPT_MAX + 1] };
+        let long = OwnStarts { dropped: 0, ids: vec![StartId(1); OwnStarts::RETAINED_MAX + 1] };
         for history in [OwnStarts::default(), endless, long] {
             assert_eq!(starts.hear(OF, DISK, &history), StartCheck::Invalid);
         }

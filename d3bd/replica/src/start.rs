@@ -168,7 +168,7 @@ impl OpenReplica {
             if has_space { open_marks() } else { Err(error) }
         });
         let marks = marks.map_err(directory)?;
-        engine.set_possibly_applied(marks.deaths().possibly_applied());
+        engine.set_possibly_applied(marks.crash_history().possibly_applied());
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
         let published =
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;
@@ -637,7 +637,7 @@ fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(),
 /// Returns the poison entry that crashed earlier processes, if any. It is ignored if the last of them managed to apply
 /// it before crashing.
 fn find_stall(marks: &CrashMarker, log: &log::LogReader, engine: &mut Engine) -> Result<Option<Stall>, ReplicaError> {
-    let Some(stall) = marks.deaths().stall() else { return Ok(None) };
+    let Some(stall) = marks.crash_history().stall() else { return Ok(None) };
     let records = log.read(stall.slot, stall.slot, 0).map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
     let applied = records.first().map(|record| engine.has_applied(&chosen_entry(record, false))).transpose()?;
     Ok((applied != Some(true)).then_some(stall))

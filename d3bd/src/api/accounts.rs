@@ -74,7 +74,8 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> 
     let password = ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?;
     let options = options(ctx, &["create", name.as_str(), &rights.to_string()])?;
     let change = AccessChange::CreateAccount { name, password, rights };
-    Ok(changed(StatusCode::CREATED, ctx.handle().change_access(change, options).await?))
+    let (slot, revoked) = ctx.handle().change_access(change, options).await?;
+    Ok(changed(StatusCode::CREATED, slot, revoked))
 }
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -96,12 +97,14 @@ async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
     };
     let options = options(ctx, &["change", name.as_str(), &rights_text, &keep_tokens.join(",")])?;
     let change = AccessChange::ChangeAccount { name, password, keep_tokens, rights };
-    Ok(changed(StatusCode::OK, ctx.handle().change_access(change, options).await?))
+    let (slot, revoked) = ctx.handle().change_access(change, options).await?;
+    Ok(changed(StatusCode::OK, slot, revoked))
 }
 
 async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let options = options(ctx, &["delete", name.as_str()])?;
-    Ok(changed(StatusCode::OK, ctx.handle().change_access(AccessChange::DeleteAccount { name }, options).await?))
+    let (slot, revoked) = ctx.handle().change_access(AccessChange::DeleteAccount { name }, options).await?;
+    Ok(changed(StatusCode::OK, slot, revoked))
 }
 
 async fn list_tokens(ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -172,7 +175,8 @@ async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response, 
     let known = ctx.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
-    Ok(changed(StatusCode::OK, remove(ctx, &known, token).await?))
+    let (slot, revoked) = remove(ctx, &known, token).await?;
+    Ok(changed(StatusCode::OK, slot, revoked))
 }
 
 async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<(Slot, u64), ApiError> {
@@ -249,8 +253,6 @@ fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions, ApiEr
     Ok(WriteOptions { author: Ok(ctx.caller.author()), ..options })
 }
 
-/// `outcome` is the change's slot and the number of tokens that it revoked.
-fn changed(status: StatusCode, outcome: (Slot, u64)) -> Response {
-    let (slot, tokens_ended) = outcome;
+fn changed(status: StatusCode, slot: Slot, tokens_ended: u64) -> Response {
     with_slot(json(status, &AccessChanged { slot: slot.0, tokens_ended }), slot)
 }

@@ -205,7 +205,7 @@ impl Feed {
                 memory.grow(out.len())?;
                 unsent.line += 1;
             }
-            unsent.entry = unsent.entry + 1;
+            unsent.entry += 1;
             unsent.line = 0;
         }
         Ok(None)

@@ -102,9 +102,9 @@ async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext
     let StoredRequest { key, slot, time, outcome } =
         ctx.handle().databases().request_outcome(db, key, ctx.read_options()).await?;
     let (outcome, answer) = match outcome {
-        Ok(answer) => (
+        Ok(result) => (
             "ok".to_owned(),
-            serde_json::from_slice(&encode::operation_result(&answer, slot)).expect("the encoder produces valid JSON"),
+            serde_json::from_slice(&encode::operation_result(&result, slot)).expect("the encoder produces valid JSON"),
         ),
         Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
     };

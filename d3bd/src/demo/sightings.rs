@@ -33,6 +33,10 @@ pub(super) struct Sightings {
 
 impl Sightings {
     /// Creates the table with its first row.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request fails.
     pub fn create(client: HttpClient, birds: Vec<&'static str>) -> Result<Sightings, ClientError> {
         const CREATE: &str = "CREATE TABLE sightings(id INTEGER PRIMARY KEY, bird TEXT, place TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
         let due = Instant::now() + INTERVAL;

@@ -82,6 +82,10 @@ impl Baton {
     }
 
     /// Checks that storing `text` stays within [`TEXT_BYTES_MAX`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Code::TooLarge`] if the limit would be exceeded.
     pub fn check_capacity(&self, text: &str) -> Result<(), ApiError> {
         let savepoints = self.transaction.iter().flat_map(|transaction| transaction.savepoints.iter().flatten());
         let used = self.stored.values().chain(savepoints).map(String::len).sum::<usize>();

@@ -59,6 +59,10 @@ pub(super) enum HranaOutcome {
 
 impl HranaOutcome {
     /// Converts the outcome of an unconditional step into a result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the step failed or was skipped.
     pub fn into_result(self) -> Result<Vec<u8>, ApiError> {
         match self {
             HranaOutcome::Done(result) => Ok(result),

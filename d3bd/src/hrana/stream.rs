@@ -70,6 +70,10 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Resumes the stream described by `baton`, or opens a new one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `baton` is not valid for this database.
     pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
         let shared = Arc::clone(&ctx.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
@@ -129,6 +133,9 @@ impl Stream {
         self.state.foreign_keys && self.state.switches.is_empty()
     }
 
+    /// # Errors
+    ///
+    /// Fails if `id` is already in use or the stream's stored SQL limit would be exceeded.
     pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), ApiError> {
         self.state.check_capacity(&text)?;
         match self.state.stored.entry(id) {
@@ -145,6 +152,11 @@ impl Stream {
     }
 
     /// Resolves a request's SQL, given either inline or by ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless exactly one of `sql` and `id` is given. Also fails if `id` is unknown or the memory limit is
+    /// exceeded.
     pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, ApiError> {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
@@ -160,6 +172,9 @@ impl Stream {
         }
     }
 
+    /// # Errors
+    ///
+    /// Fails if the SQL cannot be resolved, the named arguments are invalid, or the statement is too large.
     pub fn statement(&mut self, stmt: Stmt) -> Result<Statement, ApiError> {
         let sql = self.text(stmt.sql, stmt.sql_id)?;
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
@@ -171,6 +186,10 @@ impl Stream {
     }
 
     /// Describes a statement without running it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
     pub async fn describe(&self, sql: String) -> Result<Inspection, ApiError> {
         let is_readonly = Control::of(&sql).is_some();
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
@@ -193,6 +212,10 @@ impl Stream {
     }
 
     /// Starts a statement for which [`Stream::can_stream`] is true.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement fails before streaming starts.
     pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, ApiError> {
         let options = self.write_options();
         let run =
@@ -201,6 +224,10 @@ impl Stream {
     }
 
     /// Runs a statement and encodes its result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
     pub async fn run(
         &mut self,
         statement: Statement,
@@ -284,6 +311,10 @@ impl Stream {
     }
 
     /// Runs several statements as one atomic write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, ApiError> {
         self.check_results()?;
         self.state.transaction = None;

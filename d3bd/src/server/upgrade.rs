@@ -55,11 +55,11 @@ pub(crate) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Re
     // Browsers attach the user's cookie and password regardless of origin, and CORS does not apply to WebSockets.
     // Browser clients must therefore send a token.
     let is_browser = head.headers.contains_key(ORIGIN);
-    let kept = head
+    let forwarded = head
         .headers
         .iter()
         .filter(|(name, _)| *name == USER_AGENT || *name == CLIENT_VERSION || (*name == AUTHORIZATION && !is_browser));
-    let headers = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let headers = forwarded.map(|(name, value)| (name.clone(), value.clone())).collect();
     let dialect = if chosen == Some(SUBPROTOCOLS[0]) { Dialect::Protobuf } else { Dialect::Json };
     response.extensions_mut().insert(Upgrade { db, dialect, sender, headers });
     Ok(response)

@@ -111,6 +111,10 @@ impl AuthGuard {
     }
 
     /// Returns the caller, re-authenticating first if the accounts changed or the token expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the accounts cannot be read or the caller is no longer authorized.
     pub async fn caller(&mut self) -> Result<&Caller, ApiError> {
         if !self.caller.is_current_for(&*self.authenticator.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;

@@ -94,6 +94,9 @@ struct SubsetBody {
 }
 
 impl ShapeRequest {
+    /// # Errors
+    ///
+    /// Fails if a parameter or the body is invalid, or if the caller may not read the table.
     pub async fn read(
         db: DatabaseName,
         mut query: ShapeQuery,

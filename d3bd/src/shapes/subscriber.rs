@@ -52,6 +52,10 @@ impl ShapeSubscriber {
     }
 
     /// `cursor` is the request's `cursor` parameter.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shape's next changes cannot be read.
     pub async fn respond(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, ApiError> {
         // An error status can only be sent before the first event, so an event stream starts immediately with whatever
         // is available.

@@ -108,8 +108,8 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
     let image = database_bytes(SHOP);
     cluster.replica(1).put("/v1/db/shop/file", &image).expect(201);
     cluster.create("other");
-    let kept = b"a picture that stays";
-    cluster.replica(3).put("/v1/db/other/media/kept.jpg", kept).expect(201);
+    let retained = b"a picture that stays";
+    cluster.replica(3).put("/v1/db/other/media/kept.jpg", retained).expect(201);
     let pictures: [&[u8]; 2] = [b"a first picture", b"a second picture"];
     for (n, picture) in pictures.iter().enumerate() {
         cluster.replica(2).put(&format!("/v1/db/shop/media/{n}.jpg"), picture).expect(201);
@@ -146,8 +146,8 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
                 && !holds(id, &Digest::of(pictures[1]).to_string())
                 && !holds(id, &Digest::of(&image).to_string())
         });
-        assert!(holds(id, &Digest::of(kept).to_string()), "replica {id} deleted a file that is still in use");
-        assert_eq!(replica.get("/v1/db/other/media/kept.jpg").expect(200).body, kept);
+        assert!(holds(id, &Digest::of(retained).to_string()), "replica {id} deleted a file that is still in use");
+        assert_eq!(replica.get("/v1/db/other/media/kept.jpg").expect(200).body, retained);
     }
     cluster.replica(1).delete("/v1/db/shop").expect_error(Code::DatabaseNotFound);
     cluster.assert_same_everywhere();

@@ -108,9 +108,9 @@ impl RandomSchedule {
     pub fn crash(&mut self, id: ReplicaId) -> Checked {
         let written = self.random.percent(50);
         // A power failure may lose the last few applied slots.
-        let kept = Slot(self.cluster.node(id).applied.0.saturating_sub(self.random.below(3)));
+        let durable_slot = Slot(self.cluster.node(id).applied.0.saturating_sub(self.random.below(3)));
         let notes = self.notes(id);
-        notes.applied_durable = notes.applied_durable.max(kept);
+        notes.applied_durable = notes.applied_durable.max(durable_slot);
         self.paused.remove(&id);
         self.cluster.crash(id).filter(|_| written).map_or(Ok(()), |batch| self.cluster.write(id, batch))
     }

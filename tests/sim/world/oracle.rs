@@ -115,11 +115,12 @@ impl SimOracle {
     pub fn fingerprint(
         &mut self,
         replica: ReplicaId,
-        key: (DatabaseId, Slot),
+        database: DatabaseId,
+        slot: Slot,
         chain: [u8; 16],
     ) -> Result<(), Violation> {
-        let (known, by) = *self.fingerprints.entry(key).or_insert((chain, replica));
-        ensure!(known == chain, "replicas {by} and {replica} differ after slot {} in database {}", key.1, key.0);
+        let (known, by) = *self.fingerprints.entry((database, slot)).or_insert((chain, replica));
+        ensure!(known == chain, "replicas {by} and {replica} differ after slot {slot} in database {database}");
         Ok(())
     }
 

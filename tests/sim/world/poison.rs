@@ -97,7 +97,7 @@ impl<M: Machine> World<M> {
 
     /// Operator intervention for a replica that is still stalled. Unlike the replicas, the operator can see whether any
     /// replica has applied the entry.
-    pub(super) fn check_on_stalled(&mut self, id: ReplicaId) -> Result<(), Violation> {
+    pub(super) fn check_stalled_replica(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
         let node = self.node(id);
         let start = node.starts;

@@ -150,17 +150,17 @@ impl<M: Machine> World<M> {
     }
 
     /// Handles a driver taking a divergent database out of service.
-    pub(super) fn stop_serving(&mut self, id: ReplicaId, database: DatabaseId, problem: &str) -> Result<(), Violation> {
+    pub(super) fn stop_serving(&mut self, id: ReplicaId, database: DatabaseId, reason: &str) -> Result<(), Violation> {
         let is_unverified = self.is_unverified(id);
         let node = self.node(id);
         ensure!(
             node.diverged || is_unverified,
-            "{id} took {database} out of service although its data is correct: {problem}"
+            "{id} took {database} out of service although its data is correct: {reason}"
         );
         let Some(process) = &mut node.process else { return Ok(()) };
         process.machine.stop_serving(database).map_err(Violation)?;
         let corrupt = process.machine.corrupt();
-        self.note(1_650 + u64::from(id.0), |_| format!("*** {id} takes {database} out of service: {problem}"));
+        self.note(1_650 + u64::from(id.0), |_| format!("*** {id} takes {database} out of service: {reason}"));
         self.complete(id, Event::Corrupt(corrupt))
     }
 

@@ -120,7 +120,7 @@ impl<M: Machine> World<M> {
         let report = ApplyReport::new(process.identity, settled, progress.applied, finished);
         let diverged = node.diverged;
         for (database, slot, chain) in report.fingerprints.iter().filter(|_| !diverged && interval.is_none()) {
-            self.oracle.fingerprint(id, (*database, *slot), *chain)?;
+            self.oracle.fingerprint(id, *database, *slot, *chain)?;
         }
         let needs = progress.needs_blob.map(|(_, file)| file);
         let named = records.iter().filter(|record| record.slot <= applied).filter_map(blob_of);

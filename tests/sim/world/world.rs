@@ -267,7 +267,7 @@ impl<M: Machine> World<M> {
             SimEvent::TurnEnd { at, turn, committed } => self.event(at, Event::TurnEnd { turn, committed }),
             SimEvent::Operator => self.operate(),
             SimEvent::Rebuild { at } => self.request_rebuild(at),
-            SimEvent::OperatorCheck { at, start } if self.is_process(at, start) => self.check_on_stalled(at),
+            SimEvent::OperatorCheck { at, start } if self.is_process(at, start) => self.check_stalled_replica(at),
             SimEvent::OperatorCheck { .. } => Ok(()),
             SimEvent::Fault => self.next_fault(),
             SimEvent::Start { at } => self.start(at),

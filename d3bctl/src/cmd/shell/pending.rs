@@ -120,11 +120,17 @@ pub(super) struct Spool {
 }
 
 impl Spool {
+    /// # Errors
+    ///
+    /// Fails if the temporary files cannot be created.
     pub fn new(settings: ShellSettings) -> io::Result<Spool> {
         let file = || tempfile::tempfile().map(BufWriter::new);
         Ok(Spool { text: file()?, length: 0, locations: file()?, settings })
     }
 
+    /// # Errors
+    ///
+    /// Fails if the temporary files cannot be written.
     pub fn push(&mut self, input: &InputStatement) -> io::Result<()> {
         let ScriptStatement { sql, line } = &input.statement;
         writeln!(self.locations, "{} {} {line} {}", self.length, sql.len(), input.source.as_deref().unwrap_or("line"))?;
@@ -133,6 +139,9 @@ impl Spool {
         writeln!(self.text, "{sql};")
     }
 
+    /// # Errors
+    ///
+    /// Fails if the temporary file cannot be flushed or its handle cannot be duplicated.
     pub fn body(&mut self) -> io::Result<Body> {
         self.text.flush()?;
         Ok(Body::file(self.text.get_ref().try_clone()?, self.length))

@@ -40,6 +40,9 @@ fn input_error(error: ReadlineError) -> CliError {
 }
 
 impl Repl {
+    /// # Errors
+    ///
+    /// Fails if the line editor cannot be initialized.
     pub fn new(shell: Shell) -> Result<Repl, CliError> {
         let editor = LineEditor::new(shell.session.settings.color).map_err(input_error)?;
         Ok(Repl {
@@ -53,6 +56,10 @@ impl Repl {
     }
 
     /// Runs the loop until the user quits or the input ends.
+    ///
+    /// # Errors
+    ///
+    /// Fails if reading from the terminal fails.
     pub fn run(mut self) -> Result<(), CliError> {
         self.shell.session.note("End statements with ; and type .help for a list of commands.");
         if self.shell.db.is_none() {

@@ -76,6 +76,9 @@ impl ShellScreen {
         layout.map_or_else(|| format!("{:?}", self.format).to_lowercase(), |(name, _)| (*name).to_owned())
     }
 
+    /// # Errors
+    ///
+    /// Fails if `mode` is not a known output mode.
     pub fn set_mode(&mut self, mode: &str) -> Result<(), CliError> {
         if let Some((_, layout)) = LAYOUTS.iter().find(|(name, _)| name.eq_ignore_ascii_case(mode)) {
             self.format = Format::Table;
@@ -98,6 +101,10 @@ impl ShellScreen {
     }
 
     /// Handles `\x`. Without an argument, toggles between on and off.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `word` is neither a boolean nor `auto`.
     pub fn set_records(&mut self, word: Option<&str>) -> Result<(), CliError> {
         let on = |word| on_or_off(word).map_err(|_| rejected(format!("expected on, off or auto, not {word}")));
         self.style.records = match word {
@@ -109,6 +116,9 @@ impl ShellScreen {
         Ok(())
     }
 
+    /// # Errors
+    ///
+    /// Fails if a width is not an integer, or its absolute value exceeds `WIDTH_MAX`.
     pub fn set_widths(&mut self, words: &[&str]) -> Result<(), CliError> {
         let width = |word: &&str| {
             let width = word.parse().ok().filter(|width: &isize| width.unsigned_abs() <= WIDTH_MAX);
@@ -141,6 +151,10 @@ impl Drop for AwaitedProgram {
 
 impl Redirection {
     /// Creates a file, or starts a program if `target` begins with `|`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created or the program cannot be started.
     pub fn open(target: &str) -> Result<Redirection, CliError> {
         let (file, program) = match target.strip_prefix('|') {
             Some(line) => {

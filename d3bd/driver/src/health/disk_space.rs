@@ -251,18 +251,18 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_least(free_mib: &[u64], expected: (u32, u64)) {
+    fn check_least(free_mib: &[u64], expected_id: u32, expected_mib: u64) {
         let members = free_mib.iter().zip(1..).map(|(free, id)| (ReplicaId(id), true, disk(*free)));
         let (id, found) = least(members, free_mib.len() / 2 + 1).unwrap();
-        assert_eq!((id.0, found.writes / MIB), expected, "{free_mib:?}");
+        assert_eq!((id.0, found.writes / MIB), (expected_id, expected_mib), "{free_mib:?}");
     }
 
     #[test]
     fn limit_is_smallest_disk_that_is_not_full() {
-        check_least(&[9, 5, 7], (2, 5));
-        check_least(&[9, 0, 7], (3, 7));
-        check_least(&[9, 0, 0], (2, 0));
-        check_least(&[0], (1, 0));
+        check_least(&[9, 5, 7], 2, 5);
+        check_least(&[9, 0, 7], 3, 7);
+        check_least(&[9, 0, 0], 2, 0);
+        check_least(&[0], 1, 0);
         assert_eq!(least(std::iter::empty(), 1), None, "no member has reported yet");
     }
 

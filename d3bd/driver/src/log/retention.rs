@@ -113,13 +113,13 @@ impl Retention {
         if !self.scan(log, files_of, after)? {
             return Ok(None);
         }
-        let mut kept: HashSet<Digest> = self.needed_to_apply.values().flatten().copied().collect();
-        kept.extend(copied.into_iter().flat_map(|slot| self.media.range(slot..)).flat_map(|(_, files)| files));
+        let mut retained: HashSet<Digest> = self.needed_to_apply.values().flatten().copied().collect();
+        retained.extend(copied.into_iter().flat_map(|slot| self.media.range(slot..)).flat_map(|(_, files)| files));
         let mut next = self.durable.next();
         loop {
             let records = log.read(next, Slot(u64::MAX), CHUNK_BYTES)?;
-            let Some(last) = records.last().map(|record| record.slot) else { return Ok(Some(kept)) };
-            kept.extend(records.iter().flat_map(files_of).map(|(_, file)| file.digest));
+            let Some(last) = records.last().map(|record| record.slot) else { return Ok(Some(retained)) };
+            retained.extend(records.iter().flat_map(files_of).map(|(_, file)| file.digest));
             next = last.next();
         }
     }

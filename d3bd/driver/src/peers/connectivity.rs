@@ -75,7 +75,7 @@ impl PeerLinks {
 
     /// Describes the connectivity problem with a peer, if any. Messages from members are expected only if this replica
     /// `is_active`.
-    pub(crate) fn problem(&self, peer: ReplicaId, is_active: bool, now: Ticks) -> Option<LinkProblem> {
+    pub(crate) fn link_error(&self, peer: ReplicaId, is_active: bool, now: Ticks) -> Option<LinkProblem> {
         let me = self.me;
         let link = self.links.get(&peer)?;
         let address = &link.address;
@@ -121,7 +121,7 @@ impl PeerLinks {
             }
         }
         for peer in changed {
-            match self.problem(peer, is_active, now) {
+            match self.link_error(peer, is_active, now) {
                 Some(LinkProblem { problem, hint }) => tracing::warn!(hint, "{problem}"),
                 None => tracing::info!("connectivity between replica {} and replica {peer} is restored", self.me),
             }
@@ -179,6 +179,6 @@ mod tests {
         assert_eq!(fault(&links, 14_000), Some(LinkFault::OutboundDown));
         dial(&mut links, None, 15_000);
         assert_eq!(fault(&links, 19_000), Some(LinkFault::InboundDown));
-        assert_eq!(links.problem(PEER, false, Ticks(19_000)), None);
+        assert_eq!(links.link_error(PEER, false, Ticks(19_000)), None);
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn change(
             };
             insert_account(catalogue, name, &account)?;
         }
-        AccessChange::ChangeAccount { name, password, keep_tokens: kept, rights } => {
+        AccessChange::ChangeAccount { name, password, keep_tokens, rights } => {
             existing(catalogue, name)?;
             if let Some(rights) = rights {
                 if !rights.include_everywhere(Role::Admin) {
@@ -83,11 +83,11 @@ pub(crate) fn change(
                     .own("/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?")?
                     .query_map([name.as_str()], |row| row.get(0))?
                     .collect::<rusqlite::Result<_>>()?;
-                for id in ids.iter().filter(|id| !kept.contains(id)) {
+                for id in ids.iter().filter(|id| !keep_tokens.contains(id)) {
                     revoked_count += delete_token(catalogue, id)?;
                 }
             }
-            revoked_count += delete_orphans(catalogue, kept)?;
+            revoked_count += delete_orphans(catalogue, keep_tokens)?;
         }
         AccessChange::DeleteAccount { name } => {
             existing(catalogue, name)?;
@@ -159,10 +159,10 @@ fn delete_token(catalogue: &Database, id: &str) -> rusqlite::Result<usize> {
 }
 
 /// Deletes the [`Accounts::orphaned_tokens`] and returns their count. Fails if the client asked to keep one of them.
-fn delete_orphans(catalogue: &Database, kept: &[String]) -> Result<usize, OperationError> {
+fn delete_orphans(catalogue: &Database, keep_tokens: &[String]) -> Result<usize, OperationError> {
     let accounts = load(|sql| catalogue.own(sql))?;
     let orphans = accounts.orphaned_tokens();
-    if let Some(id) = kept.iter().find(|id| orphans.contains(id.as_str())) {
+    if let Some(id) = keep_tokens.iter().find(|id| orphans.contains(id.as_str())) {
         let detail = format!("cannot keep token {id}: this change revokes the token that created it");
         return Err(Rejection::new(Code::Precondition, detail)
             .with_hint("keep its parent too; d3bctl token list shows it")

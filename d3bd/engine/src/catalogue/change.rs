@@ -32,6 +32,10 @@ impl CatalogueWork {
     }
 
     /// Executes an entry in the open transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry cannot be applied on this replica. A rejected operation is an outcome, not an error.
     pub fn execute(
         &mut self,
         catalogue: &mut Database,

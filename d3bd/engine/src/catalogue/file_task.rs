@@ -157,7 +157,7 @@ impl FileTask {
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
         if is_restore {
-            install::install_copy(directory, id, entry.slot, (blob, &path))?;
+            install::install_copy(directory, id, entry.slot, blob, &path)?;
         } else {
             Plan { image: Some((blob, &path)), ..plan }.install()?;
         }

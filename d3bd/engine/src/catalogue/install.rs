@@ -77,6 +77,10 @@ pub(crate) struct Plan<'a> {
 
 impl Plan<'_> {
     /// Creates the file, unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the upload is corrupt or rejected, or if the database file cannot be written.
     pub fn install(&self) -> Result<(), InstallError> {
         install(self.directory, self.id, |building| {
             let create = |connection: &Connection| {
@@ -84,8 +88,8 @@ impl Plan<'_> {
                 database::create_tables(connection, self.id, self.created, fingerprint)?;
                 (self.inherit)(connection)
             };
-            let Some(image) = self.image else { return write(building, create) };
-            copy(image, building)?;
+            let Some((blob, source)) = self.image else { return write(building, create) };
+            copy(blob, source, building)?;
             check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
             write_image(building, |connection| fit_indexes(connection).and_then(|()| create(connection)))
         })
@@ -97,11 +101,12 @@ pub(crate) fn install_copy(
     directory: &Path,
     id: DatabaseId,
     created: Slot,
-    image: (BlobReference, &Path),
+    blob: BlobReference,
+    source: &Path,
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
-        copy(image, building)?;
-        write_image(building, |connection| adopt(connection, id, created, first_fingerprint(Some(image.0))))
+        copy(blob, source, building)?;
+        write_image(building, |connection| adopt(connection, id, created, first_fingerprint(Some(blob))))
     })
 }
 
@@ -268,7 +273,7 @@ fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
 /// Copies an uploaded file. `io::copy` uses a reflink if the file system supports it.
 ///
 /// The copy is verified against the digest, so corruption on one disk cannot change an entry's outcome.
-fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallError> {
+fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError> {
     let copy = || {
         let mut source = File::open(from)?;
         let mut target = File::create_new(to)?;

@@ -37,6 +37,10 @@ pub(super) enum BackupLookup {
 
 impl LocalBackup {
     /// Locates and checks the backup's files. Nothing is fetched unless the catalogue is empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue or the backup's files cannot be read on this replica.
     pub fn locate(
         catalogue: &Database,
         manifest: BlobReference,
@@ -50,12 +54,20 @@ impl LocalBackup {
     }
 
     /// Opens the backup's catalogue. Also returns the database names, keyed by their old IDs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot open the file.
     pub fn open(&self) -> rusqlite::Result<(Connection, BTreeMap<DatabaseId, DatabaseName>)> {
         let names = self.manifest.databases.iter().map(|database| (database.id, database.name.clone())).collect();
         Ok((open_immutable(&self.catalogue)?, names))
     }
 
     /// Creates the files of all databases, or of none. `new_ids` maps old IDs to new IDs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a database in the backup has no file, or if its file cannot be installed.
     pub fn install(
         &self,
         directory: &Path,
@@ -66,7 +78,7 @@ impl LocalBackup {
             let Some((blob, path)) = self.databases.get(old) else {
                 return Err(ApplyError::Internal("a database in the backup has no file".to_owned()));
             };
-            let Err(error) = install::install_copy(directory, *id, slot, (*blob, path)) else {
+            let Err(error) = install::install_copy(directory, *id, slot, *blob, path) else {
                 continue;
             };
             if let InstallError::Rejected(_) = error {

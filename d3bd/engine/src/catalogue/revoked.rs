@@ -31,6 +31,10 @@ pub(crate) struct Revoked {
 impl Revoked {
     /// Decides whether an entry's author is still authorized. The catalogue must have applied all earlier account
     /// changes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn authorize(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<AuthFailure>> {
         let Entry { slot, time_ms, author, keyed, .. } = entry;
         if author.is_some_and(|author| author.proof.has_expired(time_ms)) {

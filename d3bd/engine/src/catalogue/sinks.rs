@@ -126,7 +126,8 @@ fn check_new(catalogue: &Database, db: &DatabaseName, target: &SinkTarget) -> Re
         catalogue.own("/*d3b*/SELECT id, target FROM sqlite_d3b_sinks WHERE db = ? AND dropped IS NULL")?;
     let mut rows = select.query([db.as_str()])?;
     while let Some(row) = rows.next()? {
-        let (id, other): (u64, SinkTarget) = (row.get(0)?, decode(row, 1)?);
+        let id: u64 = row.get(0)?;
+        let other: SinkTarget = decode(row, 1)?;
         if other == *target {
             let detail = format!("sink {id} already sends these changes of {db} to that URL");
             return Err(Rejection::new(Code::Exists, detail).with_hint("run d3bctl sink list to see it").into());

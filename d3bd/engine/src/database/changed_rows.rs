@@ -99,7 +99,7 @@ pub(crate) struct Collector {
     changes: Changes,
     /// Total size of all values and names so far, including rolled-back ones.
     bytes: usize,
-    /// Their overhead, in bytes.
+    /// Overhead of those values and names, in bytes.
     overhead: usize,
     /// Index of the first table entry that reflects the current schema.
     current: usize,

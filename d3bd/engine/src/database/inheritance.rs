@@ -267,6 +267,9 @@ pub(crate) struct KeyExport {
 }
 
 impl KeyExport {
+    /// # Errors
+    ///
+    /// Fails if the keys cannot be read from the dropped database.
     pub fn new(
         source: Option<Connection>,
         unapplied: &[UnappliedWrite],
@@ -299,6 +302,10 @@ impl KeyExport {
     }
 
     /// Reads the next batch, skipping expired and obsolete keys.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keys cannot be read from the dropped database.
     pub fn read_batch(&mut self) -> rusqlite::Result<()> {
         let mut keys = Vec::new();
         if let Some(source) = &self.source {

@@ -200,6 +200,11 @@ pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<Stat
 
 impl Database {
     /// Opens the file of an existing database.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DatabaseError::Corrupt`] if the file is missing. Also fails if it cannot be opened or its state cannot
+    /// be read.
     pub fn open(path: &Path, id: DatabaseId) -> Result<Database, DatabaseError> {
         if !path.exists() {
             return Err(DatabaseError::Corrupt("its file is missing".to_owned()));
@@ -209,6 +214,10 @@ impl Database {
     }
 
     /// Wraps a connection that is open for writing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database state cannot be read or the connection cannot be configured.
     pub fn with(connection: Connection, guard: Guard, id: DatabaseId) -> Result<Database, DatabaseError> {
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         if id == DatabaseId::catalogue() {
@@ -269,6 +278,10 @@ impl Database {
     }
 
     /// Prepares an internal statement, using the statement cache.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare the statement.
     pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
         debug_assert!(sql.starts_with(OWN), "{sql}");
         self.guard.set(Mode::Internal);
@@ -281,11 +294,19 @@ impl Database {
     }
 
     /// Runs an internal statement that takes no parameters and returns no rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare or execute the statement.
     pub fn run_own(&self, sql: &str) -> rusqlite::Result<()> {
         self.own(sql)?.execute([]).map(|_| ())
     }
 
     /// Starts a transaction, unless one is open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot start the transaction.
     pub fn begin(&mut self) -> rusqlite::Result<()> {
         if !self.in_transaction {
             debug_assert_eq!(self.state, self.committed, "the state may only change inside a transaction");
@@ -297,6 +318,10 @@ impl Database {
     }
 
     /// Writes `state` to `sqlite_d3b_state` and commits the open transaction, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operation was preempted, or if the commit or an fsync fails.
     pub fn commit(&mut self) -> rusqlite::Result<()> {
         if !self.in_transaction {
             return Ok(());
@@ -332,6 +357,10 @@ impl Database {
     }
 
     /// Writes replica-local state, which belongs to no entry, in a separate transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `write` fails, or if the transaction cannot be started, committed or synced.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
         forget_foreign_syncs(self.id);
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
@@ -354,6 +383,10 @@ impl Database {
     }
 
     /// Resets in-memory state after SQLite has rolled back the transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema or the change feed setting cannot be reloaded.
     pub fn forget_transaction(&mut self) -> rusqlite::Result<()> {
         self.in_transaction = false;
         self.state = self.committed;
@@ -367,6 +400,10 @@ impl Database {
 
     /// Sets `last_insert_rowid()`, `changes()` and `total_changes()` to the client's values, so they do not leak
     /// between clients.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot update the connection's counters.
     pub fn set_counters(&mut self, counters: Counters) -> rusqlite::Result<()> {
         if mutant!(ConnectionStateKept) {
             return Ok(());
@@ -385,10 +422,17 @@ impl Database {
 
     /// Records that a statement has counted its changed rows. From now on `changes()` returns SQLite's own count, even
     /// if that is 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot update the connection's counters.
     pub fn note_counted(&self) -> rusqlite::Result<()> {
         counters::forget_last(&self.connection)
     }
 
+    /// # Errors
+    ///
+    /// Fails if SQLite rejects the length limit.
     pub fn begin_operation(&mut self) -> rusqlite::Result<()> {
         self.guard.begin_operation();
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max()).map(|_| ())
@@ -396,6 +440,10 @@ impl Database {
 
     /// Ends an operation and resets its PRAGMAs. Also restores the length limit, because internal rows may be longer
     /// than user values.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a PRAGMA or the length limit cannot be reset.
     pub fn end_operation(&mut self) -> rusqlite::Result<()> {
         if self.guard.take_switched() {
             self.guard.set(Mode::Internal);
@@ -436,6 +484,10 @@ impl Database {
     /// SQLite's in-memory schema depends on history. ANALYZE and PRAGMA table_list visit tables in hash table order,
     /// which depends on dropped tables. Statistics stay in memory after a rollback or a later ANALYZE has removed them.
     /// Both affect row order, and therefore the rowids of new rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot reset the schema.
     pub fn reload_schema(&mut self) -> rusqlite::Result<()> {
         self.schema_changed();
         if mutant!(SchemaKeptInMemory) {
@@ -447,6 +499,10 @@ impl Database {
 
     /// Makes virtual tables flush their buffers. Otherwise they would flush at the next savepoint or COMMIT, whose
     /// position depends on how the log was batched.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read or a virtual table fails to flush.
     pub fn flush_virtual_tables(&mut self) -> rusqlite::Result<()> {
         if self.has_virtual_tables()? && !mutant!(VirtualTablesFlushLate) {
             self.run_own("/*d3b*/SAVEPOINT sqlite_d3b_flush")?;
@@ -461,6 +517,10 @@ impl Database {
     /// Module state affects rows that are written later. FTS5 caches its settings and the values last bound to its
     /// statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments at COMMIT.
     /// Each operation must therefore start with fresh modules and commit on its own.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the commit or the schema reload fails.
     pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
         if !self.guard.take_used_virtual() || mutant!(ModulesKeptInMemory) {
             return Ok(false);
@@ -473,6 +533,10 @@ impl Database {
 
     /// Whether the database has virtual tables. Also passes their names to the guard, which needs them before user SQL
     /// is prepared.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
     pub fn has_virtual_tables(&mut self) -> rusqlite::Result<bool> {
         if let Some(known) = self.has_virtual {
             return Ok(known);
@@ -490,6 +554,10 @@ impl Database {
     }
 
     /// Returns the index count of each table.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
     pub fn indexes(&mut self) -> rusqlite::Result<Indexes> {
         if let Some(known) = &self.indexes {
             return Ok(Arc::clone(known));
@@ -501,6 +569,10 @@ impl Database {
     }
 
     /// The schema text for the fingerprint: all user objects, plus `user_version` and `application_id`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
     pub fn schema_text(&self) -> rusqlite::Result<String> {
         let user: i64 = self.own("/*d3b*/PRAGMA user_version")?.query_row([], |row| row.get(0))?;
         let application: i64 = self.own("/*d3b*/PRAGMA application_id")?.query_row([], |row| row.get(0))?;
@@ -521,6 +593,10 @@ impl Database {
     }
 
     /// Adds every row of a table to the effects of the current operation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table cannot be read.
     pub fn record_rows(&self, table: &str) -> rusqlite::Result<()> {
         if mutant!(CreatedRowsOutsideChain) {
             return Ok(());
@@ -536,17 +612,28 @@ impl Database {
         Ok(())
     }
 
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
     pub fn schema_version(&self) -> rusqlite::Result<i64> {
         self.own("/*d3b*/PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
     }
 
     /// Runs a passive WAL checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite reports an error during the checkpoint.
     pub fn checkpoint(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
     }
 
     /// Recovers from a failed fsync: checkpoints the whole WAL, syncs the main file and truncates the WAL. Retrying the
     /// WAL fsync is not enough, because the kernel may have marked the unwritten pages as clean.
+    ///
+    /// # Errors
+    ///
+    /// Returns `SQLITE_BUSY` if a reader blocks the checkpoint. Also fails if the checkpoint or an fsync fails.
     pub fn flush(&self) -> rusqlite::Result<()> {
         let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
         let failure = |code, text: String| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text));
@@ -562,6 +649,10 @@ impl Database {
     }
 
     /// Makes every commit run a WAL checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot change the setting.
     #[cfg(test)]
     pub fn checkpoint_on_every_commit(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_autocheckpoint=1")?.query_row([], |_| Ok(()))
@@ -569,6 +660,10 @@ impl Database {
 
     /// Enables or disables foreign key enforcement. No violations are pending between operations, so this is safe
     /// inside a transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot change the setting.
     pub fn set_foreign_keys(&mut self, enforced: bool) -> rusqlite::Result<()> {
         let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         if self.connection.db_config(setting)? != enforced {
@@ -578,6 +673,10 @@ impl Database {
     }
 
     /// Sets whether foreign keys are checked at the end of the operation instead of at each statement.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot change the setting.
     pub fn defer_foreign_keys(&mut self, defer: bool) -> rusqlite::Result<()> {
         // Otherwise SQLite would re-prepare every cached statement on its first step.
         self.connection.flush_prepared_statement_cache();

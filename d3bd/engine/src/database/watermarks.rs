@@ -89,6 +89,10 @@ impl Watermarks {
     }
 
     /// Opens a database for writing. Its commits raise the watermark.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database or its watermark cannot be read, or if the database has regressed.
     pub fn open_writer(self: &Arc<Self>, id: DatabaseId) -> Result<Database, DatabaseError> {
         let watermark = self.get(id)?;
         let mut database = Database::open(&self.path(id), id)?;
@@ -103,6 +107,10 @@ impl Watermarks {
     }
 
     /// Opens a read-only connection. Returns it with the state of the database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database or its watermark cannot be read, or if the database has regressed.
     pub fn open_reader(&self, id: DatabaseId) -> Result<(Connection, Guard, State), DatabaseError> {
         let (connection, guard) = connection::open_reader(&self.path(id))?;
         guard.set(Mode::Internal);
@@ -111,6 +119,10 @@ impl Watermarks {
     }
 
     /// Reads the state of a database on a connection that has no snapshot yet, and checks that it has not regressed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the state or the watermark cannot be read, or if the database has regressed.
     pub fn check(&self, id: DatabaseId, connection: &Connection) -> Result<State, DatabaseError> {
         // In this order, a concurrent commit cannot look like a regression.
         let watermark = self.get(id)?;
@@ -130,6 +142,10 @@ impl Watermarks {
     }
 
     /// The watermark of a database, or `None` if it has none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the watermark is not in memory and cannot be loaded from the catalogue.
     pub fn get(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
         let known = |table: &Table| table.unsaved.get(&id).copied().map(Some).or(table.cached.get(&id).copied());
         if let Some(known) = known(&self.lock()) {
@@ -207,6 +223,10 @@ impl Watermarks {
     }
 
     /// Stores the durable watermarks in the catalogue's open transaction. Call [`Watermarks::stored`] after the commit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be written.
     pub fn store(&self, catalogue: &Database) -> rusqlite::Result<()> {
         let synced = self.lock().synced.clone();
         let mut insert = catalogue

@@ -28,7 +28,7 @@ const SLOW_FOR: u8 = 32;
 pub enum Kind {
     /// It can be served from a snapshot.
     Read,
-    /// It must go through the log.
+    /// The statement must be replicated through the log.
     Write,
 }
 
@@ -72,6 +72,10 @@ impl Cache {
     }
 
     /// Returns the cached ID for a name or, on a miss, the current generation to pass to [`Cache::set_id`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the current generation on a cache miss.
     pub fn id(&self, name: &DatabaseName) -> Result<DatabaseId, u64> {
         let generation = self.generation.load(Ordering::Acquire);
         let names = lock(&self.names);
@@ -93,6 +97,10 @@ impl Cache {
     }
 
     /// Returns the cached accounts or, on a miss, the current generation to pass to [`Cache::set_accounts`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the current generation on a cache miss.
     pub fn accounts(&self) -> Result<Arc<Accounts>, u64> {
         let generation = self.generation.load(Ordering::Acquire);
         match &*lock(&self.accounts) {

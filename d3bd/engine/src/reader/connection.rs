@@ -41,6 +41,9 @@ pub(super) struct ReadConnection {
 }
 
 impl ReadConnection {
+    /// # Errors
+    ///
+    /// Fails if the database cannot be opened or has regressed.
     pub fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
         let (connection, guard, _) = watermarks.open_reader(id)?;
         missing::add_collations(&connection)?;
@@ -56,11 +59,19 @@ impl ReadConnection {
     }
 
     /// See [`checksum::check`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`checksum::check`] does.
     pub fn check(&self) -> rusqlite::Result<()> {
         checksum::check(&self.connection)
     }
 
     /// Prepares an internal statement, using the statement cache.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare the statement.
     pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
         debug_assert!(sql.starts_with(OWN), "{sql}");
         self.guard.set(Mode::Internal);
@@ -68,6 +79,10 @@ impl ReadConnection {
     }
 
     /// Returns a user's read statement from the cache.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare the statement.
     pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Guard)> {
         self.guard.set(Mode::Read);
         Ok((self.connection.prepare_cached(sql)?, &self.guard))
@@ -79,6 +94,10 @@ impl ReadConnection {
     }
 
     /// Prepares a user statement for inspection.
+    ///
+    /// # Errors
+    ///
+    /// Returns the outer error on a local failure, and the inner error if the SQL is rejected.
     pub fn prepare<T>(
         &mut self,
         sql: &str,
@@ -91,6 +110,10 @@ impl ReadConnection {
     }
 
     /// Runs a read that is interrupted when `token` is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `read` fails or is interrupted, or if the progress handler cannot be changed.
     pub fn run_cancellable<T>(
         &mut self,
         token: &CancelToken,
@@ -137,6 +160,10 @@ impl ReadConnection {
     }
 
     /// Runs `read` in a single transaction, so it sees a consistent snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `read` fails, or if the transaction cannot be started or ended.
     pub fn snapshot<T>(
         &mut self,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
@@ -153,6 +180,10 @@ impl ReadConnection {
 
     /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since. This
     /// usually needs no query, and never an enclosing transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sqlite_d3b_state` cannot be read.
     pub fn slot_of_last_read(&mut self) -> rusqlite::Result<Option<Slot>> {
         let version = self.data_version();
         if self.seen.is_none_or(|(seen, _)| seen != version) {
@@ -176,6 +207,10 @@ impl ReadConnection {
     }
 
     /// The database's last applied slot and its fingerprint at that slot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sqlite_d3b_state` cannot be read.
     pub fn state(&self) -> rusqlite::Result<(Slot, Fingerprint)> {
         self.own("/*d3b*/SELECT slot, fingerprint FROM sqlite_d3b_state")?
             .query_row([], |row| Ok((Slot(row.get(0)?), row.get(1)?)))

@@ -122,6 +122,10 @@ impl Pool {
     }
 
     /// Takes an idle connection or opens a new one. If all connections are in use, waits until the deadline.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is fenced or cannot be opened, or if no connection is available before the deadline.
     pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         loop {

@@ -26,6 +26,9 @@ pub(super) struct DatabaseSummary {
 }
 
 impl DatabaseSummary {
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
     pub fn read(connection: &mut ReadConnection) -> Result<DatabaseSummary, OperationError> {
         connection.snapshot(|connection| {
             let (slot, fingerprint) = connection.state()?;

@@ -17,7 +17,7 @@ use crate::database::{Database, requests};
 #[derive(Default)]
 pub(crate) struct Handovers(BTreeMap<Slot, Handover>);
 
-/// The transfer of a name from one database to the next, or to none.
+/// Transfers a name to a new database, or releases it on a drop.
 pub(crate) struct Handover {
     name: DatabaseName,
     /// The queue that holds the task: that of the new database, or a temporary one for a drop.
@@ -39,6 +39,10 @@ pub(crate) struct NewTask {
 impl Handovers {
     /// Plans the task for a committed catalogue change. Returns `None` if the change neither created nor dropped a
     /// database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a catalogue query fails.
     pub fn plan(
         &self,
         catalogue: &Database,

@@ -364,7 +364,7 @@ impl Job {
                 return Ok(false);
             }
             Err(error) if matches!(task.kind, TaskKind::Drop(_)) => {
-                // A drop may be the way out of the failure, so it must not depend on the dropped file.
+                // Dropping the database may be the fix for the failure, so it must not depend on the dropped file.
                 if error.kind().is_retried_at_once(self.failures + 1) {
                     return Err(error);
                 }

@@ -97,7 +97,7 @@ impl DatabaseRecord {
         matches!(self.state, RecordState::Running { .. })
     }
 
-    /// Whether its entries may wait for seconds or longer.
+    /// Whether queued entries may be delayed by seconds or more.
     pub fn is_long_running(&self) -> bool {
         match self.state {
             RecordState::Idle | RecordState::Ready | RecordState::Running { .. } => {
@@ -280,7 +280,7 @@ impl QueuedEntry {
         Entry { slot, time_ms, seed, execution, budget, author, has_serial, counters, keyed }
     }
 
-    /// Its result without an outcome.
+    /// Returns a result for this entry that has no outcome.
     pub fn result(&self) -> Applied {
         Applied { origin: Some(self.command.origin), database: self.database, ..Applied::nothing(self.slot) }
     }

@@ -41,6 +41,9 @@ pub(crate) struct Router {
 }
 
 impl Router {
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn new(catalogue: Database) -> rusqlite::Result<Router> {
         let serials = catalogue::serials(&catalogue)?;
         let revoked = catalogue::revoked(&catalogue)?;
@@ -57,6 +60,10 @@ impl Router {
     }
 
     /// Queues the next log entry, or completes it immediately if there is nothing to do.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a catalogue query fails.
     pub fn route(&mut self, chosen: &ChosenEntry<'_>, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         let slot = chosen.slot;
         let command = match chosen.command.map(command::decode) {
@@ -89,6 +96,10 @@ impl Router {
     }
 
     /// Returns the next catalogue job, if one can run.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a catalogue query fails.
     pub fn next_job(&mut self, scheduler: &mut Scheduler) -> rusqlite::Result<Option<Job>> {
         let id = DatabaseId::catalogue();
         loop {
@@ -120,6 +131,10 @@ impl Router {
     }
 
     /// If a catalogue job created, replaced or dropped a database, moves its result into a new file task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn take_task(&mut self, job: &mut Job) -> rusqlite::Result<Option<NewTask>> {
         let (Some(entry), Some(result)) = (self.executing.take(), job.results.last()) else { return Ok(None) };
         assert_eq!(entry.slot, result.slot, "a catalogue job applies exactly one entry");
@@ -140,11 +155,19 @@ impl Router {
     }
 
     /// See [`Handovers::advance`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a catalogue query fails.
     pub fn advance_handovers(&mut self, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         self.handovers.advance(&self.catalogue, scheduler)
     }
 
     /// Returns the databases replaced or dropped after `slot` whose files still exist but are not needed by any task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn retired_after(&self, slot: Slot, queued: Slot, scheduler: &Scheduler) -> rusqlite::Result<Vec<DatabaseId>> {
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let ended = catalogue::ended_between(&self.catalogue, slot, first_change.map_or(queued, Slot::previous))?;
@@ -153,6 +176,10 @@ impl Router {
     }
 
     /// Resolves a name to the database that had it at slot `at`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn resolve(&mut self, name: &DatabaseName, at: Slot) -> rusqlite::Result<Option<DatabaseId>> {
         if name.is_catalogue() {
             return Ok(Some(DatabaseId::catalogue()));

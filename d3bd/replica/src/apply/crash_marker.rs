@@ -49,8 +49,8 @@ struct PreviousState {
     /// The entries it was applying when it exited.
     mark: Option<RangeInclusive<Slot>>,
     /// Every entry up to this slot may have been acknowledged.
-    answered: Slot,
-    deaths: CrashHistory,
+    acknowledged: Slot,
+    crash_history: CrashHistory,
     /// The last slot that it or any earlier process submitted to the engine.
     reached: Slot,
 }
@@ -70,15 +70,15 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub(crate) struct CrashMarker {
     map: MmapRaw,
-    answered: MmapRaw,
-    deaths: CrashHistory,
+    acknowledged: MmapRaw,
+    crash_history: CrashHistory,
 }
 
 impl CrashMarker {
     /// Adds the previous process's marker to the crash history and starts with an empty marker. The new file is durable
     /// on return.
     pub(crate) fn open(data_dir: &Path, durable: Slot, last: Slot) -> io::Result<CrashMarker> {
-        let PreviousState { mark, answered, deaths, reached } = read(data_dir)?;
+        let PreviousState { mark, acknowledged, crash_history, reached } = read(data_dir)?;
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ACKNOWLEDGED))?;
         // Allocate the blocks now, so that a later store cannot hit a full disk.
         file.write_all(&vec![0; (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
@@ -88,9 +88,9 @@ impl CrashMarker {
             let found = cells.map(|cell| cell.load(Ordering::Relaxed));
             found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
         };
-        let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(answered);
-        let deaths = deaths.after(CrashEvidence { mark, acknowledged: answered, boot: boot_id(), durable, last });
-        let body = postcard::to_allocvec(&(&deaths, reached)).map_err(io::Error::other)?;
+        let acknowledged = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(acknowledged);
+        let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
+        let body = postcard::to_allocvec(&(&crash_history, reached)).map_err(io::Error::other)?;
         let mut bytes = vec![0; MARKER_BYTES];
         bytes.extend_from_slice(&xxh3_64(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
@@ -109,11 +109,11 @@ impl CrashMarker {
         }
         sync_directory(data_dir)?;
         let file = OpenOptions::new().read(true).write(true).open(data_dir.join(FILE))?;
-        Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, answered: bits, deaths })
+        Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, acknowledged: bits, crash_history })
     }
 
-    pub(crate) fn deaths(&self) -> &CrashHistory {
-        &self.deaths
+    pub(crate) fn crash_history(&self) -> &CrashHistory {
+        &self.crash_history
     }
 
     /// Returns the range of entries being applied.
@@ -139,7 +139,7 @@ impl CrashMarker {
     /// Records that an entry has a result. Must be called before any client sees the result, and from one thread at a
     /// time.
     pub(crate) fn set_acknowledged(&self, slot: Slot) {
-        let (cells, block, bit) = locate(&self.answered, slot);
+        let (cells, block, bit) = locate(&self.acknowledged, slot);
         for cell in cells {
             cell.store(cell.load(Ordering::Relaxed).max(block << 32) | bit, Ordering::Release);
         }
@@ -154,12 +154,12 @@ impl CrashMarker {
 }
 
 /// Locates a slot in the [`ACKNOWLEDGED`] bitmap. Returns both copies of its word, its generation and its bit.
-fn locate(answered: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
+fn locate(acknowledged: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
     let block = slot.0 / 32;
     // SAFETY: the mapping is page-aligned and holds at least `2 * BLOCKS` words, which are accessed only through these
     // atomics.
     let cell = |first| unsafe {
-        AtomicU64::from_ptr(answered.as_mut_ptr().cast::<u64>().add(first + block as usize % BLOCKS))
+        AtomicU64::from_ptr(acknowledged.as_mut_ptr().cast::<u64>().add(first + block as usize % BLOCKS))
     };
     ([0, BLOCKS].map(cell), block / BLOCKS as u64, 1 << (slot.0 % 32))
 }
@@ -171,7 +171,7 @@ fn read(data_dir: &Path) -> io::Result<PreviousState> {
         read => read?,
     };
     let slot = |at: usize| unseal(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-    let (mark, answered) = match (slot(0), slot(8)) {
+    let (mark, acknowledged) = match (slot(0), slot(8)) {
         (Some(first), Some(end)) if first <= end && end > Slot::ZERO => (Some(first..=end), first.previous()),
         (Some(applied), Some(Slot::ZERO)) => (None, applied),
         _ => (None, Slot::ZERO),
@@ -182,13 +182,13 @@ fn read(data_dir: &Path) -> io::Result<PreviousState> {
         .and_then(|sum| sum.try_into().ok())
         .map(u64::from_le_bytes);
     let body = if sum == Some(xxh3_64(body)) { body } else { &[] };
-    let (deaths, rest) = postcard::take_from_bytes(body).unwrap_or_default();
+    let (crash_history, rest) = postcard::take_from_bytes(body).unwrap_or_default();
     // Without the marker, it is unknown what was acknowledged. An empty history assumes the worst, as after a power
     // failure.
-    let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { CrashHistory::default() };
+    let crash_history = if slot(0).and(slot(8)).is_some() { crash_history } else { CrashHistory::default() };
     let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
-    let reached = reached.max(mark.as_ref().map_or(answered, |mark| *mark.end()));
-    Ok(PreviousState { mark, answered, deaths, reached })
+    let reached = reached.max(mark.as_ref().map_or(acknowledged, |mark| *mark.end()));
+    Ok(PreviousState { mark, acknowledged, crash_history, reached })
 }
 
 /// Packs a slot and its checksum into one word, so that a single store writes both.
@@ -234,16 +234,19 @@ mod tests {
         let path = directory.path();
         open(path, 3).set(&(Slot(5)..=Slot(5)));
         let second = open(path, 3);
-        assert_eq!((second.deaths().stall(), second.deaths().together(Slot(4), Slot(9))), (None, Slot(4)));
+        assert_eq!(
+            (second.crash_history().stall(), second.crash_history().together(Slot(4), Slot(9))),
+            (None, Slot(4))
+        );
         second.set(&(Slot(5)..=Slot(5)));
         drop(second);
-        assert_eq!(open(path, 3).deaths().stall().map(|stall| stall.slot), Some(Slot(5)));
+        assert_eq!(open(path, 3).crash_history().stall().map(|stall| stall.slot), Some(Slot(5)));
         assert_eq!(
-            open(path, 3).deaths().stall().map(|stall| stall.slot),
+            open(path, 3).crash_history().stall().map(|stall| stall.slot),
             Some(Slot(5)),
             "persists without another crash"
         );
-        assert_eq!(open(path, 5).deaths().stall(), None);
+        assert_eq!(open(path, 5).crash_history().stall(), None);
     }
 
     #[test]
@@ -253,7 +256,7 @@ mod tests {
         marks.set(&(Slot(4)..=Slot(9)));
         marks.clear(Slot(9));
         drop(marks);
-        assert_eq!(open(directory.path(), 3).deaths().together(Slot(4), Slot(9)), Slot(9));
+        assert_eq!(open(directory.path(), 3).crash_history().together(Slot(4), Slot(9)), Slot(9));
     }
 
     #[test]
@@ -266,20 +269,20 @@ mod tests {
             open(path, 3).clear(Slot(24));
             open(path, 3).set(&(Slot(slot)..=Slot(slot)));
             open(path, 3).set(&(Slot(slot)..=Slot(slot)));
-            let stall = open(path, 3).deaths().stall().unwrap();
+            let stall = open(path, 3).crash_history().stall().unwrap();
             assert_eq!((stall.slot, stall.certain), (Slot(slot), certain));
         }
     }
 
     #[test]
     fn entry_acknowledged_during_long_entry_is_not_voidable() {
-        for (answered, certain) in [(30, false), (31, true), (30 + 32 * BLOCKS as u64, false)] {
+        for (acknowledged, certain) in [(30, false), (31, true), (30 + 32 * BLOCKS as u64, false)] {
             let directory = tempfile::tempdir().unwrap();
             let first = open(directory.path(), 3);
-            first.set(&(Slot(25)..=Slot(answered)));
-            first.set_acknowledged(Slot(answered));
+            first.set(&(Slot(25)..=Slot(acknowledged)));
+            first.set_acknowledged(Slot(acknowledged));
             (0..2).for_each(|_| open(directory.path(), 3).set(&(Slot(30)..=Slot(30))));
-            assert_eq!(open(directory.path(), 3).deaths().stall().unwrap().certain, certain, "{answered}");
+            assert_eq!(open(directory.path(), 3).crash_history().stall().unwrap().certain, certain, "{acknowledged}");
         }
     }
 
@@ -322,7 +325,7 @@ mod tests {
             std::fs::write(directory.path().join(file), bytes).unwrap();
             let open = || CrashMarker::open(directory.path(), Slot(3), Slot(31)).unwrap();
             (0..2).for_each(|_| open().set(&(Slot(30)..=Slot(30))));
-            assert!(!open().deaths().stall().unwrap().certain, "{file}");
+            assert!(!open().crash_history().stall().unwrap().certain, "{file}");
         }
     }
 
@@ -332,7 +335,7 @@ mod tests {
         for bytes in [&b""[..], b"short", &[255; 100]] {
             std::fs::write(directory.path().join(FILE), bytes).unwrap();
             assert_eq!(reached(directory.path()).unwrap(), Slot::ZERO);
-            assert_eq!(open(directory.path(), 3).deaths().stall(), None);
+            assert_eq!(open(directory.path(), 3).crash_history().stall(), None);
         }
     }
 }

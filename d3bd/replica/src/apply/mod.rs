@@ -200,7 +200,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         sweeps: Sweeps::new(),
         replays: Replays::default(),
     };
-    // The driver must know of durable promises before it learns that an entry was voided.
+    // Durable promises must be reported to the driver before any voided entry.
     applier.report_failures();
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
     Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
@@ -329,19 +329,19 @@ impl Applier {
         let ApplierParts { engine, marks, log, snapshotter, .. } = &mut self.parts;
         let last = engine.queued();
         let next = engine.queued().next();
-        let deaths = marks.deaths();
+        let crash_history = marks.crash_history();
         let Some(range) = self.range.as_ref().filter(|range| next <= *range.slots.end()) else { return Ok(false) };
-        let is_alone = deaths.suspects(last) || deaths.suspects(next);
+        let is_alone = crash_history.suspects(last) || crash_history.suspects(next);
         if is_alone && !(engine.request_flush_all(last) && self.is_idle) || self.checkpoints.is_overdue(engine) {
             return Ok(false);
         }
         if self.unqueued.is_empty() {
-            let together = deaths.together(next, *range.slots.end());
+            let together = crash_history.together(next, *range.slots.end());
             self.unqueued = log.read(next, together, CHUNK_BYTES).map_err(|error| error.to_string())?.into();
         }
         let end = self.unqueued.back().ok_or_else(|| format!("chosen slot {next} is missing from the log"))?;
         let entry = |record| chosen_entry(record, range.voided.contains(&record.slot));
-        if deaths.suspects(next) {
+        if crash_history.suspects(next) {
             self.unmarked = engine.has_applied(&entry(end))?.then_some(next);
             engine.request_flush_all(next);
         }

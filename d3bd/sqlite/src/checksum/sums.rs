@@ -98,17 +98,24 @@ pub(super) struct Sums {
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A half-done update can only cause a mismatch, never hide one.
+    // A partial update can only cause a mismatch, never hide one.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Sums {
     /// Creates an empty checksum file, replacing any old one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created.
     pub fn create(database: &Path) -> io::Result<Sums> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path(database))?;
         Ok(Sums::new(file, Header::default()))
     }
 
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read. A missing file or an invalid header is reported as corruption.
     pub fn open(database: &Path) -> io::Result<Sums> {
         let file = File::options().read(true).write(true).open(path(database)).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => corrupt("the checksum file is missing"),
@@ -134,6 +141,10 @@ impl Sums {
     }
 
     /// Changes the header and writes it, without a sync.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the header cannot be written. The in-memory header is then unchanged.
     pub fn update_header(&self, change: impl FnOnce(&mut Header)) -> io::Result<()> {
         let mut header = lock(&self.header);
         let mut changed = *header;
@@ -147,6 +158,10 @@ impl Sums {
     }
 
     /// Verifies a whole page that was read from the database file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the checksum does not match or cannot be read.
     pub fn verify(&self, page: u64, bytes: &[u8]) -> io::Result<()> {
         let stored = u32::from_le_bytes(*self.entry(&mut lock(&self.cache), page)?);
         // SQLite leaves holes: the lock-byte page, and pages that it frees before it has written them.
@@ -157,6 +172,10 @@ impl Sums {
     }
 
     /// Records the checksum of a whole page written to the database file. The first write sets the page size.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write is not exactly one aligned page, or if the checksum file cannot be accessed.
     pub fn record(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.page_bytes() == 0 && is_page_size(bytes.len()) {
             self.update_header(|header| header.page_bytes = bytes.len() as u32)?;
@@ -169,6 +188,10 @@ impl Sums {
     }
 
     /// Clears the checksums for a byte range that was truncated from the database file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the checksum file cannot be accessed.
     pub fn forget(&self, from: u64, to: u64) -> io::Result<()> {
         let page_bytes = self.page_bytes().max(1) as u64;
         (from.div_ceil(page_bytes)..to.div_ceil(page_bytes)).try_for_each(|page| self.set(page, 0))
@@ -185,7 +208,7 @@ impl Sums {
         let Cache { blocks, dirty } = cache;
         let number = page / BLOCK_PAGES;
         if blocks.len() >= CACHED_BLOCKS_MAX && !blocks.contains_key(&number) {
-            // Dirty blocks stay, so that a read never has to write.
+            // Dirty blocks are not evicted, so a read never triggers a write.
             blocks.retain(|number, _| dirty.contains(number));
         }
         let block = match blocks.entry(number) {
@@ -200,6 +223,10 @@ impl Sums {
     }
 
     /// Writes the changed checksums, without a sync. After an error they stay in the cache for the next attempt.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the checksum file cannot be written.
     pub fn flush(&self) -> io::Result<()> {
         self.write_back(&mut lock(&self.cache))
     }
@@ -212,6 +239,9 @@ impl Sums {
         Ok(())
     }
 
+    /// # Errors
+    ///
+    /// Fails if the checksum file cannot be written or synced.
     pub fn sync(&self) -> io::Result<()> {
         self.flush()?;
         self.file.sync_data()

@@ -39,6 +39,10 @@ pub(crate) struct Checksums {
 
 impl Checksums {
     /// Opens the checksums of a database file. With `may_create`, an empty file is a new database.
+    ///
+    /// # Errors
+    ///
+    /// Returns a SQLite error code if the checksum file is corrupt or cannot be opened.
     pub fn open(path: &Path, may_create: bool) -> Result<Arc<Checksums>, c_int> {
         Checksums::open_with(path, may_create, true)
     }
@@ -57,6 +61,10 @@ impl Checksums {
     }
 
     /// Like [`Checksums::open`] for an immutable file. Blobs have no checksum file: their digest covers them.
+    ///
+    /// # Errors
+    ///
+    /// Returns a SQLite error code if the checksum file is corrupt or cannot be opened.
     pub fn open_if_present(path: &Path) -> Result<Option<Arc<Checksums>>, c_int> {
         sums::path(path).exists().then(|| Checksums::open_with(path, false, false)).transpose()
     }

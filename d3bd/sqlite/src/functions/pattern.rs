@@ -66,7 +66,7 @@ unsafe extern "C" fn d3b_like(
 
 /// The backtrack position: the last multi-character wildcard and its current match.
 struct Many {
-    /// The position after it in the pattern.
+    /// The pattern position after the wildcard.
     pattern: usize,
     /// The text after its match must start with one of these bytes; `None` if a single byte cannot decide that.
     next: Option<(u8, u8)>,

@@ -33,6 +33,9 @@ pub(super) const DATABASE_LIST: TableFunction = TableFunction {
 };
 
 impl TableFunction {
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot register the module.
     pub fn register(self, connection: &Connection) -> rusqlite::Result<()> {
         const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
         connection.create_module(self.name, &MODULE, Some(self))

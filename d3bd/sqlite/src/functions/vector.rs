@@ -60,6 +60,10 @@ pub(super) struct Vector {
 
 impl Vector {
     /// Parses an argument. A text vector has type `F32`, but keeps full precision until it is encoded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the argument is not a valid vector or has too many dimensions.
     pub fn of(call: &FunctionCall<'_>, index: usize) -> Result<Vector, String> {
         match call.kind(index) {
             ffi::SQLITE_TEXT => Vector::parse(call.text(index).unwrap_or_default()),
@@ -116,6 +120,9 @@ impl Vector {
         Some(Vector { element, values })
     }
 
+    /// # Errors
+    ///
+    /// Fails if an element is NaN or out of range.
     pub fn encode(&self, element: Element) -> Result<Vec<u8>, String> {
         let singles = self.values.iter().map(|value| *value as f32);
         // NaN bit patterns differ between CPUs.
@@ -163,9 +170,9 @@ impl Vector {
             ($float:ty) => {{
                 let [mut product, mut first, mut second, mut apart]: [$float; 4] = [0.0; 4];
                 for (a, b) in pairs.map(|(a, b)| (*a as $float, *b as $float)) {
-                    product = product + a * b;
-                    first = first + a * a;
-                    second = second + b * b;
+                    product += a * b;
+                    first += a * a;
+                    second += b * b;
                     apart += (a - b) * (a - b);
                 }
                 if is_cosine { 1.0 - product as f64 / ((first * second) as f64).sqrt() } else { (apart as f64).sqrt() }

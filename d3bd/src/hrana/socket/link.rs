@@ -59,6 +59,9 @@ impl SocketLink {
         format!("/v1/db/{}", self.upgrade.db.in_path())
     }
 
+    /// # Errors
+    ///
+    /// Fails if authentication fails or the caller may not read the database.
     pub async fn admit(&self, headers: HeaderMap) -> Result<Hello, ApiError> {
         let need = Permission::Database(Role::Reader);
         let uri = self.path().parse().expect("the database name is percent-encoded");
@@ -67,6 +70,10 @@ impl SocketLink {
     }
 
     /// Executes a request through the HTTP pipeline or cursor route.
+    ///
+    /// # Errors
+    ///
+    /// Returns the route's error if it responds with an error status.
     pub async fn call(
         &self,
         request: &SocketRequest,

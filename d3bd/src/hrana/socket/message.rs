@@ -55,6 +55,9 @@ struct JsonEnvelope<'a> {
 }
 
 impl SocketMessage {
+    /// # Errors
+    ///
+    /// Fails if the message is malformed, or is neither a hello nor a request with an ID.
     pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, ApiError> {
         let unknown = || bad_request("expected a hello message or a request with an ID");
         if dialect.is_protobuf() {
@@ -132,6 +135,10 @@ impl SocketRequest {
     }
 
     /// Decodes the request's statements and SQL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is malformed.
     pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, ApiError> {
         let from_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
         match (dialect.is_protobuf(), self.opens_cursor()) {

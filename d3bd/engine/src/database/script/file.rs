@@ -19,6 +19,10 @@ pub(crate) struct ScriptFile {
 
 impl ScriptFile {
     /// Returns `None` if the file does not match `digest`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be opened or read.
     pub fn open(path: &Path, digest: &Digest) -> io::Result<Option<ScriptFile>> {
         let mut file = File::open(path)?;
         let mut hasher = Hasher::new();

@@ -58,6 +58,9 @@ impl ReservedWrite {
         }
     }
 
+    /// # Errors
+    ///
+    /// Fails if the statement is rejected or a local failure occurs.
     pub fn run(
         self,
         database: &mut Database,
@@ -124,6 +127,10 @@ impl VirtualTables {
     }
 
     /// Adds the declared tables to the schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a table cannot be added to the schema or opened.
     pub fn create(&mut self, database: &mut Database) -> Result<(), OperationError> {
         let for_table = |name: &str, mut error| {
             if let OperationError::Rejected(rejection) = &mut error {

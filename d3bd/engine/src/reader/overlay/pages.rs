@@ -32,6 +32,10 @@ pub(super) struct Full;
 
 impl Pages {
     /// `snapshot` must have an open read transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the page size or page count cannot be read.
     pub fn new(snapshot: Connection) -> rusqlite::Result<Pages> {
         let page_size = snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
         let count = snapshot.query_row("PRAGMA page_count", [], |row| row.get(0))?;
@@ -49,6 +53,10 @@ impl Pages {
     }
 
     /// Reads a byte range within a single page. Returns false if the page is past the end of the database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the page cannot be read from the snapshot.
     pub fn read(&self, offset: usize, out: &mut [u8]) -> rusqlite::Result<bool> {
         let (page, within) = self.locate(offset);
         if page > self.count {
@@ -73,6 +81,10 @@ impl Pages {
     }
 
     /// Writes a whole page.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Full`] if the page would exceed the per-overlay or process-wide memory limit.
     pub fn write(&mut self, offset: usize, from: &[u8]) -> Result<(), Full> {
         let (page, _) = self.locate(offset);
         if let Some(written) = self.written.get_mut(&page) {

@@ -118,6 +118,9 @@ pub(super) struct TableIdentity {
 }
 
 impl TableIdentity {
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
     pub fn read(reader: &ReadConnection, table: &str) -> rusqlite::Result<Option<TableIdentity>> {
         let sql = "/*d3b*/SELECT created, sql FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
         let identity = |row: &rusqlite::Row<'_>| {

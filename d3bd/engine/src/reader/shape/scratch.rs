@@ -24,6 +24,10 @@ pub(super) struct Scratch {
 
 impl Scratch {
     /// Returns an empty scratch table whose statements are interrupted when the read is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scratch table cannot be created or its transaction cannot be started.
     pub fn take(reader: &mut ReadConnection, plan: &ShapePlan, token: &CancelToken) -> Result<Scratch, OperationError> {
         let definition = plan.identity.definition.clone();
         let (connection, guard) = match reader.scratch_tables.remove(&definition) {
@@ -38,6 +42,10 @@ impl Scratch {
     }
 
     /// Empties the scratch table and caches it for the next read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scratch table cannot be reset.
     pub fn release(mut self, reader: &mut ReadConnection) -> Result<(), OperationError> {
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
         self.run("ROLLBACK")?;
@@ -48,6 +56,9 @@ impl Scratch {
         Ok(())
     }
 
+    /// # Errors
+    ///
+    /// Fails if a value cannot be bound or the insert fails.
     pub fn insert(&self, plan: &ShapePlan, row: StoredRow<'_>) -> Result<(), OperationError> {
         let mut insert =
             self.connection.prepare_cached(&plan.insert).map_err(|error| query::failure(error, &self.guard))?;
@@ -59,6 +70,10 @@ impl Scratch {
     }
 
     /// Returns the rows in the scratch table that belong to the shape.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shape's SQL fails or the result exceeds the memory limit.
     pub fn select(
         &self,
         plan: &ShapePlan,
@@ -74,6 +89,10 @@ impl Scratch {
     }
 
     /// Filters and projects one row. The scratch table must be empty, and is left empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shape's SQL fails or the result exceeds the memory limit.
     pub fn evaluate(
         &self,
         plan: &ShapePlan,

@@ -46,7 +46,7 @@ struct FromClause {
 }
 
 impl Generator {
-    /// A query with few rows.
+    /// Generates a query that returns few rows.
     pub fn query(&mut self, schema: &Schema, depth: u64) -> String {
         match self.rng.below(if depth == 0 { 7 } else { 14 }) {
             0..=2 => self.simple(schema, depth),

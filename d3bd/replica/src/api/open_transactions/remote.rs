@@ -52,6 +52,10 @@ pub(crate) enum TransactionReply {
 
 impl Transactions {
     /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transaction is not open on this replica or the action is rejected.
     pub async fn act(
         &self,
         id: &TransactionId,

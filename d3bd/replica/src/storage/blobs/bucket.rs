@@ -79,6 +79,9 @@ impl MediaBucket {
         self.census.lock().expect("mutex poisoned")
     }
 
+    /// # Errors
+    ///
+    /// Returns [`Code::NotReady`] if the cluster has not formed yet.
     pub fn folder(&self) -> Result<MediaFolder, ApiError> {
         let cluster =
             self.cluster.borrow().ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not formed yet"))?;
@@ -92,6 +95,10 @@ impl MediaBucket {
     }
 
     /// Looks for a complete copy without a tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster has not formed yet or the bucket request fails.
     pub fn live_copy(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, ApiError> {
         let found = self.folder()?.live_copy(blob)?.map(|copy| self.note(blob, copy.key));
         if found.is_none() {
@@ -101,6 +108,10 @@ impl MediaBucket {
     }
 
     /// Returns whether the file has been in the bucket long enough that this replica need not fetch it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster has not formed yet or the bucket request fails.
     pub fn has_settled(&self, blob: &BlobReference) -> Result<bool, ApiError> {
         let before = now_ms().saturating_sub(self.grace.as_millis() as u64);
         let copy = self.folder()?.live_copy(blob)?.filter(|copy| copy.time_ms <= before);
@@ -108,6 +119,11 @@ impl MediaBucket {
     }
 
     /// Uploads a local file unless the bucket already has it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the local file cannot be read, the encryption key does not match the bucket's, or a bucket request
+    /// fails.
     pub fn upload(&self, blob: &BlobReference, blobs: &BlobStore) -> Result<(), ApiError> {
         if self.live_copy(blob)?.is_none() {
             self.folder()?.check_key()?;
@@ -118,6 +134,10 @@ impl MediaBucket {
     }
 
     /// Opens a file from any of its copies. Returns `None` if the store reports that there is none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket cannot be listed, or if copies exist but none can be opened.
     pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, ApiError> {
         let own = self.folder()?;
         let known = self.known().get(&blob.digest).cloned();
@@ -145,6 +165,10 @@ impl MediaBucket {
     }
 
     /// Downloads a file to the local disk. Returns `false` if it is not in the bucket.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read from the bucket or written to the local disk.
     pub fn download(&self, blob: BlobReference, blobs: &BlobStore) -> Result<bool, ApiError> {
         let Some(mut reader) = self.open(blob, 0..blob.size)? else { return Ok(false) };
         let writer = blobs.space().and_then(|space| space.for_file(blob.size)).and_then(|()| blobs.writer(blob.size));

@@ -161,7 +161,7 @@ impl BlobStore {
         &self.shared.chunks
     }
 
-    /// Whether a corrupt blob was set aside since the last call.
+    /// Whether a corrupt blob was quarantined since the last call.
     pub(crate) fn take_has_set_aside(&self) -> bool {
         self.shared.has_set_aside.swap(false, Ordering::Relaxed)
     }

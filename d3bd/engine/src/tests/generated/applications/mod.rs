@@ -17,7 +17,7 @@ use super::rng::Rng;
 pub(crate) struct Application {
     /// Used in failure messages.
     pub name: &'static str,
-    /// The statements that create it, sent as one batch.
+    /// Setup statements, sent as one batch.
     pub schema: &'static [&'static str],
     /// Generates a user request.
     pub request: fn(&mut Rng) -> Vec<Statement>,
