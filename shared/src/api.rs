@@ -562,7 +562,7 @@ pub struct LogVerified {
     /// The last slot in the log.
     pub last: u64,
     /// The first corrupt record, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "damaged", skip_serializing_if = "Option::is_none")]
     pub corrupt: Option<LogCorruption>,
 }
 

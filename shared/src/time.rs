@@ -43,6 +43,8 @@ pub fn parse(text: &str) -> Option<u64> {
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let span = match text.parse::<i64>() {
         Ok(seconds) => jiff::Span::new().try_seconds(seconds),
+        // jiff would read a time of day such as `10:00:00` as ten hours.
+        Err(_) if text.contains(':') => return None,
         Err(_) => text.parse(),
     };
     span.ok()?.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
@@ -69,7 +71,7 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "s", "-1", "-1s", "1s ago", "1mo", "1y", "2000-02-29", "99999999999999999999s"] {
+        for text in ["", "s", "-1", "-1s", "1s ago", "1mo", "1y", "2000-02-29", "10:00:00", "99999999999999999999s"] {
             assert_eq!(parse_duration(text), None, "{text:?}");
         }
     }

@@ -30,6 +30,7 @@ pub(super) struct EndpointStatus {
     applied: Option<u64>,
     divergent: bool,
     /// The number of corrupt databases on this replica.
+    #[serde(rename = "damaged")]
     pub(super) corrupt: usize,
     /// Whether the replica is rejecting writes because its disk is full.
     disk_full: bool,

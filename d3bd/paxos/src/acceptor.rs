@@ -294,7 +294,7 @@ impl<S: Storage> Acceptor<S> {
     ///
     /// # Errors
     ///
-    /// Returns the next required slot if there is a gap between the run and the entries.
+    /// Returns the next required slot if there is a gap between the last contiguously accepted slot and the entries.
     pub(crate) fn accept(&mut self, request: AcceptRequest, unwritten_bytes_max: usize) -> Result<(), Slot> {
         self.begin_run(request.ballot);
         let new_round = request.round > self.round;

@@ -337,7 +337,7 @@ fn divergent_database_is_backed_up_as_corrupt() {
         wait_until("the divergence is detected", || !cluster.replica(id).cluster_info().divergent.is_empty());
     }
     let file = cluster.directory().join("disputed.d3b").display().to_string();
-    assert!(ctl(&cluster, 0, &format!("backup {file}")).contains("no majority confirms"));
+    assert!(ctl(&cluster, 0, &format!("backup {file}")).contains("does not match a majority"));
     ctl(&cluster, 9, &format!("backup --verify {file}"));
     ctl(&cluster, 9, &format!("restore {file} --db db --as back"));
 }

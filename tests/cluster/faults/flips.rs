@@ -25,7 +25,7 @@ fn rows(count: u64) -> String {
     (0..count).map(row).collect()
 }
 
-/// The data that clients have had acknowledged.
+/// Writes acknowledged to clients.
 #[derive(Clone)]
 struct Acknowledged {
     busy_rows: u64,

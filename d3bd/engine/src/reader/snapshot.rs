@@ -37,7 +37,7 @@ const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
 /// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
 const SYNC_BYTES: u64 = 8 * STEP_BYTES;
 
-const DISPUTED: &str = "its contents differ between replicas, and no majority confirms this copy";
+const DISPUTED: &str = "this copy does not match a majority of replicas";
 
 /// Rate limiter, called between steps with the number of bytes copied since the last call. It may block, to keep the
 /// copy from saturating the disk. Returning an error abandons the copy.

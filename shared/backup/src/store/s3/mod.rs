@@ -3,8 +3,8 @@
 //! Its API is async, but [`transport`] blocks the calling thread, so this store works with or without a runtime.
 
 mod digests;
-mod profile;
 mod error;
+mod profile;
 mod transport;
 
 use std::collections::HashSet;

@@ -69,7 +69,7 @@ impl S3Transport {
             let Some(delay_ms) = delays.next().filter(|_| retryable && started.elapsed() < RETRY_WINDOW) else {
                 return Err(if is_signed { error } else { error::without_role(&error) });
             };
-            tracing::debug!(error = error.detail, "a request to the store is repeated");
+            tracing::debug!(error = error.detail, "retrying object store request");
             std::thread::sleep(Duration::from_millis(delay_ms));
         }
     }
