@@ -70,8 +70,13 @@ fn failed_entry_blocks_only_its_database_while_replica_is_down() {
     replica.run("other", "INSERT INTO t VALUES(1)");
     cluster.create_with("new", "t(x)");
 
-    let output = cluster.d3bctl_at(&[1, 2]).args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    // The request is rejected for as long as replica 3 still counts as active.
+    wait_until("the operator can void the entry", || {
+        let output = cluster.d3bctl_at(&[1, 2]).args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() || stderr.contains("replica 3 has not reached"), "{output:?}");
+        output.status.success()
+    });
     check_all_serve(&mut cluster, 0);
 }
 

@@ -182,10 +182,12 @@ pub(crate) fn reject_unknown_database(
 
 /// Rejects a voided entry. The outcome is stored under its idempotency key, so a retry gets the same response.
 pub(crate) fn reject_voided(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
-    reject(database, entry, || {
-        let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
-        Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
-    })
+    reject(database, entry, voided_rejection)
+}
+
+pub(crate) fn voided_rejection() -> Rejection {
+    let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
+    Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
 }
 
 /// Rejects an operation, unless its idempotency key already has an outcome.

@@ -252,6 +252,9 @@ impl Job {
             // An earlier process applied the entry, and may have crashed before syncing it.
             self.is_dirty |= !mutant!(PreviousProcessAssumedSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
+            // A repair may install a copy that is past a voided keyless write, whose client is still waiting.
+            let is_voided = queued.voided && self.catalogue.is_none();
+            let outcome = outcome.or_else(|| is_voided.then(|| Err(apply::voided_rejection())));
             let result = Applied { outcome, executed_at: executed_at.unwrap_or(entry.slot), ..queued.result() };
             self.result_bytes += result_bytes(&result);
             self.results.extend(queued.effect.is_none().then_some(result));

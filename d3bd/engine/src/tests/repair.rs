@@ -101,6 +101,19 @@ fn peer_copy_replaces_corrupt_database_while_entries_wait() {
     }
 }
 
+/// A keyless write stores no outcome, so its client would otherwise wait until it times out.
+#[test]
+fn voided_entry_is_rejected_even_if_the_copy_is_past_it() {
+    let (mut lab, healthy, id) = corrupt();
+    let after = lab.engine().begin_repair(id).unwrap().unwrap();
+    lab.append_numbered(1, 1, sql("shop", &["DELETE FROM t"]));
+    lab.log.last_mut().unwrap().voided = true;
+    assert!(lab.pull(100).applied.is_empty());
+    let (_, copy) = copy_from(healthy, &lab, id, after, lab.log.len());
+    assert!(lab.engine().end_repair(id, after, Some(&copy)).unwrap().is_some());
+    check_code(&lab.pull(100).applied[0], Code::Voided);
+}
+
 /// In SQLite's default rollback journal mode, a writer would wait for all readers.
 #[test]
 fn reader_does_not_block_writer_after_repair() {
