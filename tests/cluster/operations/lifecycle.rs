@@ -165,6 +165,24 @@ fn rejects_contradictory_settings() {
     assert!(!directory.path().join("data").exists(), "no data directory may be created");
 }
 
+/// A joining replica whose ID was taken deletes its log and starts over. None of its other files may look foreign.
+#[test]
+fn starts_on_leftovers_of_an_unformed_replica() {
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(3));
+    let replica = cluster.replica_mut(1);
+    replica.start();
+    wait_until("the replica is listening", || replica.try_cluster_info().is_some());
+    replica.stop();
+    for file in std::fs::read_dir(&replica.data_dir).expect("failed to list data directory") {
+        let file = file.expect("failed to list data directory");
+        if file.file_name().to_string_lossy().starts_with("log.sqlite3") {
+            std::fs::remove_file(file.path()).expect("failed to delete the log");
+        }
+    }
+    cluster.start_all();
+    cluster.create("shop");
+}
+
 /// Replica 3's disk is wiped. It must never form a quorum with one other replica, regardless of start order.
 #[test]
 fn wiped_disk_never_votes_again() {

@@ -51,8 +51,18 @@ impl Directory {
 
 /// Rejects a directory without a log unless it contains only leftovers of an interrupted first start.
 fn refuse_foreign(path: &Path) -> Result<(), LogError> {
-    const OURS: &[&str] =
-        &["lock", "answered", "applying", "applying.new", "databases", "blobs", "spare", "lost+found"];
+    const OURS: &[&str] = &[
+        "lock",
+        "answered",
+        "applying",
+        "applying.new",
+        "databases",
+        "blobs",
+        "spare",
+        "sqlite",
+        "sqlite.tmp",
+        "lost+found",
+    ];
     let failed = &io(path, "listing the directory");
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
