@@ -45,7 +45,7 @@ pub fn cascade_rejection() -> Rejection {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScriptText {
     /// In the log entry.
-    Inline(Vec<u8>),
+    Inline(#[serde(with = "serde_bytes")] Vec<u8>),
     /// In the blob stores.
     Blob(BlobReference),
 }
