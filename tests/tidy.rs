@@ -443,7 +443,9 @@ fn no_todos_or_ignored_tests() {
     let mut violations = Vec::new();
     for source in rust("") {
         for (number, line) in source.text.lines().enumerate() {
-            let found = words.iter().filter(|word| line.contains(**word));
+            // `.ci/soak` runs these.
+            let is_soak_test = line.trim() == concat!("#[ign", "ore = \"soak\"]");
+            let found = words.iter().filter(|word| line.contains(**word) && !is_soak_test);
             violations.extend(found.map(|word| format!("{}:{}: {word}", source.path, number + 1)));
         }
     }

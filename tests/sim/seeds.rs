@@ -41,26 +41,31 @@ fn check(options: RunOptions, seeds: Range<u64>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_fake() {
     check(options(MachineKind::Fake), 0..200);
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_engine() {
     check(options(MachineKind::Real), 0..60);
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_files_and_hanging_disks() {
     check(RunOptions { scale: Scale::Files, ..options(MachineKind::Fake) }, 0..40);
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_read_replicas() {
     check(RunOptions { scale: Scale::Readers, ..options(MachineKind::Fake) }, 0..30);
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_sqlite_upgrades() {
     for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..6)] {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
@@ -77,6 +82,7 @@ fn fixed_seeds_with_sqlite_upgrades() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_backups() {
     let run = |seed| sim::backups::run(seed, false).unwrap_or_else(|failure| panic!("{failure}"));
     let restores: usize = (0..60).map(|seed| run(seed).completed).sum();
@@ -85,6 +91,7 @@ fn fixed_seeds_with_backups() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn catches_backup_mutants() {
     for (bug, expected) in [
         (Mutant::OneUploaderAssumed, "never agreed"),
@@ -104,6 +111,7 @@ fn catches_backup_mutants() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn runs_are_deterministic() {
     for seed in 0..10 {
         for engine in [MachineKind::Fake, MachineKind::Real] {
@@ -228,6 +236,7 @@ fn check_mutant(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> R
 }
 
 #[test]
+#[ignore = "soak"]
 fn catches_driver_mutants() {
     for &mutant in Mutant::DRIVER {
         let scale = match mutant {
@@ -246,6 +255,7 @@ fn catches_driver_mutants() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn catches_paxos_mutants() {
     for &mutant in Mutant::PAXOS {
         check_mutant(&format!("{mutant:?}"), Scale::Short, |seed, options| {
@@ -256,6 +266,7 @@ fn catches_paxos_mutants() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn catches_simulated_replica_mutants() {
     for mutant in sim::SimMutant::ALL {
         // Short runs end before a hanging disk can cause a file to be lost.
@@ -268,6 +279,7 @@ fn catches_simulated_replica_mutants() {
 
 /// Engine mutants are process-wide, so each one runs in a subprocess.
 #[test]
+#[ignore = "soak"]
 fn catches_engine_mutants() {
     let all = [
         Mutant::ResultsNotCompared,
@@ -279,7 +291,9 @@ fn catches_engine_mutants() {
     ];
     for mutant in all {
         let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
-        process.args(["--exact", "fixed_seeds_with_engine"]).env(mutants::ENV_VAR, format!("{mutant:?}"));
+        process
+            .args(["--include-ignored", "--exact", "fixed_seeds_with_engine"])
+            .env(mutants::ENV_VAR, format!("{mutant:?}"));
         let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
         let stdout = String::from_utf8_lossy(&output.stdout);
         let found = stdout.lines().find(|line| line.starts_with("seed "));

@@ -48,6 +48,7 @@ fn transaction(texts: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "soak"]
 fn floats_round_trip() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x REAL)");

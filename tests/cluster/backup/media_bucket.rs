@@ -66,6 +66,7 @@ fn tombstone(object: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "soak"]
 fn old_and_new_replicas_serve_evicted_file() {
     let bucket = TestBucket::new();
     let film = film(1);
@@ -99,6 +100,7 @@ fn old_and_new_replicas_serve_evicted_file() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn keeps_local_copy_until_intact_object_without_tombstone_exists() {
     let bucket = TestBucket::new();
     let mut cluster =
@@ -172,6 +174,7 @@ fn cache_keeps_most_recently_read_files() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn backups_include_bucket_files_and_wait_for_unavailable_bucket() {
     let bucket = TestBucket::new();
     let backups = TestBucket::new();

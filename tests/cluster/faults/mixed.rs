@@ -114,6 +114,7 @@ impl FaultyCluster {
 }
 
 #[test]
+#[ignore = "soak"]
 fn mixed_faults_preserve_linearizability() {
     if !are_met(&[needs::NETWORK, needs::PRELOAD]) {
         return;

@@ -78,6 +78,7 @@ fn closes_slow_and_silent_connections() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn idle_connections_do_not_block_clients() {
     const COUNT: u64 = 10_000;
     allow_files(COUNT + 1_000);

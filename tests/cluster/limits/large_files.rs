@@ -44,6 +44,7 @@ fn digest_of(path: &std::path::Path) -> Digest {
 }
 
 #[test]
+#[ignore = "soak"]
 fn large_media_and_database_use_bounded_memory() {
     let cluster = Cluster::start();
     let http = Http::new();
@@ -106,6 +107,7 @@ fn large_media_and_database_use_bounded_memory() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn large_backup_and_restore_use_bounded_memory() {
     let directory = tempfile::tempdir().expect("failed to create temp directory");
     let archive = directory.path().join("all.d3b");

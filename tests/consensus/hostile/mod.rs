@@ -45,6 +45,7 @@ fn pair(cluster: &mut DriverCluster) -> (ReplicaId, ReplicaId) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn nonsense_and_replays_have_no_effect() {
     over_seeds(40, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
@@ -66,6 +67,7 @@ fn nonsense_and_replays_have_no_effect() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn survives_lies_in_every_role() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
@@ -91,6 +93,7 @@ fn survives_lies_in_every_role() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn bootstraps_despite_lies() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, false);
@@ -294,6 +297,7 @@ fn request_flood_uses_bounded_memory() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn mixed_flood_uses_bounded_memory() {
     let mut cluster = DriverCluster::new(1, true);
     cluster.run_without_faults(2_000);

@@ -1,7 +1,7 @@
 //! Model checking of the production core: explores every interleaving of events in small scenarios ("scenes").
 //!
 //! Each scene is explored exhaustively, and must reach the states it is meant to cover so that it cannot pass
-//! vacuously. Mutants must be caught by one of the scenes. `cargo test --test consensus model -- --nocapture` prints
+//! vacuously. Mutants must be caught by one of the scenes. `cargo test --test consensus model -- --include-ignored --nocapture` prints
 //! state counts, and `D3B_MODELS_LONG=1` adds larger scenes.
 
 mod scene;
@@ -231,37 +231,44 @@ fn from_three_to_two() -> Scene {
 }
 
 #[test]
+#[ignore = "soak"]
 fn two_campaigns_with_two_values() {
     check("two campaigns, two values", two_campaigns());
 }
 
 #[test]
+#[ignore = "soak"]
 fn three_campaigns_with_one_value() {
     check("three campaigns, one value", three_campaigns());
 }
 
 #[test]
+#[ignore = "soak"]
 fn slow_disks_with_two_campaigns() {
     check("slow disks", slow_disks());
 }
 
 #[test]
+#[ignore = "soak"]
 fn crashes() {
     check("a crash, slow disks", crash());
     check("a crash and a value", crash_and_values());
 }
 
 #[test]
+#[ignore = "soak"]
 fn reads_during_leader_changes() {
     check("reads", reads());
 }
 
 #[test]
+#[ignore = "soak"]
 fn lost_disk() {
     check("a lost disk", wiped());
 }
 
 #[test]
+#[ignore = "soak"]
 fn rolled_back_disk() {
     check("an old disk", old_disk());
     check("an old disk and a crash", Scene { proposals: 0, crashes: 1, ..old_disk() });
@@ -278,11 +285,13 @@ fn late_messages() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn chunked_promises() {
     check("chunks", chunks());
 }
 
 #[test]
+#[ignore = "soak"]
 fn leadership_transfer() {
     check("transfer", transfer());
 }
@@ -299,6 +308,7 @@ fn one_and_two_replicas() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn membership_changes() {
     check("from one to two", from_one_to_two());
     check("from two to three", from_two_to_three());
@@ -312,6 +322,7 @@ fn membership_changes() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn membership_changes_with_crashes() {
     check("from three to two, slow disks", Scene { proposals: 0, fast_disks: false, ..from_three_to_two() });
     check("from three to two, a crash", Scene { proposals: 0, crashes: 1, ..from_three_to_two() });
@@ -333,6 +344,7 @@ fn membership_changes_learned_out_of_band() {
 
 /// Two leaders propose the next configuration in different slots.
 #[test]
+#[ignore = "soak"]
 fn competing_membership_changes() {
     check("rivals", Scene { proposals: 2, changes: vec![promote(3), promote(3)], ..from_two_to_three() });
 }
@@ -372,6 +384,7 @@ fn larger_membership_scenes() {
 
 /// Catching the mutants shows that the invariant checks can fail.
 #[test]
+#[ignore = "soak"]
 fn catches_mutants() {
     for &mutant in Mutant::PAXOS {
         let scene = match mutant {

@@ -176,16 +176,19 @@ fn two_replicas_under_faults() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn three_replicas_under_faults() {
     check(3, 0..300, 800);
 }
 
 #[test]
+#[ignore = "soak"]
 fn five_replicas_under_faults() {
     check(5, 0..100, 1_000);
 }
 
 #[test]
+#[ignore = "soak"]
 fn nine_replicas_under_faults() {
     check(9, 0..20, 1_000);
 }

@@ -85,6 +85,7 @@ fn refetches_upload_corrupted_on_disk() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn survives_corrupt_upload_headers() {
     let intact = rich_file();
     let files = (16..100).flat_map(|at| [0, 1, 3, 0x7f, 0xff].map(|byte| (at, byte))).map(|(at, byte)| {

@@ -119,6 +119,7 @@ fn recovers_from_restart_at_any_slot() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn recovers_from_crash_at_any_write() {
     let (reference, expected) = reference();
     let expected_content = content(&reference);

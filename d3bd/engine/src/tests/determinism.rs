@@ -91,6 +91,7 @@ const OPERATIONS: &[&[&str]] = &[
 ];
 
 #[test]
+#[ignore = "soak"]
 fn same_entries_produce_same_state() {
     let mut lab = Lab::in_memory(Options::default());
     for database in ["one", "two"] {

@@ -75,7 +75,7 @@ const MODULES: &[&str] = &[
 fn run(mutant: Mutant, tests: &str) -> Option<String> {
     let started = Instant::now();
     let output = Process::new(env::current_exe().unwrap())
-        .args([tests, "--test-threads=1"])
+        .args([tests, "--include-ignored", "--test-threads=1"])
         .env(ENV_VAR, format!("{mutant:?}"))
         .env("RUST_BACKTRACE", "0")
         .output()
@@ -93,6 +93,7 @@ fn run(mutant: Mutant, tests: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "soak"]
 fn every_mutant_is_caught() {
     if env::var_os(ENV_VAR).is_some() {
         return;

@@ -79,6 +79,7 @@ fn all_of(lab: &mut Lab, batch: usize) -> (Vec<Applied>, Vec<(DatabaseId, Slot, 
 }
 
 #[test]
+#[ignore = "soak"]
 fn results_do_not_depend_on_the_order_of_jobs() {
     for seed in 0..4 {
         let mut lab = Lab::in_memory(Options::default());
@@ -205,6 +206,7 @@ fn large_results_end_a_job_early() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn readers_see_at_least_the_published_slot() {
     for seed in 0..4 {
         let mut reference = Lab::in_memory(Options::default());

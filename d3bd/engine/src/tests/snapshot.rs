@@ -154,6 +154,7 @@ fn replica_from_snapshot_converges() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn log_may_advance_between_any_two_steps() {
     let reference = reference();
     for begin in [17, 39] {

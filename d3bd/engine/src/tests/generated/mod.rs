@@ -160,6 +160,7 @@ fn number_from(variable: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "soak"]
 fn generated_logs_give_the_same_state_however_they_are_applied() {
     if let Some(seed) = number_from("D3B_FUZZ_SEED") {
         if catch_unwind(AssertUnwindSafe(|| check(seed).is_ok())).unwrap_or(false) {

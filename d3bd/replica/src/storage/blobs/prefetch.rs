@@ -228,6 +228,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "soak"]
     fn memory_is_bounded() {
         let directory = tempfile::tempdir().unwrap();
         let mut waiting = waiting(&directory);
