@@ -152,7 +152,7 @@ fn check_or_panic(seed: u64) -> RunTally {
             .unwrap_or_default(),
     };
     let reason: String = reason.chars().take(MESSAGE_CHARS_MAX).collect();
-    panic!("seed {seed}; replay with D3B_FUZZ_SEED={seed} cargo test -p d3b-engine generated\n{reason}");
+    panic!("seed {seed}; replay with D3B_FUZZ_SEED={seed} cargo test --lib generated -- --include-ignored\n{reason}");
 }
 
 fn number_from(variable: &str) -> Option<u64> {
