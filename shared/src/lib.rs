@@ -1,6 +1,6 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`client`] and [`tls`] do I/O. Both require the `client` feature.
+//! Only [`fs`], [`client`] and [`tls`] do I/O. The last two require the `client` feature.
 
 #![warn(missing_docs)]
 
@@ -17,6 +17,7 @@ pub mod command;
 pub mod csv;
 pub mod entry;
 pub mod fair_share;
+pub mod fs;
 pub mod json;
 pub mod operation;
 pub mod pragma;
@@ -25,6 +26,7 @@ pub mod script;
 pub mod shape;
 pub mod sink;
 pub mod sql;
+pub mod sync;
 pub mod time;
 
 mod digest;
@@ -33,6 +35,7 @@ mod hex;
 mod ids;
 mod rows;
 mod splitmix;
+mod test_override;
 mod text;
 
 pub use access::{AccessChange, Author, Identity, Rights, Role};
@@ -50,6 +53,8 @@ pub use operation::{
 };
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
 pub use splitmix::splitmix64;
+pub use sync::lock;
+pub use test_override::test_override;
 pub use text::{percent_encoded, shortened, truncate_bytes};
 pub use time::parse_duration;
 

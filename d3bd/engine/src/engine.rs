@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::entry::{ChosenEntry, FailedEntry};
+use d3b::fs::sync_directory;
 use d3b::{BlobReference, DatabaseId, Slot, command, mutant};
 use d3b_sqlite::error::is_full;
 use d3b_sqlite::{checksum, connection};
@@ -45,6 +46,8 @@ const REMOVED_PER_CHECKPOINT: usize = 100;
 
 /// The replicated state machine of one replica. After any error the replica must stop; the next process reapplies the
 /// uncommitted entries.
+#[derive(derive_more::Debug)]
+#[debug("Engine {{ queued: {queued:?}, durable: {durable:?}, .. }}")]
 pub struct Engine {
     directory: PathBuf,
     pub(crate) scheduler: Scheduler,
@@ -65,12 +68,6 @@ pub struct Engine {
     has_pending_cleanup: bool,
     /// Pins the files of dropped databases. Every [`SnapshotSource`] holds a clone.
     pin: Arc<()>,
-}
-
-impl std::fmt::Debug for Engine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Engine").field("queued", &self.queued).field("durable", &self.durable).finish_non_exhaustive()
-    }
 }
 
 impl Engine {
@@ -468,7 +465,7 @@ impl Engine {
             self.readers.forget(*id);
             self.readers.watermarks.forget(*id);
         }
-        files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
+        sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
         // The catalogue rows are removed last, because after a crash the files can only be found through the history.
         let catalogue = &self.router.catalogue;
         let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
@@ -661,7 +658,7 @@ impl Engine {
             let path = database::path(&self.directory, id);
             let installed = install::remove(&path)
                 .and_then(|()| checksum::rename(copy, &path))
-                .and_then(|()| files::sync_directory(&self.directory));
+                .and_then(|()| sync_directory(&self.directory));
             if let Err(error) = installed {
                 self.set_corrupt(id, format!("its repaired file could not be installed: {error}"))?;
                 self.scheduler.end_repair(id);

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use d3b::fs::is_disk_full;
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_corruption, is_full, sqlite_error};
 use rusqlite::{ErrorCode, ffi};
@@ -22,7 +23,6 @@ pub enum Fatal {
         database: DatabaseId,
         /// SQLite's extended result code; 0 if the error comes from rusqlite.
         code: i32,
-        #[source]
         source: rusqlite::Error,
     },
     /// A file could not be written, moved or removed.
@@ -31,7 +31,6 @@ pub enum Fatal {
         /// The entry being applied, or else the last applied one.
         slot: Slot,
         path: PathBuf,
-        #[source]
         source: io::Error,
     },
     /// The entry needs an execution version that this build does not support.
@@ -103,7 +102,7 @@ pub(crate) enum InstallError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error(transparent)]
-    Database(DatabaseError),
+    Database(#[from] DatabaseError),
     #[error(transparent)]
     Install(InstallError),
     /// A panic or a violated invariant.
@@ -155,16 +154,6 @@ impl FailureKind {
             | ErrorCode::NoLargeFileSupport => FailureKind::Environment,
             _ => FailureKind::Unexpected,
         }
-    }
-}
-
-fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-impl From<DatabaseError> for ApplyError {
-    fn from(error: DatabaseError) -> ApplyError {
-        ApplyError::Database(error)
     }
 }
 

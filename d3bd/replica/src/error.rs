@@ -11,11 +11,7 @@ use crate::storage::snapshot;
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     #[error("cannot create directory {}", path.display())]
-    Directory {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Directory { path: PathBuf, source: std::io::Error },
     #[error("log error: {0}")]
     Log(#[from] LogError),
     #[error("database error: {0}")]
@@ -34,7 +30,6 @@ pub enum ReplicaError {
         /// `HTTP` or `peers`.
         what: &'static str,
         address: String,
-        #[source]
         source: std::io::Error,
     },
     #[error("cannot join the cluster at {url}: {reason}")]
@@ -57,7 +52,6 @@ pub enum ReplicaError {
     System {
         /// For example "a thread".
         what: &'static str,
-        #[source]
         source: std::io::Error,
     },
     /// A fatal error at run time. The details have been logged.

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use d3b::fs::{is_disk_full, sync_directory};
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
 use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start, UpgradeMarker};
@@ -33,7 +34,7 @@ use crate::resources::{clients_max, connections_max, raise_file_limit};
 use crate::settings::ReplicaSettings;
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
-use crate::storage::disk::{DiskSpace, is_full, sync_directory};
+use crate::storage::disk::DiskSpace;
 use crate::storage::log::{self, LogError};
 use crate::storage::quarantine;
 use crate::storage::removal::Removal;
@@ -164,7 +165,7 @@ impl OpenReplica {
         let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {
-            let has_space = is_full(&error) && log::Reserve::of(&settings.data_dir).release();
+            let has_space = is_disk_full(&error) && log::Reserve::of(&settings.data_dir).release();
             if has_space { open_marks() } else { Err(error) }
         });
         let marks = marks.map_err(directory)?;
@@ -583,8 +584,7 @@ fn random_u64() -> Result<u64, ReplicaError> {
 /// Returns the highest execution version that this replica can apply. In builds with debug assertions, upgrade tests
 /// can override it with an environment variable.
 fn execution() -> u32 {
-    let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_EXECUTION").ok() } else { None };
-    value.and_then(|value| value.parse().ok()).unwrap_or(d3b_engine::EXECUTION)
+    d3b::test_override("D3B_TEST_EXECUTION").unwrap_or(d3b_engine::EXECUTION)
 }
 
 /// Creates a directory and its missing parents durably, since losing the directory in a power failure would lose the

@@ -26,9 +26,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use d3b::lock;
 use rusqlite::ffi;
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
@@ -228,7 +229,7 @@ static WATCHED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 ///
 /// `original` must be valid for the life of the process.
 unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> *const ffi::sqlite3_io_methods {
-    let mut known = WATCHED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut known = lock(&WATCHED);
     for address in known.iter() {
         let methods = *address as *const Methods;
         // SAFETY: the addresses point to leaked boxes.
@@ -414,7 +415,7 @@ static USED: LazyLock<Mutex<HashMap<FileIdentity, OpenDatabase>>> = LazyLock::ne
 
 fn used() -> MutexGuard<'static, HashMap<FileIdentity, OpenDatabase>> {
     // Each update is a single call, so a panic cannot leave the map inconsistent.
-    USED.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&USED)
 }
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {

@@ -12,7 +12,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
+
+use d3b::lock;
 
 /// Maximum total number of words cached for closed databases.
 const CACHED_WORDS_MAX: usize = 2 << 20;
@@ -69,7 +71,7 @@ struct OpenIndex {
 
 /// The size that a database will have once its WAL is checkpointed, in bytes, or `None` if its index is not available.
 pub fn checkpointed_bytes(database: FileIdentity) -> Option<u64> {
-    let indexes = INDEXES.lock().unwrap_or_else(PoisonError::into_inner);
+    let indexes = lock(&INDEXES);
     let number = |offset: usize| match (indexes.open.get(&database), indexes.closed.get(&database)) {
         (Some(open), _) => {
             let number = (open.memory as *mut u32).wrapping_add(offset);
@@ -208,7 +210,7 @@ impl Connected {
         // SAFETY: guaranteed by the caller.
         let path = unsafe { self.path() }.to_owned();
         // Held until the region is restored, so that no other connection sees it half filled.
-        let mut indexes = INDEXES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut indexes = lock(&INDEXES);
         let memory = map(extend)?;
         if memory.is_null() {
             return Ok(memory);
@@ -240,7 +242,7 @@ impl Connected {
     /// As for [`Connected::map`].
     pub unsafe fn unmap(&mut self, deletes_log: bool, map: Map<'_>, unmap: impl FnOnce() -> c_int) -> c_int {
         let Some(identity) = self.database.filter(|_| std::mem::take(&mut self.is_mapped)) else { return unmap() };
-        let mut indexes = INDEXES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut indexes = lock(&INDEXES);
         let users = indexes.open.get_mut(&identity).map_or(0, |open| {
             open.users -= 1;
             open.users

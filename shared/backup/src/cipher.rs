@@ -17,13 +17,9 @@ const ENCRYPTED: u8 = 2;
 pub(crate) const SEAL_BYTES: u64 = 16 + 32 + 4 + 1;
 
 /// The operator's encryption key.
+#[derive(derive_more::Debug)]
+#[debug("Cipher {{ .. }}")]
 pub struct Cipher(hkdf::Prk);
-
-impl std::fmt::Debug for Cipher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cipher").finish_non_exhaustive()
-    }
-}
 
 impl Cipher {
     /// Reads a key file containing 64 hexadecimal digits.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
+use d3b::fs::{if_exists, sync_directory};
 use d3b::{BlobReference, DatabaseId, Digest, Hasher, Slot};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
@@ -17,7 +18,6 @@ use rusqlite::{Connection, params};
 
 use crate::catalogue;
 use crate::catalogue::check::{CheckError, check_admitted, check_copy, fit_indexes};
-use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, changes, requests};
 use crate::error::InstallError;
@@ -215,7 +215,7 @@ pub(crate) fn clean(directory: &Path) -> io::Result<()> {
         let name = path.to_string_lossy();
         if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end)) {
             // The background deletion thread may have removed it already.
-            allow_missing(fs::remove_file(&path))?;
+            if_exists(fs::remove_file(&path))?;
         }
     }
     Ok(())
@@ -232,7 +232,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
         let aside = path.with_extension(aside);
-        allow_missing(set_aside(Path::new(&name), &aside))?;
+        if_exists(set_aside(Path::new(&name), &aside))?;
     }
     Ok(())
 }
@@ -244,19 +244,16 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 ///
 /// Fails if the file cannot be renamed or removed.
 pub fn delete_file(path: &Path, aside: &Path) -> io::Result<()> {
-    allow_missing(fs::metadata(path).and_then(|metadata| {
+    if_exists(fs::metadata(path).and_then(|metadata| {
         if metadata.len() < BACKGROUND_DELETE_BYTES_MIN { fs::remove_file(path) } else { set_aside(path, aside) }
     }))
+    .map(drop)
 }
 
 /// Renames a file and queues it for background deletion.
 fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
     fs::rename(path, aside)?;
     DELETIONS.send(aside.to_owned()).or_else(|_| fs::remove_file(aside))
-}
-
-fn allow_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// The initial fingerprint of a new database, derived from the file it was created from.

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
+use d3b::fs::hash_file;
 use d3b::restore::{BYTES_MAX, RestoreManifest};
 use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
@@ -129,7 +129,8 @@ fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<BackupLookup, A
     // digest check.
     for (file, path) in all.iter().take(if checked.is_ok() { 1 } else { all.len() }) {
         let failed = |error| ApplyError::Install(InstallError::Io(path.clone(), error));
-        if digest_of(path).map_err(failed)? != file.digest {
+        let hasher = File::open(path).and_then(|file| hash_file(&file, &mut |_| Ok(()))).map_err(failed)?;
+        if hasher.finish() != file.digest {
             blobs.set_aside(&file.digest);
             return Ok(BackupLookup::Missing(*file));
         }
@@ -138,16 +139,6 @@ fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<BackupLookup, A
         Err(InstallError::Rejected(rejection)) => Ok(BackupLookup::Rejected(rejection)),
         checked => checked.map(|()| BackupLookup::Complete(backup)).map_err(ApplyError::Install),
     }
-}
-
-fn digest_of(path: &Path) -> io::Result<Digest> {
-    let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
-    let mut hasher = d3b::Hasher::new();
-    while let length @ 1.. = file.fill_buf()?.len() {
-        hasher.update(file.buffer());
-        file.consume(length);
-    }
-    Ok(hasher.finish())
 }
 
 /// Checks all files before any is installed.

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use d3b::fs::{if_exists, sync_directory};
 use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use d3b_sqlite::guard::Mode;
@@ -94,11 +95,6 @@ pub fn checkpoint_all(directory: &Path, deadline: Instant) {
             tracing::warn!(path = %file.display(), %error, "final WAL checkpoint failed");
         }
     }
-}
-
-/// Makes renames and deletions in a directory durable.
-pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 /// The error that this replica returns for a fenced database.
@@ -205,9 +201,5 @@ pub(crate) fn is_log_long(path: &Path, is_open: bool) -> bool {
 /// Makes the commits in a database's WAL durable. If there is no WAL, everything is in the main file, which SQLite
 /// syncs before it removes or restarts the WAL.
 pub(crate) fn sync_log(path: &Path) -> io::Result<()> {
-    match File::open(log_path(path)) {
-        Ok(file) => file.sync_data(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
+    if_exists(File::open(log_path(path)))?.map_or(Ok(()), |file| file.sync_data())
 }

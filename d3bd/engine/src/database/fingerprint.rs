@@ -112,15 +112,11 @@ impl Neighbours {
 }
 
 /// Records the effects of the operations on one connection.
+#[derive(derive_more::Debug)]
+#[debug("Recorder {{ rows: {:?}, .. }}", effects.rows.get())]
 pub struct Recorder {
     /// Boxed, because the hook has a pointer to it.
     effects: Box<Effects>,
-}
-
-impl fmt::Debug for Recorder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recorder").field("rows", &self.effects.rows.get()).finish_non_exhaustive()
-    }
 }
 
 impl Recorder {

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
+use d3b::fs::if_exists;
 use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::rejection::rejection;
@@ -39,9 +40,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.in_transaction = false;
     let file = CompactFile(path.with_extension("vacuum.tmp"));
     // SQLite would report a leftover from a failed attempt as an SQL error, which would become the outcome.
-    if let Err(error) = std::fs::remove_file(&file.0)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
+    if let Err(error) = if_exists(std::fs::remove_file(&file.0)) {
         return Err(rusqlite::Error::ToSqlConversionFailure(error.into()).into());
     }
     match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {

@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use d3b::{DatabaseId, Slot};
+use d3b::{DatabaseId, Slot, lock};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::{checksum, connection};
 use foldhash::HashMap;
@@ -85,7 +85,7 @@ impl Watermarks {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     /// Opens a database for writing. Its commits raise the watermark.
@@ -160,7 +160,7 @@ impl Watermarks {
     }
 
     fn load(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
-        let mut catalogue = self.catalogue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut catalogue = lock(&self.catalogue);
         let (connection, guard) = match catalogue.take() {
             Some(open) => open,
             None => {

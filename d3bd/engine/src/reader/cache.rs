@@ -1,10 +1,10 @@
 //! Read-side caches: name resolution, accounts and statement classification.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use d3b::access::Accounts;
-use d3b::{DatabaseId, DatabaseName};
+use d3b::{DatabaseId, DatabaseName, lock};
 use foldhash::HashMap;
 
 /// Capacity of the name cache. It is cleared when full.
@@ -162,10 +162,6 @@ impl Cache {
             statements.bytes -= forgotten.keys().map(|sql| sql.len() + STATEMENT_OVERHEAD).sum::<usize>();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

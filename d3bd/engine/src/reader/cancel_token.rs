@@ -1,16 +1,17 @@
 //! Cancels reads at their deadline or when their client disconnects.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use d3b::Client;
+use d3b::{Client, lock};
 use d3b_sqlite::limits::ReadingClient;
 use d3b_sqlite::reservation::Reservation;
 use rusqlite::InterruptHandle;
 
 /// A read's deadline, cancellation flag and memory account. Clones refer to the same read.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("CancelToken {{ deadline: {deadline:?}, .. }}")]
 pub struct CancelToken {
     deadline: Instant,
     client: ReadingClient,
@@ -22,12 +23,6 @@ struct CancelState {
     cancelled: AtomicBool,
     /// The connection that runs the read.
     connection: Mutex<Option<InterruptHandle>>,
-}
-
-impl std::fmt::Debug for CancelToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CancelToken").field("deadline", &self.deadline).finish_non_exhaustive()
-    }
 }
 
 impl CancelToken {
@@ -77,7 +72,7 @@ impl CancelToken {
     }
 
     fn connection(&self) -> MutexGuard<'_, Option<InterruptHandle>> {
-        self.shared.connection.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.connection)
     }
 }
 

@@ -2,10 +2,10 @@
 //! The writer only opens the snapshot. Another thread reads it while later entries are applied.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use d3b::{DatabaseId, Slot};
+use d3b::{DatabaseId, Slot, lock};
 use d3b_sqlite::connection;
 use d3b_sqlite::guard::{Guard, Mode};
 use rusqlite::Connection;
@@ -17,6 +17,8 @@ use crate::error::DatabaseError;
 const PINNED_MAX: usize = 4;
 
 /// A read transaction on a database. SQLite cannot restart the WAL until it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("PinnedSnapshot {{ database: {database:?}, slot: {slot:?} }}")]
 pub struct PinnedSnapshot {
     pub database: DatabaseId,
     /// The slot of the last write that the snapshot contains.
@@ -25,12 +27,6 @@ pub struct PinnedSnapshot {
     pub(super) pinned_at: Instant,
     _guard: Guard,
     _permit: Option<Arc<()>>,
-}
-
-impl std::fmt::Debug for PinnedSnapshot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PinnedSnapshot").field("database", &self.database).field("slot", &self.slot).finish()
-    }
 }
 
 impl PinnedSnapshot {
@@ -57,7 +53,7 @@ impl Comparisons {
     /// Returns the snapshots of all later comparisons. Without a subscriber, comparison entries do nothing.
     pub fn subscribe(&self) -> Receiver<PinnedSnapshot> {
         let (sender, receiver) = channel();
-        *self.subscriber.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *lock(&self.subscriber) = Some(sender);
         receiver
     }
 
@@ -70,7 +66,7 @@ impl Comparisons {
     /// Pins a database's committed state. Comparisons are best effort: a failure here does not affect the entry's
     /// outcome.
     pub(crate) fn pin(&self, watermarks: &Watermarks, id: DatabaseId) {
-        let Some(subscriber) = self.subscriber.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
+        let Some(subscriber) = lock(&self.subscriber).clone() else { return };
         let permit = Arc::clone(&self.permits);
         if self.in_flight() > PINNED_MAX {
             return;

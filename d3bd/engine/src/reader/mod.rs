@@ -37,12 +37,12 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use d3b::api::IntegrityWarning;
 use d3b::entry::Applied;
-use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
+use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult, lock};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text;
 use d3b_sqlite::wal_index::log_path;
@@ -82,7 +82,8 @@ const SUSPECTS_MAX: usize = 64;
 const QUICK_BYTES: u64 = 64 << 10;
 
 /// Read access to an engine's databases. Clones share a connection pool. Calls may block unless documented otherwise.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Readers {{ .. }}")]
 pub struct Readers {
     shared: Arc<ReadersState>,
     pub(crate) watermarks: Arc<Watermarks>,
@@ -98,12 +99,6 @@ struct ReadersState {
     warnings: Mutex<IntegrityWarnings>,
     /// Databases queued for a priority scrub, without duplicates.
     suspects: Mutex<VecDeque<DatabaseId>>,
-}
-
-impl std::fmt::Debug for Readers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Readers").finish_non_exhaustive()
-    }
 }
 
 /// Notifications from the engine.
@@ -205,7 +200,7 @@ impl Readers {
 
     /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
     pub fn suspect(&self, id: DatabaseId) {
-        let mut suspects = self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut suspects = lock(&self.shared.suspects);
         if suspects.len() < SUSPECTS_MAX && !suspects.contains(&id) {
             suspects.push_back(id);
         }
@@ -213,7 +208,7 @@ impl Readers {
 
     #[must_use]
     pub fn take_suspect(&self) -> Option<DatabaseId> {
-        self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        lock(&self.shared.suspects).pop_front()
     }
 
     /// When corruption was last detected in any database.
@@ -230,7 +225,7 @@ impl Readers {
 
     /// The scrubber's integrity warnings for databases that are in service.
     pub(crate) fn warnings(&self) -> MutexGuard<'_, IntegrityWarnings> {
-        self.shared.warnings.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.warnings)
     }
 
     /// Integrity warnings for databases that are in service, by database name.

@@ -2,10 +2,10 @@
 //! write has one.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use d3b::Slot;
 use d3b::entry::Applied;
+use d3b::{Slot, lock};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests;
@@ -19,7 +19,7 @@ pub(super) struct LastOutcomes(Mutex<BTreeMap<Slot, (&'static str, Fingerprint)>
 
 impl LastOutcomes {
     pub fn add(&self, results: &[Applied]) {
-        let mut outcomes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outcomes = lock(&self.0);
         for applied in results {
             if let (Some(outcome), Some(fingerprint)) = (&applied.outcome, applied.fingerprint) {
                 outcomes.insert(applied.slot, (requests::code(outcome), Fingerprint(fingerprint)));
@@ -31,6 +31,6 @@ impl LastOutcomes {
     }
 
     pub fn at(&self, slot: Slot) -> Option<(&'static str, Fingerprint)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&slot).copied()
+        lock(&self.0).get(&slot).copied()
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use d3b::{Code, DatabaseId, Rejection};
+use d3b::{Code, DatabaseId, Rejection, lock};
 use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
@@ -118,7 +118,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Takes an idle connection or opens a new one. If all connections are in use, waits until the deadline.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use d3b::{DatabaseId, DatabaseName, Slot};
+use d3b::{DatabaseId, DatabaseName, Slot, lock};
 use foldhash::HashMap;
 
 /// State shared between the engine and its readers. Calls do not block unless documented otherwise.
@@ -198,7 +198,7 @@ impl CommitProgress {
     }
 
     fn lock(&self) -> MutexGuard<'_, Lags> {
-        self.lags.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lags)
     }
 }
 

@@ -51,17 +51,9 @@ pub enum SnapshotError {
     Corrupt { database: DatabaseId, name: DatabaseName, reason: String },
     /// A local SQLite failure.
     #[error("SQLite failed while copying database {database}")]
-    Sqlite {
-        database: DatabaseId,
-        #[source]
-        source: rusqlite::Error,
-    },
+    Sqlite { database: DatabaseId, source: rusqlite::Error },
     #[error("cannot write the copy {}", path.display())]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// The database does not exist, or this replica has not applied enough entries to it yet.
     #[error("database {0} is not available for copying")]
     NotReady(DatabaseId),

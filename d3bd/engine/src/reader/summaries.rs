@@ -3,11 +3,11 @@
 //! The engine invalidates a summary when it commits to the database. The next listing reloads it, unless
 //! [`Describer::read_summaries`] has already done so in the background.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use d3b::api::DatabaseInfo;
-use d3b::{DatabaseId, Rejection, Slot};
+use d3b::{DatabaseId, Rejection, Slot, lock};
 use d3b_sqlite::error::OperationError;
 use foldhash::HashMap;
 
@@ -98,7 +98,7 @@ impl Summaries {
     }
 
     fn lock(&self) -> MutexGuard<'_, SummariesState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

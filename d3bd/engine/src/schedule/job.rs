@@ -30,6 +30,8 @@ const RESULTS_MAX: usize = 1024;
 pub(crate) const PENDING_RESULT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
 /// A unit of work on one database, returned by [`Engine::next_job`](crate::Engine::next_job).
+#[derive(derive_more::Debug)]
+#[debug("Job {{ database: {id:?}, .. }}")]
 #[must_use = "the database is blocked until the job is passed to Engine::end_job"]
 pub struct Job {
     pub(crate) id: DatabaseId,
@@ -84,12 +86,6 @@ pub(crate) enum Ending {
     Commit,
     /// Commit and close the database.
     Close,
-}
-
-impl std::fmt::Debug for Job {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Job").field("database", &self.id).finish_non_exhaustive()
-    }
 }
 
 impl Job {

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
+use d3b::fs::sync_directory;
 use d3b::{DatabaseId, DatabaseName, Slot, command};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
@@ -25,7 +26,6 @@ use super::router::Router;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, install};
-use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::watermarks::Watermark;
 use crate::database::{self, State};
@@ -76,6 +76,8 @@ impl From<DatabaseError> for ReplayError {
 /// The replay of one database, see [`Engine::begin_replay`](crate::Engine::begin_replay). Call [`Replay::start`], then
 /// [`Replay::apply`] with every entry up to [`Replay::last`], then [`Replay::finish`]. All of them block, and need a stack of
 /// [`STACK_BYTES`](crate::STACK_BYTES). Dropping it deletes the scratch directory.
+#[derive(derive_more::Debug)]
+#[debug("Replay {{ database: {id:?}, last: {last:?}, .. }}")]
 pub struct Replay {
     id: DatabaseId,
     name: DatabaseName,
@@ -90,12 +92,6 @@ pub struct Replay {
     revoked: Revoked,
     /// `None` when the copy is finished.
     scheduler: Option<Scheduler>,
-}
-
-impl std::fmt::Debug for Replay {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replay").field("database", &self.id).field("last", &self.last).finish_non_exhaustive()
-    }
 }
 
 impl Replay {

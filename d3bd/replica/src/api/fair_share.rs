@@ -1,11 +1,11 @@
 //! A semaphore with per-client fair-share limits, as defined by [`d3b::fair_share`].
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use d3b::fair_share::may_take;
-use d3b::{ApiError, Client, Code};
+use d3b::{ApiError, Client, Code, lock};
 use tokio::sync::oneshot;
 
 /// A pool of permits that limits how many each client may hold. Clones refer to the same pool.
@@ -146,7 +146,7 @@ impl Drop for Permit {
 
 impl Pool {
     fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn overloaded(&self, client: &Client) -> ApiError {

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
-use d3b::{ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, RowSink, SinkClosed, Slot, ValueRef};
+use d3b::{
+    ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, RowSink, SinkClosed, Slot, ValueRef, lock,
+};
 
 use super::AdminApi;
 use super::client::{self, ClientRequest};
@@ -74,7 +76,7 @@ impl StatementList {
     }
 
     fn statements(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<RunningStatement>>> {
-        self.statements.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.statements)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Per-database notifications of new entries.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use d3b::{DatabaseName, Slot};
+use d3b::{DatabaseName, Slot, lock};
 use d3b_engine::reader::CommitProgress;
 use foldhash::HashMap;
 use tokio::sync::watch;
@@ -47,8 +47,4 @@ impl EntryWatchers {
             self.by_name.retain(|_, watcher| !watcher.is_closed());
         }
     }
-}
-
-fn lock(watchers: &Mutex<EntryWatchers>) -> MutexGuard<'_, EntryWatchers> {
-    watchers.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,10 +18,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::Slot;
+use d3b::fs::{if_exists, sync_directory};
 use memmap2::MmapRaw;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::disk::sync_directory;
 use d3b_driver::{CrashEvidence, CrashHistory};
 
 /// Name of the marker file. Layout: the marker (first slot, last slot), a checksum of the remainder, the crash history,
@@ -166,10 +166,7 @@ fn locate(acknowledged: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
 
 /// Reads the marker file. Corrupt parts are treated as empty.
 fn read(data_dir: &Path) -> io::Result<PreviousState> {
-    let bytes = match std::fs::read(data_dir.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(PreviousState::default()),
-        read => read?,
-    };
+    let Some(bytes) = if_exists(std::fs::read(data_dir.join(FILE)))? else { return Ok(PreviousState::default()) };
     let slot = |at: usize| unseal(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
     let (mark, acknowledged) = match (slot(0), slot(8)) {
         (Some(first), Some(end)) if first <= end && end > Slot::ZERO => (Some(first..=end), first.previous()),

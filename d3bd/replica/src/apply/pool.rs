@@ -8,11 +8,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, Scope, Thread};
 use std::time::{Duration, Instant};
 
-use d3b::DatabaseId;
+use d3b::{DatabaseId, lock};
 use d3b_engine::{Job, ThreadPriority};
 
 use super::{Applier, ApplierWaker, NextStep, Work};
@@ -199,8 +199,4 @@ impl Drop for PanicGuard<'_> {
             self.0.end();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -61,6 +61,5 @@ impl Watchdog {
 /// Returns [`LIMIT`]. In builds with debug assertions, tests can override it (in milliseconds) with an environment
 /// variable.
 fn limit() -> Ticks {
-    let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_APPLY_MAX").ok() } else { None };
-    value.and_then(|value| value.parse().ok()).map_or(LIMIT, Ticks)
+    d3b::test_override("D3B_TEST_APPLY_MAX").map_or(LIMIT, Ticks)
 }

@@ -1,6 +1,5 @@
 //! TLS certificates for the HTTP server and for peer connections. They can be reloaded at run time.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -19,19 +18,12 @@ const WARNING_DAYS: i64 = 30;
 const DAY: i64 = 24 * 3600;
 
 /// What a certificate is used for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum CertificateUse {
+    #[display("http")]
     Http,
+    #[display("peers")]
     Peers,
-}
-
-impl fmt::Display for CertificateUse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            CertificateUse::Http => "http",
-            CertificateUse::Peers => "peers",
-        })
-    }
 }
 
 /// Paths of the certificate files.

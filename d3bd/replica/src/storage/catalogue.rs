@@ -2,17 +2,17 @@
 //!
 //! A running replica restarts when it detects a checksum mismatch in its catalogue, so this is the only recovery path.
 
-use std::io;
 use std::path::Path;
 
 use d3b::Slot;
+use d3b::fs::sync_directory;
 use d3b_driver::UpgradeMarker;
 use d3b_driver::entries::Needed;
 use d3b_engine::{Engine, Options};
 
 use crate::error::ReplicaError;
 use crate::storage::blobs::BlobStore;
-use crate::storage::disk::{if_exists, sync_directory};
+use crate::storage::disk::remove_directory;
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::OpenLog;
 
@@ -77,8 +77,4 @@ fn is_replayable(log: &OpenLog, blobs: &BlobStore) -> Result<bool, ReplicaError>
         next = records.last().map_or(log.last, |record| record.slot).next();
     }
     Ok(true)
-}
-
-fn remove_directory(path: &Path) -> io::Result<()> {
-    if_exists(std::fs::remove_dir_all(path)).map(drop)
 }

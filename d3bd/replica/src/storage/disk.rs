@@ -3,12 +3,13 @@
 //! A replica that cannot write its log cannot vote, so requests are rejected before the disk fills up: first file
 //! uploads, then writes, then operations that only delete rows. Deleting a database or a file is never rejected.
 
-use std::io::{self, Read as _};
+use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use d3b::Hasher;
+use d3b::fs::{if_exists, sync_directory};
+use d3b::{Hasher, lock};
 use d3b_driver::{Blocked, DiskReport};
 use d3b_engine::Sizes;
 
@@ -27,46 +28,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Above this much free space, in bytes, a few writes cannot fill the disk.
 const SCARCE: u64 = 4 << 30;
 
-/// Returns whether an error means that the disk is full.
-pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
 /// Returns whether a data directory's disk is too full for a replica to start.
 #[must_use]
 pub fn is_out_of_space(data_dir: &Path) -> bool {
     DiskSpace::of(data_dir).is_ok_and(|space| !space.suffices_for_entries())
 }
 
-/// Makes the creation, renaming and removal of a directory's entries durable.
-pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
-    std::fs::File::open(path)?.sync_all()
-}
-
-/// Maps a `NotFound` error to `None`.
-pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// Hashes the rest of a file. `pace` is called with the byte count after each read, and can abort by returning an
-/// error.
-pub(crate) fn hash_file(mut file: &std::fs::File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
-    let mut hasher = Hasher::new();
-    let mut chunk = vec![0; 1 << 20];
-    loop {
-        let read = file.read(&mut chunk)?;
-        if read == 0 {
-            return Ok(hasher);
-        }
-        hasher.update(&chunk[..read]);
-        pace(read as u64)?;
-    }
-}
-
-/// Like [`hash_file`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid digest.
+/// Like [`d3b::fs::hash_file`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid digest.
 pub(crate) fn hash_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     d3b_engine::checksum::VerifiedFile::open(path)?.read_all(&mut |bytes| {
@@ -93,6 +61,26 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if_exists(std::fs::remove_file(path))?.and(path.parent()).map_or(Ok(()), sync_directory)
 }
 
+/// Removes a directory with its contents, if it exists.
+pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
+    if_exists(std::fs::remove_dir_all(path)).map(drop)
+}
+
+/// Creates or truncates a small file, then writes and syncs it. Does not sync its directory.
+pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Replaces a small file atomically and durably, through a temporary file with the given extension.
+pub(crate) fn write_atomically(path: &Path, extension: &str, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension(extension);
+    write_synced(&temporary, bytes)?;
+    std::fs::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
 /// When the engine last hit a full disk, and how many consecutive times before that. Process-wide, because it must
 /// survive the in-process restart that follows.
 static LAST_FULL: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
@@ -103,14 +91,14 @@ fn pause_after(times: u32) -> Duration {
 
 /// Records that the engine hit a full disk, so that the restarted replica backs off before applying entries.
 pub(crate) fn pause_after_full() {
-    let mut last = LAST_FULL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = lock(&LAST_FULL);
     let times = last.filter(|(at, times)| at.elapsed() < 4 * pause_after(*times)).map_or(0, |(_, times)| times + 1);
     *last = Some((Instant::now(), times));
 }
 
 /// Returns whether that backoff is still in effect.
 pub(crate) fn is_pausing() -> bool {
-    let last = *LAST_FULL.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = *lock(&LAST_FULL);
     last.is_some_and(|(at, times)| at.elapsed() < pause_after(times))
 }
 

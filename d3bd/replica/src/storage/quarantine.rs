@@ -1,13 +1,13 @@
 //! The `DATA/quarantined` marker, which records that this replica's data has diverged from the majority, and why. A
 //! quarantined replica neither votes nor serves clients until its databases are replaced with a peer's.
 
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use d3b::Slot;
+use d3b::fs::{if_exists, sync_directory};
 
-use crate::storage::disk::{if_exists, remove_file};
+use crate::storage::disk::{remove_file, write_synced};
 
 const FILE: &str = "quarantined";
 
@@ -32,10 +32,8 @@ pub(crate) fn catalogue_regression(durable: Slot, base: Slot) -> Option<String> 
 
 /// Durably quarantines the replica.
 pub(crate) fn write(data_dir: &Path, reason: &str) -> io::Result<()> {
-    let mut file = File::create(marker_path(data_dir))?;
-    writeln!(file, "{reason}")?;
-    file.sync_all()?;
-    File::open(data_dir)?.sync_all()
+    write_synced(&marker_path(data_dir), format!("{reason}\n").as_bytes())?;
+    sync_directory(data_dir)
 }
 
 /// Durably lifts the quarantine.

@@ -9,7 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::storage::disk::{remove_file, sync_directory};
+use d3b::fs::sync_directory;
+
+use crate::storage::disk::remove_file;
 
 const FILE: &str = "removed";
 

@@ -1,23 +1,22 @@
 //! `DATA/sqlite` stores this replica's [`UpgradeMarker`] as JSON. It is created by the first SQLite upgrade. No peer has
 //! this information, so the file holds two checksummed copies.
 
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
+use d3b::fs::if_exists;
 use d3b_driver::UpgradeMarker;
 
-use crate::storage::disk::{sync_directory, with_checksum, without_checksum};
+use crate::storage::disk::{with_checksum, without_checksum, write_atomically};
 
 const FILE: &str = "sqlite";
 
 /// Reads the marker, and rebuilds all indexes if the databases were last used by a different SQLite version. The
 /// databases must not be open.
 pub(crate) fn open(data_dir: &Path) -> io::Result<UpgradeMarker> {
-    let mut mark = match std::fs::read(data_dir.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => UpgradeMarker::FIRST,
-        read => {
-            let bytes = read?;
+    let mut mark = match if_exists(std::fs::read(data_dir.join(FILE)))? {
+        None => UpgradeMarker::FIRST,
+        Some(bytes) => {
             let (first, second) = bytes.split_at(bytes.len() / 2);
             let corrupt =
                 || io::Error::other(format!("both copies in the file {FILE:?} are corrupt; replace the replica"));
@@ -41,12 +40,7 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<UpgradeMarker> {
 
 /// Replaces the marker atomically and durably.
 pub(crate) fn write(data_dir: &Path, mark: UpgradeMarker) -> io::Result<()> {
-    let new = data_dir.join(FILE).with_extension("tmp");
-    let mut file = File::create(&new)?;
-    file.write_all(&with_checksum(serde_json::to_vec(&mark)?).repeat(2))?;
-    file.sync_all()?;
-    std::fs::rename(new, data_dir.join(FILE))?;
-    sync_directory(data_dir)
+    write_atomically(&data_dir.join(FILE), "tmp", &with_checksum(serde_json::to_vec(&mark)?).repeat(2))
 }
 
 #[cfg(test)]

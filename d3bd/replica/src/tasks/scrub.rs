@@ -10,12 +10,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::access::Proof;
-use d3b::{Author, BlobReference, Counters, DatabaseId, DatabaseName, Digest, Identity, Operation, ReplicaId, Slot};
+use d3b::{
+    Author, BlobReference, Counters, DatabaseId, DatabaseName, Digest, Identity, Operation, ReplicaId, Slot, lock,
+};
 use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use tokio::sync::{oneshot, watch};
@@ -142,10 +144,6 @@ impl Comparer {
     }
 }
 
-fn lock(planner: &Mutex<ComparisonPlanner>) -> MutexGuard<'_, ComparisonPlanner> {
-    planner.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn report(events: &Events, id: DatabaseId, scrubbed: Scrubbed) {
     match scrubbed {
         Scrubbed::Intact { slot, chain, digest } => {
@@ -184,7 +182,7 @@ impl ScrubSpeed {
     }
 
     fn owed(&self) -> MutexGuard<'_, Owed> {
-        self.owed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.owed)
     }
 
     /// Sleeps off the bytes read so far. Returns `false` on shutdown.

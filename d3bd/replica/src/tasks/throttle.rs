@@ -1,7 +1,9 @@
 //! Rate limiting for background work, so that it does not slow down client requests.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use d3b::lock;
 
 /// Maximum amount of unused time that can be spent as a burst.
 const BURST: Duration = Duration::from_millis(100);
@@ -29,7 +31,7 @@ impl RateLimiter {
         }
         let earliest = now.checked_sub(BURST).unwrap_or(now);
         let time = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_until = lock(&self.busy_until);
         let until = busy_until.map_or(now, |until| until.max(earliest)) + time;
         *busy_until = Some(until);
         until.saturating_duration_since(now)

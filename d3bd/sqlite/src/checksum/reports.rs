@@ -6,7 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use super::sums::lock;
+use d3b::lock;
+
 use crate::wal_index::FileIdentity;
 
 /// Reports beyond this limit are dropped. The next read of the page repeats them.

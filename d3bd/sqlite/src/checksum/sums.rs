@@ -6,9 +6,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use d3b::lock;
 use foldhash::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -95,11 +96,6 @@ pub(super) struct Sums {
     page_bytes: AtomicUsize,
     header: Mutex<Header>,
     cache: Mutex<Cache>,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A partial update can only cause a mismatch, never hide one.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Sums {

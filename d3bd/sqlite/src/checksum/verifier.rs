@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use d3b::lock;
 use rusqlite::ffi;
 
 use super::reports::{self, Corruption};
-use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt, lock};
+use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt};
 use super::{MISMATCH_PREFIX, WAL_LOSS_PREFIX};
 use crate::wal_index::{FRAME_HEADER, FRAMES, FileIdentity, LOG_HEADER, SALTS};
 

@@ -59,6 +59,5 @@ extern "C" fn d3b_cosh(x: f64) -> f64 {
 /// simulates a later version in which `cosh()` returns different values.
 #[must_use]
 pub fn releases_ahead() -> u32 {
-    let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_RELEASES_AHEAD").ok() } else { None };
-    value.and_then(|value| value.parse().ok()).unwrap_or(0)
+    d3b::test_override("D3B_TEST_RELEASES_AHEAD").unwrap_or(0)
 }

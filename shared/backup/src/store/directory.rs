@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use d3b::fs::{if_exists, sync_directory};
 use d3b::{ApiError, Code};
 
 use super::{Bucket, FolderListing, ObjectPieces};
@@ -35,11 +36,7 @@ fn create_dir_durably(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
     create_dir_durably(parent)?;
     fs::create_dir_all(path)?;
-    File::open(parent)?.sync_all()
-}
-
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+    sync_directory(parent)
 }
 
 impl Bucket for DirectoryStore {
@@ -57,7 +54,7 @@ impl Bucket for DirectoryStore {
             }
             file.as_file().sync_all()?;
             file.persist(path)?;
-            File::open(dir)?.sync_all()
+            sync_directory(dir)
         })
     }
 
@@ -77,10 +74,10 @@ impl Bucket for DirectoryStore {
     fn list(&self, dir: &str) -> Result<FolderListing, ApiError> {
         self.at(dir, |path| {
             let mut listing = FolderListing::default();
-            for entry in ignore_not_found(fs::read_dir(path))?.into_iter().flatten() {
+            for entry in if_exists(fs::read_dir(path))?.into_iter().flatten() {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                match ignore_not_found(entry.metadata())? {
+                match if_exists(entry.metadata())? {
                     Some(found) if found.is_dir() => listing.folders.push(name),
                     Some(found) if !name.starts_with('.') => listing.objects.push((name, found.len())),
                     // Left behind by a process that exited mid-write.
@@ -99,7 +96,7 @@ impl Bucket for DirectoryStore {
 
     fn delete(&self, key: &str) -> Result<(), ApiError> {
         self.at(key, |path| {
-            ignore_not_found(fs::remove_file(path))?;
+            if_exists(fs::remove_file(path))?;
             // Succeeds only if the directory is empty.
             let _ = path.parent().filter(|dir| *dir != self.0).map(fs::remove_dir);
             Ok(())

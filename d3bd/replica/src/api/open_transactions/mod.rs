@@ -16,12 +16,12 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::{
     ApiError, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, ResultParts, Slot, Statement,
-    Transaction,
+    Transaction, lock,
 };
 use d3b_driver::Event;
 use d3b_driver::Turn;
@@ -53,7 +53,8 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 const CONTENTION_WINDOW: Duration = Duration::from_secs(2);
 
 /// An unguessable identifier for an open transaction and the replica that hosts it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
+#[display("{replica}-{secret:032x}")]
 pub struct TransactionId {
     replica: ReplicaId,
     secret: u128,
@@ -69,12 +70,6 @@ impl TransactionId {
     /// Returns the idempotency key that makes the transaction commit at most once.
     pub(crate) fn key(&self) -> IdempotencyKey {
         IdempotencyKey::new(self.to_string()).expect("digits and a dash are printable ASCII")
-    }
-}
-
-impl fmt::Display for TransactionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:032x}", self.replica, self.secret)
     }
 }
 
@@ -577,10 +572,6 @@ fn random<const N: usize>() -> Result<[u8; N], Rejection> {
 
 fn internal(error: &dyn fmt::Display) -> Rejection {
     Rejection::new(Code::Internal, error.to_string())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

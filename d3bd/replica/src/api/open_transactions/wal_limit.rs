@@ -35,10 +35,7 @@ pub(super) struct Logs {
 
 /// Returns the WAL size limit. Tests can override it in builds with debug assertions.
 fn log_bytes_max() -> u64 {
-    static OVERRIDE: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_LOG_MAX").ok() } else { None };
-        value.and_then(|value| value.parse().ok())
-    });
+    static OVERRIDE: LazyLock<Option<u64>> = LazyLock::new(|| d3b::test_override("D3B_TEST_LOG_MAX"));
     OVERRIDE.unwrap_or(LOG_BYTES_MAX)
 }
 

@@ -6,7 +6,8 @@ use crate::net::tls::Certificates;
 const BYTES_MIN: usize = 16;
 
 /// A cluster key. Never empty.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ClusterKey(..)")]
 pub struct ClusterKey(Vec<u8>);
 
 /// The key is too short to be secure.
@@ -39,11 +40,5 @@ impl ClusterKey {
 
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0
-    }
-}
-
-impl std::fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClusterKey(..)")
     }
 }

@@ -1,7 +1,6 @@
 //! Rate-limited logging of failed peer connections.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -16,23 +15,16 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const UNAUTHENTICATED_MAX: usize = 32;
 
 /// The subject of a warning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub(super) enum Subject {
     /// An unauthenticated host.
+    #[display("unknown host {_0}")]
     Unauthenticated(IpAddr),
     /// No particular peer.
+    #[display("unknown")]
     Unknown,
+    #[display("replica {_0}")]
     Replica(ReplicaId),
-}
-
-impl fmt::Display for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Subject::Unauthenticated(address) => write!(f, "unknown host {address}"),
-            Subject::Unknown => write!(f, "unknown"),
-            Subject::Replica(id) => write!(f, "replica {id}"),
-        }
-    }
 }
 
 /// The warnings logged within the last [`INTERVAL`].

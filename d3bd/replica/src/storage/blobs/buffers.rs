@@ -1,8 +1,9 @@
 //! A buffer pool. Without it, every chunk of a stream would need fresh memory to be mapped, faulted in and zeroed.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use d3b::lock;
 
 /// The buffer pool of one stream, shared by clones. It grows to the peak number of buffers in use.
 #[derive(Debug, Clone, Default)]
@@ -13,7 +14,7 @@ pub(super) struct Buffers {
 impl Buffers {
     /// Takes a buffer of `length` bytes with unspecified contents.
     pub(super) fn take(&self, length: usize) -> Buffer {
-        let mut bytes = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        let mut bytes = lock(&self.idle).pop().unwrap_or_default();
         if bytes.len() < length {
             bytes = vec![0; length];
         }
@@ -49,7 +50,7 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner).push(std::mem::take(&mut self.bytes));
+        lock(&self.pool.idle).push(std::mem::take(&mut self.bytes));
     }
 }
 

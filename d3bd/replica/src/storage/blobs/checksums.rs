@@ -4,9 +4,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use d3b::{Digest, Hasher};
+use d3b::{Digest, Hasher, lock};
 use tokio::sync::OwnedMutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -72,7 +72,7 @@ fn entry_bytes(sums: &[u64]) -> usize {
 
 impl ChunkCache {
     fn lock(&self) -> MutexGuard<'_, CacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn get(&self, digest: &Digest) -> Option<ChunkSums> {

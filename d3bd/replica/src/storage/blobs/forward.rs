@@ -7,15 +7,14 @@
 //! file they already have. This is only an optimization: if it fails, the whole blob is fetched.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{Digest, ReplicaId};
+use d3b::{Digest, ReplicaId, lock};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -47,16 +46,11 @@ const UNCLAIMED_MAX: Duration = Duration::from_secs(2 * 3600);
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The peers to forward to, and how to connect to them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Forwarder {{ .. }}")]
 pub struct Forwarder {
     pub connect: Connect,
     pub others: Sources,
-}
-
-impl fmt::Debug for Forwarder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Forwarder").finish_non_exhaustive()
-    }
 }
 
 /// Uploads being forwarded to or from this replica.
@@ -83,11 +77,11 @@ struct UploadProgress {
 impl ForwardedUploads {
     fn sent(&self) -> MutexGuard<'_, HashMap<u64, watch::Receiver<UploadProgress>>> {
         // Every update is a single call, so a panic cannot leave the map inconsistent.
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sent)
     }
 
     fn arriving(&self) -> MutexGuard<'_, HashMap<u64, Claim>> {
-        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.arriving)
     }
 
     /// Returns the number under which this replica forwarded a blob.

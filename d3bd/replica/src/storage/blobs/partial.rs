@@ -4,11 +4,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use d3b::fs::{hash_file, if_exists};
 use d3b::{BlobReference, Digest, Hasher};
 
 use super::BlobStore;
 use super::writeback::Writeback;
-use crate::storage::disk::{hash_file, if_exists};
 
 /// The prefix of a blob received so far, possibly by an earlier process. The file is deleted on error.
 #[derive(Debug)]

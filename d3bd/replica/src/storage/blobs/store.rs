@@ -9,16 +9,17 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use d3b::{BlobReference, Digest, Hasher};
+use d3b::fs::{hash_file, if_exists, sync_directory};
+use d3b::{BlobReference, Digest, Hasher, lock};
 
 use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
 use super::forward::{self, ForwardedUploads, Forwarder, Forwarding};
 use super::partial::Partial;
-use crate::storage::disk::{DiskSpace, hash_database, hash_file, if_exists, sync_directory};
+use crate::storage::disk::{DiskSpace, hash_database};
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = "tmp";
@@ -69,7 +70,7 @@ impl Drop for BlobPin {
 impl StoreState {
     fn pins(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
         // At worst, a panic leaves a count that pins a file for too long.
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pins)
     }
 }
 

@@ -2,9 +2,11 @@
 //! fsync waits for the disk four times, versus twice if the blocks have been written before.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use d3b::fs::is_disk_full;
 
 use crate::storage::disk::DiskSpace;
 
@@ -28,7 +30,7 @@ pub(super) fn extend_with_zeros(path: &Path, bytes: u64) -> io::Result<bool> {
     let length = file.metadata()?.len();
     match fill(&file, length, bytes) {
         Ok(()) => file.sync_all().map(|()| true),
-        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+        Err(error) if is_disk_full(&error) => {
             file.set_len(length)?;
             file.sync_all().map(|()| false)
         }

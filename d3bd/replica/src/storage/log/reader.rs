@@ -1,7 +1,6 @@
 //! Reads durable records: recent ones from memory, older ones from the file.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -137,6 +136,8 @@ impl Newest {
 }
 
 /// Reads durable records. Clones share the cache, and each lazily opens its own connection.
+#[derive(derive_more::Debug)]
+#[debug("LogReader {{ directory: {directory:?}, .. }}")]
 pub struct LogReader {
     directory: PathBuf,
     access: Access,
@@ -231,12 +232,6 @@ impl Clone for LogReader {
             cache: Arc::clone(&self.cache),
             file: Mutex::new(None),
         }
-    }
-}
-
-impl fmt::Debug for LogReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogReader").field("directory", &self.directory).finish_non_exhaustive()
     }
 }
 

@@ -14,6 +14,7 @@
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use d3b::fs::sync_directory;
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_engine::{checksum, vfs};
 use d3b_paxos::PersistBatch;
@@ -328,7 +329,7 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
     connection.close().map_err(|(_, error)| sqlite("closing the log")(error))?;
     std::fs::File::open(&temporary).and_then(|file| file.sync_all()).map_err(failed("syncing the log"))?;
     checksum::rename(&temporary, &directory.join(FILE)).map_err(failed("moving the log into place"))?;
-    std::fs::File::open(directory).and_then(|file| file.sync_all()).map_err(failed("syncing the directory"))
+    sync_directory(directory).map_err(failed("syncing the directory"))
 }
 
 /// Enables WAL mode with an fsync per commit. Automatic checkpoints are off, because the checkpointer thread runs them.

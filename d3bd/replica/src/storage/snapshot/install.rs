@@ -10,10 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use d3b::Slot;
+use d3b::fs::{if_exists, sync_directory};
 
+use super::ManifestError;
 use super::staging::{DATABASES, INSTALL, MANIFEST, read_manifest};
-use super::{ManifestError, remove_directory, sync_directory};
-use crate::storage::disk::if_exists;
+use crate::storage::disk::remove_directory;
 use crate::storage::log::{Locked, LogError};
 
 /// Directory that holds the replaced databases until they are deleted.
@@ -23,19 +24,11 @@ const OLD: &str = "databases.old";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotInstallError {
     #[error("unusable manifest in {}", path.display())]
-    Manifest {
-        path: PathBuf,
-        #[source]
-        source: ManifestError,
-    },
+    Manifest { path: PathBuf, source: ManifestError },
     #[error("cannot move the log base to the snapshot")]
     Log(#[from] LogError),
     #[error("cannot install the snapshot in {}", path.display())]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 /// Installs the snapshot in `DATA/install/`, if any, and returns its slot. Must be called before the log is started or

@@ -17,10 +17,6 @@ mod staging;
 #[cfg(test)]
 mod tests;
 
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::Path;
-
 pub use create::{TakeError, Taken, make_snapshot};
 pub use install::{SnapshotInstallError, install};
 pub use manifest::{Manifest, ManifestDatabase, ManifestError};
@@ -28,20 +24,3 @@ pub use published::{PublishedSnapshot, Reservation};
 pub use staging::Staging;
 #[cfg(test)]
 pub use staging::StagingError;
-
-use crate::storage::disk::{if_exists, sync_directory};
-
-/// Replaces a small file atomically and durably.
-fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), sync_directory)
-}
-
-/// Removes a directory with its contents, if it exists.
-fn remove_directory(path: &Path) -> io::Result<()> {
-    if_exists(std::fs::remove_dir_all(path)).map(drop)
-}

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use d3b::fs::if_exists;
 use d3b::{BlobReference, DatabaseId, Digest, Slot};
 
-use super::{Manifest, Taken, write_atomically};
+use super::{Manifest, Taken};
 use crate::storage::blobs::{BlobPin, BlobStore};
-use crate::storage::disk::{if_exists, remove_file};
+use crate::storage::disk::{remove_file, write_atomically};
 
 /// File in the data directory that points to the published snapshot's manifest.
 const PUBLISHED: &str = "snapshot";
@@ -128,7 +129,7 @@ impl PublishedSnapshot {
         let Taken { manifest, reference, pins } = taken;
         let text = format!("{} {}\n", reference.digest, reference.size);
         let mut state = self.shared.lock();
-        write_atomically(&self.shared.path, text.as_bytes())?;
+        write_atomically(&self.shared.path, "new", text.as_bytes())?;
         state.current = Some(CurrentSnapshot::new(manifest, reference, pins, now));
         Ok(())
     }

@@ -3,12 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use d3b::fs::sync_directory;
 use d3b::{BlobReference, Digest};
 use d3b_engine::checksum;
 
-use super::{Manifest, ManifestDatabase, ManifestError, remove_directory, sync_directory, write_atomically};
+use super::{Manifest, ManifestDatabase, ManifestError};
 use crate::storage::blobs::BlobStore;
-use crate::storage::disk::{with_checksum, without_checksum};
+use crate::storage::disk::{remove_directory, with_checksum, without_checksum, write_atomically};
 
 /// Directory for staged snapshots.
 const INCOMING: &str = "incoming";
@@ -25,11 +26,7 @@ pub enum StagingError {
     #[error("unusable snapshot manifest")]
     Manifest(#[from] ManifestError),
     #[error("cannot write {}", path.display())]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("the file for database {} is {found} bytes, but the manifest says {}", .database.id, .database.file.size)]
     Size {
         /// The manifest's entry for the database.
@@ -78,7 +75,7 @@ impl Staging {
             sync_directory(directory)?;
         }
         if read_manifest(&self.path).is_err() {
-            write_atomically(&self.path.join(MANIFEST), &with_checksum(self.manifest.encode()))?;
+            write_atomically(&self.path.join(MANIFEST), "new", &with_checksum(self.manifest.encode()))?;
         }
         let entries = std::fs::read_dir(incoming)?.collect::<io::Result<Vec<_>>>()?;
         for other in entries.iter().map(std::fs::DirEntry::path).filter(|path| *path != self.path) {

@@ -30,17 +30,12 @@ const PAGES_MAX: usize = 100_000;
 const PART_BYTES_MIN: u64 = 8 << 20;
 const PARTS_MAX: u64 = 10_000;
 
+#[derive(derive_more::Debug)]
+#[debug("s3://{bucket}/{prefix}")]
 pub(super) struct S3Store {
     client: AmazonS3,
     bucket: String,
     prefix: Path,
-}
-
-/// Omits the client, which holds the credentials.
-impl std::fmt::Debug for S3Store {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "s3://{}/{}", self.bucket, self.prefix)
-    }
 }
 
 impl S3Store {

@@ -1,0 +1,51 @@
+//! File system helpers.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _};
+use std::path::Path;
+
+use crate::Hasher;
+
+/// Returns whether an error means that the disk is full.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// Makes the creation, renaming and removal of a directory's entries durable.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be opened or synced.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Maps a `NotFound` error to `None`.
+///
+/// # Errors
+///
+/// Returns any other error unchanged.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Hashes the rest of a file. `pace` is called with the byte count after each read.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, or if `pace` aborts by returning an error.
+pub fn hash_file(mut file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
+    let mut hasher = Hasher::new();
+    let mut chunk = vec![0; 1 << 20];
+    loop {
+        let read = file.read(&mut chunk)?;
+        if read == 0 {
+            return Ok(hasher);
+        }
+        hasher.update(&chunk[..read]);
+        pace(read as u64)?;
+    }
+}
