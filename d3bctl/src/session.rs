@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use d3b::IdempotencyKey;
 use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
-use d3b::client::{Endpoint, HttpClient, Request, Response};
+use d3b::client::{Endpoint, HttpClient, Method, Request, Response};
 use serde::de::DeserializeOwned;
 
 use crate::cli::TIMEOUT_MAX;
@@ -190,6 +190,15 @@ impl Session {
     /// Fails like [`HttpClient::send`].
     pub fn write(&self, request: &Request) -> Result<Option<Response>, CliError> {
         self.write_with(&self.client, request, &[])
+    }
+
+    /// Sends a `DELETE` request as an idempotent write to `db`. Returns `None` in a dry run.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`Session::write`].
+    pub fn delete(&self, segments: &[&str], db: &str) -> Result<Option<Response>, CliError> {
+        self.write(&self.change(Request::new(Method::DELETE, segments), db))
     }
 
     /// Sends a write with a large body and shows progress. `wait` is the default timeout after the last byte.

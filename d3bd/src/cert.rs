@@ -38,7 +38,7 @@ pub enum CertCommand {
 #[derive(Debug, clap::Args)]
 pub struct CaArguments {
     /// Validity period in days
-    #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
     #[command(flatten)]
     files: FileArguments,
@@ -54,7 +54,7 @@ pub struct NodeArguments {
     #[arg(long, value_name = "IP,...", value_delimiter = ',')]
     address: Vec<IpAddr>,
     /// Validity period in days
-    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
     #[command(flatten)]
     files: FileArguments,
@@ -63,10 +63,10 @@ pub struct NodeArguments {
 #[derive(Debug, clap::Args)]
 pub struct ClientArguments {
     /// Name of the user or program; also used for the file names
-    #[arg(long, value_name = "NAME", default_value = "client")]
+    #[arg(long, default_value = "client")]
     name: String,
     /// Validity period in days
-    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
     #[command(flatten)]
     files: FileArguments,
@@ -75,7 +75,7 @@ pub struct ClientArguments {
 #[derive(Debug, clap::Args)]
 struct FileArguments {
     /// Directory that holds the CA and receives the new files
-    #[arg(long, value_name = "DIR", default_value = ".")]
+    #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Overwrite existing files
     #[arg(long)]

@@ -307,7 +307,7 @@ impl Merged {
     }
 
     fn is_given(&self, key: &'static str) -> bool {
-        !matches!(self.values.get(key), Some((_, SettingSource::Default)) | None)
+        self.values[key].1 != SettingSource::Default
     }
 
     fn parse<T, E: fmt::Display>(
@@ -315,7 +315,7 @@ impl Merged {
         key: &'static str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<T, ConfigError> {
-        let (value, source) = self.values.get(key).expect("every setting has a value");
+        let (value, source) = &self.values[key];
         parse(value).map_err(|reason| ConfigError::Value {
             key,
             // Redact credentials in URLs, because errors are written to the journal.
@@ -477,7 +477,7 @@ impl Merged {
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for setting in SETTINGS {
-            let (value, source) = self.values.get(setting.key).expect("every setting has a value");
+            let (value, source) = &self.values[setting.key];
             text.push_str(&format!("{:<24} = {:<28} # {source}\n", setting.key, format!("{value:?}")));
         }
         text

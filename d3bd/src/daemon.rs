@@ -165,7 +165,7 @@ async fn serve(
     tasks.spawn(webhooks::run(handle.clone(), sinks_sender, webhook_connections, drain.clone()));
     tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, drain));
     tracing::info!(
-        replica = %replica.handle().replica(),
+        replica = %handle.replica(),
         http = %settings.listen,
         peers = %settings.replica.peer_listen,
         data_dir = %settings.replica.data_dir.display(),
@@ -185,7 +185,7 @@ async fn serve(
         // Finish the backup upload first: the disk may be ephemeral, and if all replicas are stopping, no new leader
         // will upload it.
         if cause == StopCause::Signal {
-            replica.handle().backups().wait_for_upload().await;
+            handle.backups().wait_for_upload().await;
         }
         replica.hand_over().await;
     }
@@ -199,14 +199,13 @@ async fn serve(
         let _ = std::fs::remove_file(path);
     }
     // If leadership was not transferred, also upload the writes that arrived in the meantime.
-    if cause == StopCause::Signal && replica.handle().cluster().leader == Some(replica.handle().replica().0) {
-        replica.handle().backups().wait_for_upload().await;
+    if cause == StopCause::Signal && handle.cluster().leader == Some(handle.replica().0) {
+        handle.backups().wait_for_upload().await;
     }
     Ok(cause)
 }
 
 fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
-    let failed = |source| DaemonError::Listen { address: path.display().to_string(), source };
     // Remove a stale socket from an earlier run, but never another kind of file. Check the file type too, because
     // connecting to a non-socket also fails with ECONNREFUSED.
     let is_stale = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
@@ -215,7 +214,7 @@ fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
     if is_stale {
         let _ = std::fs::remove_file(path);
     }
-    UnixListener::bind(path).map_err(failed)
+    UnixListener::bind(path).map_err(|source| DaemonError::Listen { address: path.display().to_string(), source })
 }
 
 struct Signals {

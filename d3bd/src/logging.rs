@@ -6,9 +6,10 @@ use std::io::{self, IsTerminal as _, Write};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use d3b::lock;
 use d3b::time::{now_ms, rfc3339};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -92,11 +93,7 @@ pub fn finish(text: &str) {
 
 /// Returns the most recent log lines.
 pub fn recent() -> Vec<String> {
-    lines().iter().cloned().collect()
-}
-
-fn lines() -> MutexGuard<'static, VecDeque<String>> {
-    RECENT.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&RECENT).iter().cloned().collect()
 }
 
 /// A queued line. Dropping it unblocks the thread that logged it.
@@ -173,7 +170,7 @@ impl Write for LogQueue {
             entry = rfc3339(now_ms()) + " ";
         }
         entry += &strip_colors(String::from_utf8_lossy(line).trim_end());
-        let mut lines = lines();
+        let mut lines = lock(&RECENT);
         if lines.len() >= LINES_MAX {
             lines.pop_front();
         }

@@ -20,7 +20,7 @@ pub enum DebugCommand {
     /// Write status, metrics, settings and recent logs of all replicas to a file, omitting secrets and SQL values
     Bundle {
         /// Output file, such as d3b.tar.zst, or - for standard output
-        #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+        #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
 }

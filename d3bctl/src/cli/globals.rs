@@ -22,7 +22,7 @@ pub struct Globals {
     )]
     pub endpoints: Vec<String>,
     /// Saved context to use (see d3bctl context); other options override it
-    #[arg(long, global = true, env = "D3B_CONTEXT", value_name = "CONTEXT", hide_env_values = true)]
+    #[arg(long, global = true, env = "D3B_CONTEXT", hide_env_values = true)]
     pub context: Option<String>,
     /// CA certificate for https endpoints; defaults to the public CAs
     #[arg(long, global = true, env = "D3B_CA", value_name = "FILE", value_hint = ValueHint::FilePath, hide_env_values = true)]
@@ -46,10 +46,10 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
     /// Read consistency level; defaults to linearizable
-    #[arg(long, global = true, value_name = "LEVEL")]
+    #[arg(long, global = true)]
     pub level: Option<LevelName>,
     /// Minimum slot for --level at-least, from an earlier response
-    #[arg(long, global = true, value_name = "SLOT")]
+    #[arg(long, global = true)]
     pub slot: Option<u64>,
     /// Idempotency key for the write; rerunning the command with the same key does not execute it twice
     #[arg(long, global = true, value_name = "KEY")]

@@ -108,7 +108,7 @@ pub enum RemoteCommand {
     /// Wait for a leader, or until a replica has applied a slot
     Wait {
         /// leader: until a linearizable read succeeds; slot=N: until a replica has applied slot N
-        #[arg(long = "for", value_name = "CONDITION", value_parser = WaitCondition::parse)]
+        #[arg(long = "for", value_parser = WaitCondition::parse)]
         condition: WaitCondition,
     },
     /// Benchmark the cluster and verify that no acknowledged write was lost
@@ -130,7 +130,7 @@ pub struct Upload {
     /// Name for the new database
     pub db: String,
     /// SQLite 3 file, or - for standard input; an empty file creates an empty database
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
     /// Replace an existing database, keeping its media; asks for confirmation on a terminal
     #[arg(long)]
@@ -145,7 +145,7 @@ pub struct Download {
     /// Database name
     pub db: String,
     /// Output file, or - for standard output; defaults to DB.sqlite3
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
 }
 
@@ -154,7 +154,7 @@ pub struct Backup {
     #[command(subcommand)]
     pub command: Option<BackupCommand>,
     /// Output file, or - for standard output; defaults to d3b-SLOT.d3b
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
     /// Verify this backup file offline instead of taking a backup; - is standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "file")]
@@ -255,16 +255,16 @@ pub struct MediaPut {
     /// Database name
     pub db: String,
     /// Input file, or - for standard input
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
     /// Parameter values for --sql, as in query
     #[arg(value_name = "ARG", allow_negative_numbers = true, requires = "sql")]
     pub args: Vec<String>,
     /// File ID; defaults to the file name
-    #[arg(long, value_name = "ID")]
+    #[arg(long)]
     pub id: Option<String>,
     /// Statement to run atomically with the upload, or @FILE
-    #[arg(long, value_name = "SQL")]
+    #[arg(long)]
     pub sql: Option<String>,
     /// Media type, such as image/jpeg; inferred from the file extension by default
     #[arg(long = "type", value_name = "TYPE")]
@@ -276,16 +276,16 @@ pub struct MediaGet {
     /// Database name
     pub db: String,
     /// File ID
-    #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
     pub id: Option<String>,
     /// Output file, or - for standard output; derived from the ID by default
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "dir")]
+    #[arg(value_hint = ValueHint::FilePath, conflicts_with = "dir")]
     pub file: Option<PathBuf>,
     /// Download every file whose ID is in the first column of this query, or @FILE
     #[arg(long, value_name = "SQL")]
     pub all: Option<String>,
     /// Output directory, created if necessary
-    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    #[arg(long, value_hint = ValueHint::DirPath)]
     pub dir: Option<PathBuf>,
     /// Keep an incomplete download as FILE.part and resume it on the next run
     #[arg(long = "continue")]
@@ -346,10 +346,10 @@ pub struct LogList {
 #[derive(Debug, Default, Args)]
 pub struct LogFilter {
     /// Only entries for this database
-    #[arg(long, value_name = "DB")]
+    #[arg(long)]
     pub db: Option<String>,
     /// Only entries sent by this account
-    #[arg(long, value_name = "ACCOUNT")]
+    #[arg(long)]
     pub account: Option<String>,
     /// Only entries whose statements or arguments contain this text, ignoring case
     #[arg(long, value_name = "TEXT")]
@@ -441,7 +441,7 @@ pub struct AccountCreate {
     /// Name of the new account
     pub name: String,
     /// Role to grant; defaults to admin for the first account and writer for later ones
-    #[arg(long, value_name = "ROLE")]
+    #[arg(long)]
     pub role: Option<RoleName>,
     /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
@@ -453,7 +453,7 @@ pub struct AccountRights {
     /// Account name
     pub name: String,
     /// New role
-    #[arg(long, value_name = "ROLE")]
+    #[arg(long)]
     pub role: RoleName,
     /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
@@ -501,7 +501,7 @@ pub struct TokenCreate {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub days: Option<u32>,
     /// Account the token belongs to; defaults to your own
-    #[arg(long = "for", value_name = "ACCOUNT")]
+    #[arg(long = "for")]
     pub account: Option<String>,
     /// Create a browser-safe token that can only subscribe to this shape: DB/TABLE or 'DB/TABLE(COLUMNS) WHERE FILTER'.
     /// May be repeated
@@ -526,7 +526,7 @@ pub struct Bench {
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     pub rate: Option<f64>,
     /// Measurement duration
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
     /// Warm-up time before measuring; 0 disables it
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration_or_none)]
@@ -547,7 +547,7 @@ pub struct Bench {
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = clap::value_parser!(u32).range(0..=64 << 20))]
     pub media_size: u32,
     /// Endpoint that clients connect to first; they fail over to the next one
-    #[arg(long, value_name = "TARGET", default_value = "all")]
+    #[arg(long, default_value = "all")]
     pub target: BenchTarget,
     /// Number of load generator threads; one is enough for most servers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]

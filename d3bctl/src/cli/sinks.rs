@@ -34,10 +34,10 @@ pub struct SinkAdd {
     /// Webhook URL (http or https)
     pub url: String,
     /// Payload format
-    #[arg(long, value_name = "FORMAT", default_value = "changes")]
+    #[arg(long, default_value = "changes")]
     pub format: SinkFormatName,
     /// Only changes to this table
-    #[arg(long, value_name = "TABLE")]
+    #[arg(long)]
     pub table: Option<String>,
     /// Header to add to each request, as NAME: VALUE, or @FILE with one header per line; may be repeated
     #[arg(long = "header", value_name = "HEADER")]

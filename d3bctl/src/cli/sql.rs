@@ -9,7 +9,7 @@ pub struct Query {
     /// Database name
     pub db: String,
     /// SQL to run, @FILE, or - for standard input; multiple statements run atomically
-    #[arg(value_name = "SQL", required_unless_present = "batch", conflicts_with = "batch")]
+    #[arg(required_unless_present = "batch", conflicts_with = "batch")]
     pub sql: Option<String>,
     /// Values for ?1, ?2, ...: a number, null, text:TEXT, blob:@FILE, blob:HEX, or any other text
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
@@ -42,10 +42,10 @@ pub struct Import {
     /// Table name
     pub table: String,
     /// Input file, or - for standard input
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
     /// File format; inferred from the extension, falling back to csv
-    #[arg(long, value_name = "FORMAT")]
+    #[arg(long)]
     pub format: Option<ImportFormat>,
     /// Create the table with inferred column types; preview them with --dry-run
     #[arg(long)]

@@ -85,8 +85,7 @@ pub(super) fn set_password(
 
 pub(super) fn delete(name: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     confirm(session, &format!("delete account {name} and its tokens"))?;
-    let request = session.change(Request::new(Method::DELETE, &["v1", "accounts", name]), CATALOGUE);
-    report(session.write(&request)?, &format!("deleted account {name}"), output)
+    report(session.delete(&["v1", "accounts", name], CATALOGUE)?, &format!("deleted account {name}"), output)
 }
 
 pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -123,8 +122,7 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
 }
 
 pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let request = session.change(Request::new(Method::DELETE, &["v1", "tokens", id]), CATALOGUE);
-    report(session.write(&request)?, &format!("deleted token {id}"), output)
+    report(session.delete(&["v1", "tokens", id], CATALOGUE)?, &format!("deleted token {id}"), output)
 }
 
 /// Switches from a saved login to the account's password, for commands that grant long-lived access. A login is an

@@ -81,6 +81,6 @@ fn saved(globals: &Globals, settings: &Settings) -> Result<Context, CliError> {
         cert: absolute(&globals.cert)?,
         key: absolute(&globals.key)?,
         token_file: absolute(&globals.token_file)?,
-        account: globals.as_account.clone().filter(|account| !account.is_empty()),
+        account: globals.account(),
     })
 }

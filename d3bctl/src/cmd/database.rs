@@ -175,8 +175,7 @@ pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result
         confirm(session, &format!("delete {what}"))?;
         session.note(&format!("deleting {what}"));
     }
-    let request = session.change(Request::new(Method::DELETE, &["v1", "db", db]), db);
-    report(session.write(&request)?, "deleted", output)
+    report(session.delete(&["v1", "db", db], db)?, "deleted", output)
 }
 
 const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];

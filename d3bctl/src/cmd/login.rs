@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 
 use d3b::api::access::{CreatedToken, SessionInfo, TokenRequest};
-use d3b::client::{Method, Request};
+use d3b::client::Request;
 use d3b::{AccountName, Code, time};
 
 use crate::cli::{Globals, LoginArguments, LoginCommand, given};
@@ -180,7 +180,7 @@ fn still_logged_in(error: CliError) -> CliError {
 /// Deletes the token created by a login. Returns false if it no longer exists.
 fn delete_token(login: &SavedLogin, session: &Session) -> Result<bool, CliError> {
     let Some(id) = &login.token_id else { return Ok(false) };
-    match session.write(&session.change(Request::new(Method::DELETE, &["v1", "tokens", id]), CATALOGUE)) {
+    match session.delete(&["v1", "tokens", id], CATALOGUE) {
         Err(error) if error.is(Code::Unauthorized) || error.is(Code::NotFound) => Ok(false),
         sent => sent.map(|_| true),
     }

@@ -272,8 +272,7 @@ pub(super) fn show_results(
     let batch_response: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;
     // Statements without rows are combined into one summary.
-    let mut changes =
-        ResultEnd { end: true, rows: 0, rows_affected: 0, last_insert_rowid: 0, slot: batch_response.slot };
+    let mut changes = ResultEnd { end: true, slot: batch_response.slot, ..ResultEnd::default() };
     for result in batch_response.results {
         if result.columns.is_empty() {
             changes.rows_affected += result.rows_affected;

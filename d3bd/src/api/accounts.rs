@@ -13,7 +13,7 @@ use d3b_replica::WriteOptions;
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, json, request_digest, set_header, with_slot};
+use super::context::{RequestContext, json, set_header, with_slot, with_status};
 use super::router::{Router, path};
 use crate::auth::access::Permission::{Account, Admin, Nothing};
 use crate::auth::access::{COOKIE_NAME, session_secret};
@@ -65,7 +65,7 @@ async fn list_accounts(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let visible = known.by_name.iter().filter(|(name, _)| is_visible(name));
     let mut accounts: Vec<AccountInfo> = visible.map(|(name, account)| AccountInfo::new(name, account)).collect();
     accounts.sort_by(|one, other| one.account.cmp(&other.account));
-    Ok(json(StatusCode::OK, &AccountList { accounts }))
+    Ok(json(&AccountList { accounts }))
 }
 
 async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -73,9 +73,8 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> 
     let rights = Rights { role, databases };
     let password = ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?;
     let options = options(ctx, &["create", name.as_str(), &rights.to_string()])?;
-    let change = AccessChange::CreateAccount { name, password, rights };
-    let (slot, revoked) = ctx.handle().change_access(change, options).await?;
-    Ok(changed(StatusCode::CREATED, slot, revoked))
+    let response = apply(ctx, AccessChange::CreateAccount { name, password, rights }, options).await?;
+    Ok(with_status(response, StatusCode::CREATED))
 }
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -96,22 +95,19 @@ async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
         None => None,
     };
     let options = options(ctx, &["change", name.as_str(), &rights_text, &keep_tokens.join(",")])?;
-    let change = AccessChange::ChangeAccount { name, password, keep_tokens, rights };
-    let (slot, revoked) = ctx.handle().change_access(change, options).await?;
-    Ok(changed(StatusCode::OK, slot, revoked))
+    apply(ctx, AccessChange::ChangeAccount { name, password, keep_tokens, rights }, options).await
 }
 
 async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let options = options(ctx, &["delete", name.as_str()])?;
-    let (slot, revoked) = ctx.handle().change_access(AccessChange::DeleteAccount { name }, options).await?;
-    Ok(changed(StatusCode::OK, slot, revoked))
+    apply(ctx, AccessChange::DeleteAccount { name }, options).await
 }
 
 async fn list_tokens(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let known = ctx.handle().accounts().await?;
     let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(ctx, token)).collect();
     visible.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
-    Ok(json(StatusCode::OK, &TokenList { tokens: visible.into_iter().map(TokenInfo::from).collect() }))
+    Ok(json(&TokenList { tokens: visible.into_iter().map(TokenInfo::from).collect() }))
 }
 
 fn may_manage(ctx: &RequestContext, token: &Token) -> bool {
@@ -148,7 +144,7 @@ async fn post_token(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let parent = author.proof.token_id().map(str::to_owned);
     let created = CreatedToken { id: new.id.clone(), token, expires: expires_ms.map(rfc3339), parent };
     let slot = create_token(ctx, new, author).await?;
-    Ok(with_slot(json(StatusCode::CREATED, &created), slot))
+    Ok(with_slot(with_status(json(&created), StatusCode::CREATED), slot))
 }
 
 /// Generates a token. Returns the record to store and the secret.
@@ -175,18 +171,17 @@ async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response, 
     let known = ctx.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
-    let (slot, revoked) = remove(ctx, &known, token).await?;
-    Ok(changed(StatusCode::OK, slot, revoked))
+    remove(ctx, &known, token).await
 }
 
-async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<(Slot, u64), ApiError> {
+async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<Response, ApiError> {
     let NewToken { id, account, .. } = token.new.clone();
     let mut options = options(ctx, &["delete token", &id])?;
     // A logout request has no authenticated caller, so the cookie serves as proof of ownership.
     if session_secret(&ctx.headers).is_some_and(|secret| Digest::of(secret.as_bytes()) == token.new.secret) {
         options.author = Ok(author(ctx, known, &account, token.new.proof()));
     }
-    ctx.handle().change_access(AccessChange::DeleteToken { id, account }, options).await
+    apply(ctx, AccessChange::DeleteToken { id, account }, options).await
 }
 
 /// Builds the author for a login or logout, where the handler itself has verified the credentials.
@@ -199,7 +194,7 @@ fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: 
 async fn session(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let account = ctx.caller.account().map(ToString::to_string);
     let access = ctx.caller.author().identity != Identity::Anyone;
-    Ok(json(StatusCode::OK, &SessionInfo { access, account, rights: ctx.caller.rights().clone() }))
+    Ok(json(&SessionInfo { access, account, rights: ctx.caller.rights().clone() }))
 }
 
 async fn log_in(ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -218,7 +213,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "account disappeared during login"))?;
     let session = SessionInfo { access: true, account: Some(account.to_string()), rights };
-    let mut response = json(StatusCode::OK, &session);
+    let mut response = json(&session);
     set_cookie(&mut response, ctx, &secret, SESSION_SECONDS);
     Ok(response)
 }
@@ -248,11 +243,13 @@ fn set_cookie(response: &mut Response, ctx: &RequestContext, secret: &str, secon
 /// would enable offline guessing.
 fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions, ApiError> {
     let parts: Vec<&[u8]> = std::iter::once(&b"access"[..]).chain(request.iter().map(|part| part.as_bytes())).collect();
-    let options = ctx.write_options(&DatabaseName::catalogue(), request_digest(&parts))?;
+    let options = ctx.write_options(&DatabaseName::catalogue(), &parts)?;
     // Authorization is checked when the change is applied.
     Ok(WriteOptions { author: Ok(ctx.caller.author()), ..options })
 }
 
-fn changed(status: StatusCode, slot: Slot, tokens_ended: u64) -> Response {
-    with_slot(json(status, &AccessChanged { slot: slot.0, tokens_ended }), slot)
+/// Applies `change` and reports its slot and the number of tokens that it revoked.
+async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response, ApiError> {
+    let (slot, tokens_ended) = ctx.handle().change_access(change, options).await?;
+    Ok(with_slot(json(&AccessChanged { slot: slot.0, tokens_ended }), slot))
 }

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{RequestContext, json};
+use super::context::{RequestContext, json, with_status};
 use super::parameters::Flag;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
@@ -33,13 +33,13 @@ pub(super) fn routes(api: &mut Router) {
 /// The response contains no secrets: settings only name the files that hold them.
 async fn debug(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let info = DebugInfo { settings: ctx.shared.settings.to_string(), log: logging::recent() };
-    Ok(json(StatusCode::OK, &info))
+    Ok(json(&info))
 }
 
 /// Makes all applied entries durable.
 async fn snapshot(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let slot = ctx.handle().admin().checkpoint(ctx.deadline()).await?;
-    Ok(json(StatusCode::OK, &Snapshotted { replica: ctx.handle().replica().0, slot: slot.0 }))
+    Ok(json(&Snapshotted { replica: ctx.handle().replica().0, slot: slot.0 }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -52,7 +52,7 @@ struct CompactQuery {
 async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let upto = query.to_slot.map_or(Slot(u64::MAX), Slot);
     let base = ctx.handle().admin().compact(upto, ctx.deadline()).await?;
-    Ok(json(StatusCode::OK, &Compacted { replica: ctx.handle().replica().0, base: base.0 }))
+    Ok(json(&Compacted { replica: ctx.handle().replica().0, base: base.0 }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -63,7 +63,7 @@ struct VerifyQuery {
 }
 
 async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &ctx.handle().admin().verify(query.log.0).await?))
+    Ok(json(&ctx.handle().admin().verify(query.log.0).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -73,7 +73,7 @@ struct VoidQuery {
 }
 
 async fn void(VoidQuery { slot }: VoidQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &ctx.handle().members().void(Slot(slot), ctx.deadline()).await?))
+    Ok(json(&ctx.handle().members().void(Slot(slot), ctx.deadline()).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -85,5 +85,5 @@ struct RebuildQuery {
 
 async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     ctx.handle().admin().rebuild(query.force.0)?;
-    Ok(json(StatusCode::ACCEPTED, &Rebuild { replica: ctx.handle().replica().0, begun: true }))
+    Ok(with_status(json(&Rebuild { replica: ctx.handle().replica().0, begun: true }), StatusCode::ACCEPTED))
 }

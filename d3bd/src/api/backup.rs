@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply as _, Response};
 
-use super::context::{RequestContext, json, request_digest, set_header, with_slot};
+use super::context::{RequestContext, json, set_header, with_slot};
 use super::openapi::Binary;
 use super::parameters::Flag;
 use super::results::with_write_headers;
@@ -71,11 +71,11 @@ async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response
 }
 
 async fn check(ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &ctx.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
+    Ok(json(&ctx.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
 }
 
 async fn list(ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &ctx.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
+    Ok(json(&ctx.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -89,7 +89,7 @@ async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response
     let all = query.all.0;
     let verified =
         ctx.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
-    Ok(json(StatusCode::OK, &verified.await?))
+    Ok(json(&verified.await?))
 }
 
 async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -157,7 +157,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
     }
     let handle = ctx.handle().clone();
     let options = |manifest: &d3b::Digest| {
-        let mut options = ctx.write_options(&DatabaseName::catalogue(), request_digest(&[b"restore", &manifest.0]))?;
+        let mut options = ctx.write_options(&DatabaseName::catalogue(), &[b"restore", &manifest.0])?;
         options.deadline = ctx.options.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
@@ -174,7 +174,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         left_out: restored.left_out,
         unverified: restored.unverified,
     };
-    Ok(with_write_headers(json(StatusCode::OK, &body), &restored.write))
+    Ok(with_write_headers(json(&body), &restored.write))
 }
 
 fn parse_time(time: &str) -> Result<u64, ApiError> {

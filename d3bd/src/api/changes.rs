@@ -8,14 +8,14 @@ use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, Slot, Value};
 use d3b_replica::{ChangedEntry, ChangesPage, Handle, PermitPool, WriteOptions};
+use hyper::Method;
 use hyper::header::HeaderName;
-use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 use warp::reply::Response;
 
-use super::context::{RequestContext, json as json_response, request_digest, set_header, with_slot};
+use super::context::{RequestContext, json as json_response, set_header, with_slot};
 use super::parameters::IntegerFormat;
 use super::parameters::integers;
 use super::route::{EVENT_STREAM, NDJSON};
@@ -54,12 +54,12 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
         .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
     }
     let slot = ctx.handle().databases().keep_changes(db, keep, options).await?;
-    Ok(with_slot(json_response(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
+    Ok(with_slot(json_response(&SlotResponse { slot: slot.0 }), slot))
 }
 
 /// Returns the write options for enabling (`keep`) or disabling change data capture.
 pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext) -> Result<WriteOptions, ApiError> {
-    ctx.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
+    ctx.write_options(db, &[b"changes", db.as_str().as_bytes(), &[keep.into()]])
 }
 
 async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool, ApiError> {

@@ -3,7 +3,6 @@
 use d3b::api::history::ClusterHistory;
 use d3b::api::{AddReplica, Cancelled, ClusterInfo, MembersChanged, RequestList, TransferRequest};
 use d3b::{ApiError, Code, DatabaseName, ReplicaId, Role};
-use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -58,7 +57,7 @@ async fn cluster(ctx: &mut RequestContext) -> Result<Response, ApiError> {
                 .map(|_| "a backup step is failing; details are visible to admins only".to_owned());
         }
     }
-    Ok(json(StatusCode::OK, &cluster))
+    Ok(json(&cluster))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -70,31 +69,31 @@ struct HistoryQuery {
 /// Any account may read the history: it names no databases and reveals no more than `/metrics`.
 async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let since_ms = query.since.map_or(0, |since| since.0);
-    Ok(json(StatusCode::OK, &ctx.handle().admin().history(since_ms)))
+    Ok(json(&ctx.handle().admin().history(since_ms)))
 }
 
 async fn requests(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let requests = ctx.handle().admin().requests(|identity| ctx.caller.may_see_requests_of(identity));
-    Ok(json(StatusCode::OK, &requests))
+    Ok(json(&requests))
 }
 
 async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     ctx.handle().admin().cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
-    Ok(json(StatusCode::OK, &Cancelled { cancelled: id }))
+    Ok(json(&Cancelled { cancelled: id }))
 }
 
 async fn add(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let request: AddReplica = ctx.read_json().await?;
-    Ok(json(StatusCode::OK, &ctx.handle().members().add_replica(request, ctx.deadline()).await?))
+    Ok(json(&ctx.handle().members().add_replica(request, ctx.deadline()).await?))
 }
 
 async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
     let id = id.parse().map(ReplicaId).map_err(invalid)?;
-    Ok(json(StatusCode::OK, &ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
+    Ok(json(&ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
 }
 
 async fn transfer(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let TransferRequest { to } = ctx.read_json().await?;
-    Ok(json(StatusCode::OK, &ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
+    Ok(json(&ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
 }

@@ -81,11 +81,8 @@ async fn file(name: String, ctx: &mut RequestContext) -> Result<Response, ApiErr
     let file = FILES.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "console asset not found"))?;
     let is_cached = ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));
-    let mut response = if is_cached {
-        StatusCode::NOT_MODIFIED.into_response()
-    } else {
-        respond(StatusCode::OK, file.content_type, file.content)
-    };
+    let mut response =
+        if is_cached { StatusCode::NOT_MODIFIED.into_response() } else { respond(file.content_type, file.content) };
     set_header(&mut response, "etag", &file.tag);
     // Force revalidation so that assets from different versions are never mixed.
     set_header(&mut response, "cache-control", "no-cache");

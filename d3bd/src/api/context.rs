@@ -18,7 +18,7 @@ use super::statement;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
 use crate::server::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, UNAUTHENTICATED_BYTES_MAX, utf8};
-use crate::server::error::bad_request;
+use crate::server::error::header_text;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
@@ -160,18 +160,24 @@ impl RequestContext {
         self.handle().newest_slot()
     }
 
+    /// Builds the JSON response to a read, with this replica's newest slot in `D3b-Slot`.
+    pub(crate) fn read_response(&self, body: &impl serde::Serialize) -> Response {
+        with_slot(json(body), self.newest_slot())
+    }
+
     /// Returns a header's value as a string.
     pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, ApiError> {
-        let text = self.headers.get(name).map(HeaderValue::to_str).transpose();
-        text.map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))
+        self.headers.get(name).map(|value| header_text(name, value)).transpose()
     }
 
     pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, ApiError> {
         Ok(self.header(&IDEMPOTENCY_KEY)?.map(IdempotencyKey::new).transpose()?)
     }
 
-    /// Returns the options for a write. The timeout starts now, so read the body first.
-    pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, ApiError> {
+    /// Returns the options for a write whose request digest covers `parts`. The timeout starts now, so read the body
+    /// first.
+    pub(crate) fn write_options(&self, db: &DatabaseName, parts: &[&[u8]]) -> Result<WriteOptions, ApiError> {
+        let request = request_digest(parts);
         Ok(WriteOptions { request, ..self.make_write_options(db, move || request)?() })
     }
 
@@ -218,7 +224,7 @@ impl RequestContext {
 
     /// Returns the options for a buffered read. The timeout starts now.
     pub(crate) fn read_options(&self) -> ReadOptions {
-        self.options.read().options()
+        self.options.read()
     }
 
     /// The deadline for work that starts now.
@@ -251,15 +257,21 @@ pub(crate) fn request_digest(parts: &[&[u8]]) -> Digest {
     hasher.finish()
 }
 
-pub(crate) fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {
+/// Builds a `200 OK` response.
+pub(crate) fn respond(content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(body.into().into());
-    *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-pub(crate) fn json(status: StatusCode, body: &impl serde::Serialize) -> Response {
-    respond(status, "application/json", json_line(body))
+/// Builds a `200 OK` response with a JSON body.
+pub(crate) fn json(body: &impl serde::Serialize) -> Response {
+    respond("application/json", json_line(body))
+}
+
+pub(crate) fn with_status(mut response: Response, status: StatusCode) -> Response {
+    *response.status_mut() = status;
+    response
 }
 
 pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, json, request_digest, respond, set_header, set_untrusted, with_slot};
+use super::context::{RequestContext, respond, set_header, set_untrusted, with_slot, with_status};
 use super::multipart;
 use super::openapi::Binary;
 use super::parameters::page_size;
@@ -74,28 +74,28 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, Ap
         Some(_) => databases.list(page, options).await?,
         None => databases.list_at_once(page, options).await?,
     };
-    Ok(with_slot(json(StatusCode::OK, &list), ctx.newest_slot()))
+    Ok(ctx.read_response(&list))
 }
 
 async fn info(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let info = ctx.handle().databases().full_info(db, ctx.read_options()).await?;
-    Ok(with_slot(json(StatusCode::OK, &info), ctx.newest_slot()))
+    Ok(ctx.read_response(&info))
 }
 
 async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     ctx.reject_preconditions()?;
-    let options = ctx.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]))?;
+    let options = ctx.write_options(&db, &[b"drop", db.as_str().as_bytes()])?;
     let write = ctx.handle().databases().delete(db, options).await?;
-    Ok(changed(StatusCode::OK, &write))
+    Ok(changed(&write))
 }
 
-fn changed(status: StatusCode, write: &WriteResponse) -> Response {
-    with_write_headers(respond(status, "application/json", encode::operation_result(&write.result, write.slot)), write)
+fn changed(write: &WriteResponse) -> Response {
+    with_write_headers(respond("application/json", encode::operation_result(&write.result, write.slot)), write)
 }
 
 async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let schema = ctx.handle().databases().schema(db, ctx.read_options()).await?;
-    Ok(with_slot(json(StatusCode::OK, &schema), ctx.newest_slot()))
+    Ok(ctx.read_response(&schema))
 }
 
 async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -109,7 +109,7 @@ async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext
         Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
     };
     let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
-    Ok(with_slot(json(StatusCode::OK, &found), ctx.newest_slot()))
+    Ok(ctx.read_response(&found))
 }
 
 async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
@@ -176,11 +176,10 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
         InsertMode::Replace => &b"replace"[..],
         InsertMode::CreateOnly => b"create",
     };
-    let parts = [&b"upload"[..], db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest];
-    let options = ctx.write_options(&db, request_digest(&parts))?;
+    let options = ctx.write_options(&db, &[b"upload", db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest])?;
     let write = ctx.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
     let replaced = matches!(write.result, OperationResult::Catalogue { replaced: true, .. });
-    let mut response = changed(if replaced { StatusCode::OK } else { StatusCode::CREATED }, &write);
+    let mut response = with_status(changed(&write), if replaced { StatusCode::OK } else { StatusCode::CREATED });
     set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
     Ok(response)
 }

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, DatabaseName, Slot};
 use d3b_replica::{EntryForm, LogQuery, PageAnchor};
-use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -118,14 +117,14 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, Ap
         return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
-    Ok(json(StatusCode::OK, &ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
+    Ok(json(&ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
 }
 
 async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
     let mut entry = ctx.handle().log().entry(slot).await?;
     ctx.caller.redact(&mut entry);
-    Ok(json(StatusCode::OK, &entry))
+    Ok(json(&entry))
 }
 
 #[derive(Deserialize, JsonSchema)]

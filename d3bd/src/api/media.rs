@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, essence, json, request_digest, respond, set_header, set_untrusted, with_slot};
+use super::context::{RequestContext, essence, json, respond, set_header, set_untrusted, with_slot, with_status};
 use super::multipart;
 use super::openapi::{Binary, MediaStored};
 use super::parameters::{Flag, page_size};
@@ -62,7 +62,7 @@ struct ListQuery {
 async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
     let list = ctx.handle().media().list(db, query.after, limit, ctx.read_options()).await?;
-    Ok(with_slot(json(StatusCode::OK, &list), ctx.newest_slot()))
+    Ok(ctx.read_response(&list))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -170,13 +170,14 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     let body = ctx.take_body();
     let blob = body.store(&ctx.headers, ctx.handle(), ctx.shared.upload_max, true).await?;
     let blob = blob.expect("empty bodies are stored when keep_empty is set");
-    let parts =
-        [&b"media"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0];
-    let options = ctx.write_options(&db, request_digest(&parts))?;
+    let options = ctx.write_options(
+        &db,
+        &[b"media", db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0],
+    )?;
     let stored = StoredFile { db, file_id, blob, media_type };
     let write = ctx.handle().write(stored.operation(Vec::new()), options).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-    Ok(stored.respond(json(status, &stored.info(write.slot)), &write))
+    Ok(with_status(stored.respond(json(&stored.info(write.slot)), &write), status))
 }
 
 /// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
@@ -223,12 +224,12 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, Ap
     let (file_id, statements) = received.json;
     let text = &received.text[..];
     let digest = &received.blob.digest.0;
-    let parts = [&b"media"[..], db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest];
-    let options = ctx.write_options(&db, request_digest(&parts))?;
+    let options =
+        ctx.write_options(&db, &[b"media", db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest])?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let write = ctx.handle().write(stored.operation(statements), options).await?;
     let body = stored.info_with_results(&write, ctx.json_form());
-    Ok(stored.respond(respond(StatusCode::CREATED, "application/json", body), &write))
+    Ok(with_status(stored.respond(respond("application/json", body), &write), StatusCode::CREATED))
 }
 
 fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
@@ -243,14 +244,13 @@ fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
 
 async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     ctx.reject_preconditions()?;
-    let parts = [&b"media delete"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes()];
-    let options = ctx.write_options(&db, request_digest(&parts))?;
+    let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
     let operation = Operation::Sql { db, statements: Vec::new(), deferred_foreign_keys: false, media };
     let write = ctx.handle().write(operation, options).await?;
     body["slot"] = write.slot.0.into();
-    Ok(with_write_headers(json(StatusCode::OK, &body), &write))
+    Ok(with_write_headers(json(&body), &write))
 }
 
 struct StoredFile {

@@ -108,7 +108,7 @@ impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let Poll::Ready(chunk) = Pin::new(&mut self.stream).poll_next(cx) else { return Poll::Pending };
+        let chunk = std::task::ready!(Pin::new(&mut self.stream).poll_next(cx));
         self.pause = true;
         Poll::Ready(chunk.map(|chunk| {
             let bytes = chunk?;

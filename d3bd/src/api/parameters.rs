@@ -52,9 +52,9 @@ fn parse_segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, ApiError>
     decoded.parse().map_err(|error: T::Err| bad_request(error.to_string()))
 }
 
-/// Parses a path segment as a database name.
-pub(crate) fn database(name: &str) -> Result<DatabaseName, ApiError> {
-    parse_segment(name)
+/// Parses the database name in a path that starts with `/v1/db/NAME`.
+pub(crate) fn database(path: &str) -> Result<DatabaseName, ApiError> {
+    parse_segment(path.split('/').nth(3).unwrap_or_default())
 }
 
 /// Extracts the handler's query struct and the shared options. `warp::query::<T>` cannot be used: it discards the reason for an
@@ -215,8 +215,10 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) fn read(&self) -> ReadParameters {
-        ReadParameters { level: self.level.unwrap_or(Level::Linearizable), timeout: self.timeout }
+    /// Returns the options for a buffered read. The timeout starts now.
+    pub(crate) fn read(&self) -> ReadOptions {
+        let level = self.level.unwrap_or(Level::Linearizable);
+        ReadOptions { level, deadline: self.timeout.deadline(), result_bytes_max: Some(RESULT_BYTES_MAX) }
     }
 }
 
@@ -364,20 +366,6 @@ impl Timeout {
     /// Like [`Timeout::deadline`], with a different default timeout.
     pub(crate) fn deadline_or(self, default: Duration) -> Instant {
         Instant::now() + self.0.unwrap_or(default)
-    }
-}
-
-/// The parameters common to all reads.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ReadParameters {
-    pub(crate) level: Level,
-    pub(crate) timeout: Timeout,
-}
-
-impl ReadParameters {
-    /// Returns the options for a buffered read. The timeout starts now.
-    pub(crate) fn options(self) -> ReadOptions {
-        ReadOptions { level: self.level, deadline: self.timeout.deadline(), result_bytes_max: Some(RESULT_BYTES_MAX) }
     }
 }
 

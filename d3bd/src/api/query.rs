@@ -2,7 +2,6 @@
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
 use d3b::{ApiError, Counters, DatabaseName, Digest, Operation, OperationResult};
-use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -56,7 +55,7 @@ struct GetQuery {
 
 async fn get(db: DatabaseName, query: GetQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let statement = statement::read_query_string(query.sql, query.args.as_deref())?;
-    Run { db, statement, read: ctx.options.read(), write: None, form: ctx.form() }.run(ctx).await
+    Run { db, statement, options: ctx.options, write: None, form: ctx.form() }.run(ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -75,7 +74,7 @@ async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> R
     let name = db.clone();
     let request = move || request_digest(&[b"query", name.as_str().as_bytes(), &body]);
     let write: MakeWriteOptions = Box::new(ctx.make_write_options(&db, request)?);
-    Run { db, statement, read: ctx.options.read(), write: Some(write), form }.run(ctx).await
+    Run { db, statement, options: ctx.options, write: Some(write), form }.run(ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -94,7 +93,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
         }
         let (results, slot) = ctx.handle().databases().read_batch(db, statements, ctx.read_options()).await?;
         let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), slot);
-        return Ok(with_slot(respond(StatusCode::OK, "application/json", out), slot));
+        return Ok(with_slot(respond("application/json", out), slot));
     }
     if ctx.options.level.is_some() {
         return Err(bad_request("level requires read_only=true in a batch"));
@@ -104,7 +103,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let response = ctx.handle().write(operation, options).await?;
     let out = encode::batch(&response.result, ctx.json_form(), response.slot);
-    Ok(with_write_headers(respond(StatusCode::OK, "application/json", out), &response))
+    Ok(with_write_headers(respond("application/json", out), &response))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -133,7 +132,7 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
         ScriptText::Inline(bytes) => Digest::of(bytes),
         ScriptText::Blob(blob) => blob.digest,
     };
-    let mut options = ctx.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
+    let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
     options.counters = counters;
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
     let response = ctx.handle().write(Operation::Script { db, text }, options).await?;
@@ -141,5 +140,5 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
     let mut out = vec![b'{'];
     encode::write_results(&mut out, &response.result, ctx.json_form());
     out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", response.slot).as_bytes());
-    Ok(with_write_headers(respond(StatusCode::OK, "application/json", out), &response))
+    Ok(with_write_headers(respond("application/json", out), &response))
 }

@@ -1,8 +1,8 @@
 //! `POST /`: the original API. Its wire format is frozen so that old clients keep working.
 
 use d3b::{
-    ApiError, Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
-    Statement, Value, ValueRef,
+    ApiError, Arguments, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink, SinkClosed, Statement,
+    Value, ValueRef,
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -74,21 +74,20 @@ async fn post(ctx: &mut RequestContext) -> Result<Response, ApiError> {
         }
         request => request?,
     };
-    let request = move || request_digest(&[b"raw", &body]);
     ctx.caller.check(Role::Reader, &table)?;
     if let Some(media) = media {
-        return Box::pin(with_media(table, statement, media, request(), ctx)).await;
+        return Box::pin(with_media(table, statement, media, &body, ctx)).await;
     }
     let statement = statement.ok_or_else(|| bad_request("\"query\" must not be empty"))?;
-    let write: MakeWriteOptions = Box::new(ctx.make_write_options(&table, request)?);
-    Run { db: table, statement, read: ctx.options.read(), write: Some(write), form: Form::Legacy }.run(ctx).await
+    let write: MakeWriteOptions = Box::new(ctx.make_write_options(&table, move || request_digest(&[b"raw", &body]))?);
+    Run { db: table, statement, options: ctx.options, write: Some(write), form: Form::Legacy }.run(ctx).await
 }
 
 async fn with_media(
     table: DatabaseName,
     statement: Option<Statement>,
     media: MediaRequest,
-    request: Digest,
+    body: &[u8],
     ctx: &RequestContext,
 ) -> Result<Response, ApiError> {
     match media {
@@ -102,7 +101,7 @@ async fn with_media(
             media::serve(ctx, &media, false).await
         }
         MediaRequest::Delete(file_id) => {
-            let options = ctx.write_options(&table, request)?;
+            let options = ctx.write_options(&table, &[b"raw", body])?;
             let response = if table.is_catalogue() {
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
                 ctx.handle().databases().raw_delete(statement, file_id, options).await?
@@ -137,8 +136,8 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     })
     .await?;
     let (table, statement, file_id) = received.json;
-    let parts = [&b"raw"[..], &received.text, received.media_type.as_bytes(), &received.blob.digest.0];
-    let options = ctx.write_options(&table, request_digest(&parts))?;
+    let options =
+        ctx.write_options(&table, &[b"raw", &received.text, received.media_type.as_bytes(), &received.blob.digest.0])?;
     let handle = ctx.handle();
     let blob = received.blob;
     let response = if table.is_catalogue() {

@@ -9,12 +9,11 @@ use bytes::Bytes;
 use d3b::operation::StatementResult;
 use d3b::{ApiError, Code, DatabaseName, RowSink, Slot, Statement};
 use futures_util::StreamExt as _;
-use hyper::StatusCode;
 use tokio::sync::mpsc;
 use warp::reply::Response;
 
 use super::context::{RequestContext, respond, set_header, with_slot};
-use super::parameters::{RESULT_BYTES_MAX, ReadParameters};
+use super::parameters::{Options, RESULT_BYTES_MAX};
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use crate::server::memory::Memory;
 use crate::server::streams;
@@ -31,7 +30,7 @@ pub(crate) type MakeWriteOptions = Box<dyn FnOnce() -> WriteOptions + Send>;
 pub(crate) struct Run {
     pub(crate) db: DatabaseName,
     pub(crate) statement: Statement,
-    pub(crate) read: ReadParameters,
+    pub(crate) options: Options,
     /// `None` if only reads are allowed.
     pub(crate) write: Option<MakeWriteOptions>,
     pub(crate) form: Form,
@@ -48,7 +47,7 @@ impl Run {
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize");
         let sink = BufferSink::new(form, bytes_max, ctx.result_memory());
         let overflow = sink.overflow();
-        let options = self.read.options();
+        let options = self.options.read();
         match self.execute(handle, options, sink).await {
             Ok(Executed::Read { sink, slot }) => {
                 let (mut bytes, memory) = sink.finish(read_counts(slot));
@@ -63,8 +62,8 @@ impl Run {
     /// Starts a statement whose result is streamed in chunks.
     pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, ApiError> {
         // Wait for the consistency level under the normal timeout. The long stream timeout applies only to the rows.
-        let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
-        let deadline = self.read.timeout.deadline_or(STREAM_TIMEOUT);
+        let level = handle.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
+        let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
         let form = self.form;
         let options = ReadOptions { level, deadline, result_bytes_max: None };
         let (sink, receiver) = StreamSink::new(form, memory);
@@ -157,7 +156,7 @@ pub(crate) fn end_line(form: Form, bytes: &mut Vec<u8>) {
 
 fn whole(form: Form, mut bytes: Vec<u8>, slot: Slot) -> Response {
     end_line(form, &mut bytes);
-    with_slot(respond(StatusCode::OK, form.content_type(), bytes), slot)
+    with_slot(respond(form.content_type(), bytes), slot)
 }
 
 pub(crate) fn write_response(form: Form, write_result: &WriteResponse) -> Response {
@@ -166,7 +165,7 @@ pub(crate) fn write_response(form: Form, write_result: &WriteResponse) -> Respon
     let result = encode::results(&write_result.result).first().unwrap_or(&none);
     encode::write_result(&mut out, result, form, Some(write_result.slot));
     end_line(form, &mut out);
-    with_write_headers(respond(StatusCode::OK, form.content_type(), out), write_result)
+    with_write_headers(respond(form.content_type(), out), write_result)
 }
 
 /// Adds a write's slot, and the idempotency key under which its outcome is stored.

@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 
 use d3b::{ApiError, DatabaseName};
-use hyper::StatusCode;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -56,7 +55,7 @@ fn declare(root: &mut Router) {
 
 async fn document(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(API.routes).to_string());
-    Ok(respond(StatusCode::OK, JSON, DOCUMENT.as_str()))
+    Ok(respond(JSON, DOCUMENT.as_str()))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{RequestContext, json, request_digest, with_slot};
+use super::context::{RequestContext, json, with_slot, with_status};
 use super::router::{DatabaseRouter, Router, path};
 use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
@@ -36,18 +36,19 @@ async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, Api
     Webhook::new(&target)?;
     // The request digest is stored, so it must not depend on secrets, which it would help to guess.
     let request = format!("add {db} {} {target:?}", redact_url(&target.url));
-    change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, ctx).await
+    let response = change(SinkChange::Add { db, target: Box::new(target) }, &request, ctx).await?;
+    Ok(with_status(response, StatusCode::CREATED))
 }
 
 async fn pause(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let id = parse_id(&id)?;
     let SinkPause { paused } = ctx.read_json().await?;
-    change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, ctx).await
+    change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), ctx).await
 }
 
 async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let id = parse_id(&id)?;
-    change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, ctx).await
+    change(SinkChange::Remove { id }, &format!("remove {id}"), ctx).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -59,7 +60,7 @@ struct ListQuery {
 async fn list(ListQuery { db }: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
-    Ok(json(StatusCode::OK, &SinkList { sinks: sinks.map(info).collect() }))
+    Ok(json(&SinkList { sinks: sinks.map(info).collect() }))
 }
 
 /// Summarizes the health of all sinks. Returns `None` if there are none.
@@ -108,13 +109,8 @@ fn parse_id(id: &str) -> Result<u64, ApiError> {
     })
 }
 
-async fn change(
-    change: SinkChange,
-    request: &str,
-    status: StatusCode,
-    ctx: &RequestContext,
-) -> Result<Response, ApiError> {
-    let options = ctx.write_options(&DatabaseName::catalogue(), request_digest(&[b"sink", request.as_bytes()]))?;
+async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
+    let options = ctx.write_options(&DatabaseName::catalogue(), &[b"sink", request.as_bytes()])?;
     let changed = ctx.handle().sinks().change(change, options).await?;
-    Ok(with_slot(json(status, &changed), d3b::Slot(changed.slot)))
+    Ok(with_slot(json(&changed), d3b::Slot(changed.slot)))
 }

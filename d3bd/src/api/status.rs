@@ -2,7 +2,6 @@
 
 use d3b::ApiError;
 use d3b::api::{ClusterInfo, Version};
-use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -23,16 +22,16 @@ pub(super) fn routes(api: &mut Router) {
 }
 
 async fn version(ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &ctx.handle().admin().version()))
+    Ok(json(&ctx.handle().admin().version()))
 }
 
 async fn livez(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
-    Ok(respond(StatusCode::OK, "text/plain", "ok\n"))
+    Ok(respond("text/plain", "ok\n"))
 }
 
 async fn metrics(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests);
-    Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
+    Ok(respond("text/plain; version=0.0.4; charset=utf-8", text))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -45,7 +44,7 @@ struct ReadyQuery {
 async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let slot = ctx.handle().ready().await?;
     if !query.verbose.0 {
-        return Ok(with_slot(respond(StatusCode::OK, "text/plain", "ok\n"), slot));
+        return Ok(with_slot(respond("text/plain", "ok\n"), slot));
     }
     let mut cluster = ctx.handle().cluster();
     cluster.replicas.retain(|replica| !replica.is_reader());
@@ -57,5 +56,5 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response,
          read index {slot}\nreplicas reachable {reachable} of {}\n",
         replicas.len(),
     );
-    Ok(with_slot(respond(StatusCode::OK, "text/plain", text), slot))
+    Ok(with_slot(respond("text/plain", text), slot))
 }

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, json, respond, set_header, with_slot};
+use super::context::{RequestContext, json, respond, set_header, with_slot, with_status};
 use super::results::end_line;
 use super::router::{DatabaseRouter, READ, path};
 use crate::encode::{self, Form};
@@ -63,7 +63,8 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, A
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
     let id = ctx.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
-    let mut response = json(StatusCode::CREATED, &OpenedTransaction { transaction: id.to_string(), expires });
+    let mut response =
+        with_status(json(&OpenedTransaction { transaction: id.to_string(), expires }), StatusCode::CREATED);
     set_header(&mut response, "location", &format!("/v1/db/{}/transactions/{id}", db.in_path()));
     Ok(response)
 }
@@ -76,7 +77,7 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
     let author = ctx.caller.author_for(&db);
     let slot = ctx.handle().transactions().commit(db, &id.parse()?, author, ctx.deadline()).await?;
-    Ok(with_slot(json(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
+    Ok(with_slot(json(&SlotResponse { slot: slot.0 }), slot))
 }
 
 /// Executes a statement for `/v1/db/{db}/query?transaction={id}`.
@@ -105,5 +106,5 @@ pub(crate) async fn query(
     let mut out = Vec::new();
     encode::write_result(&mut out, &result, form, None);
     end_line(form, &mut out);
-    Ok(respond(StatusCode::OK, form.content_type(), out))
+    Ok(respond(form.content_type(), out))
 }

@@ -289,8 +289,7 @@ impl Authenticator {
             Permission::Owner => Role::Writer,
         };
         if !caller.is_admin() {
-            let db = uri.path().split('/').nth(3).unwrap_or_default();
-            caller.check(role, &parameters::database(db)?)?;
+            caller.check(role, &parameters::database(uri.path())?)?;
         }
         Ok(caller)
     }

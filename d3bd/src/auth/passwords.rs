@@ -3,14 +3,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, SaltString};
 use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
 use d3b::fair_share::network;
-use d3b::{AccountName, ApiError, Client, Code, Digest, Identity};
+use d3b::{AccountName, ApiError, Client, Code, Digest, Identity, lock};
 use d3b_replica::{PermitPool, blocking};
 
 /// Minimum password length, in characters.
@@ -142,10 +142,6 @@ fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now:
     }
     *expiry = next;
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

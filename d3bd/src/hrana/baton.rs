@@ -47,12 +47,6 @@ pub(super) struct BatonTransaction {
     pub savepoints: Option<Vec<String>>,
 }
 
-impl BatonTransaction {
-    pub fn new(id: TransactionId, savepoints: Option<Vec<String>>) -> BatonTransaction {
-        BatonTransaction { id, statements: 0, committing: false, savepoints }
-    }
-}
-
 impl Baton {
     pub fn new(db: &DatabaseName) -> Baton {
         Baton { db: db.as_str().to_owned(), foreign_keys: true, ..Baton::default() }
@@ -111,7 +105,8 @@ mod tests {
         state.stored.insert(-1, "SELECT 1".to_owned());
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
         let id = "2-0000000000000000000000000000002a".parse().unwrap();
-        state.transaction = Some(BatonTransaction::new(id, Some(vec!["a".to_owned()])));
+        state.transaction =
+            Some(BatonTransaction { id, statements: 0, committing: false, savepoints: Some(vec!["a".to_owned()]) });
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
     }
 

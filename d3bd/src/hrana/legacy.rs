@@ -31,7 +31,7 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
     match outcomes.remove(0).into_result() {
         // django-libsql-backend treats any other status as a server failure.
         Err(error) if matches!(error.code, Code::Constraint | Code::StatementDenied) => {
-            Ok(context::json(StatusCode::BAD_REQUEST, &Error::from(&error)))
+            Ok(context::with_status(context::json(&Error::from(&error)), StatusCode::BAD_REQUEST))
         }
         result => Ok(respond(&HranaResponse::Statement(result?), stream)),
     }

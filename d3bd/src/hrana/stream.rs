@@ -1,7 +1,6 @@
 //! A Hrana stream, which runs statements in order like a single SQLite connection.
 
 use std::collections::HashMap;
-use std::collections::btree_map::Entry;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
@@ -11,14 +10,14 @@ use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, ResultParts,
     Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Inspection, Level, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Handle, Inspection, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::api::context::{RequestContext, Shared, request_digest};
-use crate::api::parameters::{RESULT_BYTES_MAX, ReadParameters, Timeout};
+use crate::api::parameters::{Options, RESULT_BYTES_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
 use crate::encode::dialect::Dialect;
@@ -58,7 +57,8 @@ pub(super) struct Stream {
     /// The author of writes, or the error to return if the caller may not write.
     author: Result<Author, Box<ApiError>>,
     client: Client,
-    timeout: Timeout,
+    /// The options of the request, without `level`: Hrana reads are always linearizable.
+    options: Options,
     state: Baton,
     /// Total size of this request's results, covered by `memory`.
     result_bytes: usize,
@@ -86,7 +86,7 @@ impl Stream {
             db,
             author,
             client,
-            timeout: ctx.options.timeout,
+            options: Options { level: None, ..ctx.options },
             state,
             result_bytes: 0,
             memory,
@@ -100,7 +100,7 @@ impl Stream {
     }
 
     fn deadline(&self) -> Instant {
-        self.timeout.deadline()
+        self.options.timeout.deadline()
     }
 
     /// Returns the baton for the next request.
@@ -138,13 +138,11 @@ impl Stream {
     /// Fails if `id` is already in use or the stream's stored SQL limit would be exceeded.
     pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), ApiError> {
         self.state.check_capacity(&text)?;
-        match self.state.stored.entry(id) {
-            Entry::Vacant(entry) => {
-                entry.insert(text);
-                Ok(())
-            }
-            Entry::Occupied(_) => Err(bad_request(format!("stored SQL ID {id} is already in use"))),
+        if self.state.stored.contains_key(&id) {
+            return Err(bad_request(format!("stored SQL ID {id} is already in use")));
         }
+        self.state.stored.insert(id, text);
+        Ok(())
     }
 
     pub fn close_sql(&mut self, id: i32) {
@@ -198,7 +196,7 @@ impl Stream {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
         }
         let db = self.db.clone();
-        let options = self.read().options();
+        let options = self.options.read();
         match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
             Some(transaction) => self.handle().transactions().inspect(db, &transaction.id, sql, options).await,
             None => self.handle().inspect(db, sql, options).await,
@@ -219,7 +217,7 @@ impl Stream {
     pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, ApiError> {
         let options = self.write_options();
         let run =
-            Run { db: self.db.clone(), statement, read: self.read(), write: Some(Box::new(move || options)), form };
+            Run { db: self.db.clone(), statement, options: self.options, write: Some(Box::new(move || options)), form };
         run.begin(self.handle().clone(), Memory::new(&self.shared.result_memory, self.client.clone())).await
     }
 
@@ -294,7 +292,7 @@ impl Stream {
             usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
-        let read = self.read().options();
+        let read = self.options.read();
         let write = self.write_options();
         match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
@@ -321,10 +319,6 @@ impl Stream {
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
         let reply = self.handle().write(operation, self.write_options()).await?;
         Ok(self.results(reply.result))
-    }
-
-    fn read(&self) -> ReadParameters {
-        ReadParameters { level: Level::Linearizable, timeout: self.timeout }
     }
 
     fn write_options(&self) -> WriteOptions {
@@ -393,7 +387,7 @@ impl Stream {
             deadline: self.deadline(),
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
-        self.state.transaction = Some(BatonTransaction::new(id, savepoints));
+        self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, savepoints });
         for (name, _) in PRAGMAS {
             if self.state.switches.contains(*name) && *name != "query_only" {
                 let pragma =

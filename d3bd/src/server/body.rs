@@ -16,7 +16,7 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYP
 use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
-use super::error::bad_request;
+use super::error::{bad_request, header_text};
 use super::io::LINGER;
 use super::memory::Memory;
 use d3b_replica::{BlobUpload, Handle};
@@ -281,10 +281,7 @@ pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, Ap
     static NAMES: [HeaderName; 2] = [HeaderName::from_static("repr-digest"), HeaderName::from_static("content-digest")];
     for name in &NAMES {
         for value in headers.get_all(name) {
-            let value = value
-                .to_str()
-                .map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))?;
-            if let Some(digest) = Digest::from_repr_digest(value)? {
+            if let Some(digest) = Digest::from_repr_digest(header_text(name, value)?)? {
                 return Ok(Some(digest));
             }
         }

@@ -14,7 +14,7 @@ use warp::reply::{Reply as _, Response};
 use warp::{Filter, Rejection};
 
 use super::addressing::subdomain;
-use super::error;
+use super::error::{self, header_text};
 use super::inbound::{self, Inbound, Source};
 
 /// The outcome of the CORS and Host checks.
@@ -70,14 +70,7 @@ impl CorsPolicy {
     /// `Origin` or, with DNS rebinding, its `Host`. The `Host` check is skipped over TLS, where the client has verified
     /// the name against the certificate.
     pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
-        let header = |name: HeaderName| match headers.get(&name).map(HeaderValue::to_str) {
-            None => Ok(None),
-            Some(Ok(text)) => Ok(Some(text)),
-            Some(Err(_)) => Err(ApiError::new(
-                Code::BadRequest,
-                format!("the {name} header contains non-ASCII or control characters"),
-            )),
-        };
+        let header = |name: HeaderName| headers.get(&name).map(|value| header_text(&name, value)).transpose();
         let host = header(HOST)?;
         for authority in [host, uri.authority().map(|authority| authority.as_str())].into_iter().flatten() {
             if !is_encrypted && !is_allowed_host(authority, &self.hosts) {

@@ -3,7 +3,7 @@
 
 use d3b::{ApiError, Code};
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use warp::reply::{Reply, Response};
 
 /// Returns a placeholder response that carries `error` until [`write_out`].
@@ -46,6 +46,11 @@ pub(crate) fn write_out_as(
 
 pub(crate) fn bad_request(detail: impl Into<String>) -> ApiError {
     ApiError::new(Code::BadRequest, detail)
+}
+
+/// Returns a header value as a string, or a bad request error if it is not printable ASCII.
+pub(crate) fn header_text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, ApiError> {
+    value.to_str().map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))
 }
 
 pub(crate) fn status(error: &ApiError) -> StatusCode {

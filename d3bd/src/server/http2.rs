@@ -7,11 +7,11 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, lock};
 use d3b_replica::Permit;
 use d3b_replica::client::ClientLink;
 use http_body_util::BodyExt as _;
@@ -55,7 +55,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
             () = client.connection.evicted() => return,
             () = &mut draining, if !is_closing => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {
-                let TrafficCounts { streams, unread, last_progress } = *traffic.counts();
+                let TrafficCounts { streams, unread, last_progress } = *lock(&traffic.counts);
                 // hyper cannot abort a single stalled stream, so close the whole connection, but only if all of its
                 // streams are stalled.
                 if unread > 0 && unread == streams && last_progress.elapsed() >= STALL_MAX || is_closing && streams == 0 {
@@ -132,12 +132,6 @@ struct TrafficCounts {
     last_progress: Instant,
 }
 
-impl Traffic {
-    fn counts(&self) -> MutexGuard<'_, TrafficCounts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Lives until the request's handler has finished and its response is sent or dropped.
 struct OpenStream {
     traffic: Arc<Traffic>,
@@ -149,7 +143,7 @@ struct OpenStream {
 
 impl OpenStream {
     fn new(traffic: Arc<Traffic>, permit: Option<Permit>) -> OpenStream {
-        traffic.counts().streams += 1;
+        lock(&traffic.counts).streams += 1;
         traffic.connection.begin();
         OpenStream { traffic, _permit: permit, chunks: AtomicUsize::new(0) }
     }
@@ -157,7 +151,7 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        let mut counts = self.traffic.counts();
+        let mut counts = lock(&self.traffic.counts);
         counts.streams -= 1;
         counts.last_progress = Instant::now();
         if counts.streams == 0 {
@@ -173,7 +167,7 @@ struct ResponseChunk {
 
 impl ResponseChunk {
     fn new(bytes: Bytes, stream: &Arc<OpenStream>) -> ResponseChunk {
-        let mut counts = stream.traffic.counts();
+        let mut counts = lock(&stream.traffic.counts);
         if stream.chunks.fetch_add(1, Relaxed) == 0 {
             counts.unread += 1;
             counts.last_progress = Instant::now();
@@ -193,13 +187,13 @@ impl Buf for ResponseChunk {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        self.stream.traffic.counts().last_progress = Instant::now();
+        lock(&self.stream.traffic.counts).last_progress = Instant::now();
     }
 }
 
 impl Drop for ResponseChunk {
     fn drop(&mut self) {
-        let mut counts = self.stream.traffic.counts();
+        let mut counts = lock(&self.stream.traffic.counts);
         if self.stream.chunks.fetch_sub(1, Relaxed) == 1 {
             counts.unread -= 1;
         }

@@ -1,9 +1,9 @@
 //! The per-request state that warp filters read from the request's extensions.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use d3b::ApiError;
+use d3b::{ApiError, lock};
 use d3b_replica::client::ClientLink;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -48,7 +48,7 @@ pub(super) fn filter() -> impl Filter<Extract = (Arc<Inbound>,), Error = Rejecti
 impl Inbound {
     /// Takes the body and the link to the client. With `is_long`, a larger body is given more time to arrive.
     pub(super) fn take(&self, is_long: bool) -> (RelayedBody, ClientLink) {
-        let payload = self.payload.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let payload = lock(&self.payload).take();
         match payload.expect("a request is dispatched only once") {
             (InboundBody::Streamed(body), link) => (TimeoutBody::new(body, self.version, is_long).boxed(), link),
             (InboundBody::Complete(body), link) => (complete(body), link),

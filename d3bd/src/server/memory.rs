@@ -61,16 +61,16 @@ impl Memory {
 
 /// Wraps `bytes` so that `memory` is released when the last clone is dropped, typically once the client has received
 /// them.
-pub(crate) fn held(bytes: Vec<u8>, memory: Memory) -> Bytes {
+pub(crate) fn held(bytes: Vec<u8>, memory: impl Send + 'static) -> Bytes {
     Bytes::from_owner(HeldMemory { bytes, _memory: memory })
 }
 
-struct HeldMemory {
+struct HeldMemory<M> {
     bytes: Vec<u8>,
-    _memory: Memory,
+    _memory: M,
 }
 
-impl AsRef<[u8]> for HeldMemory {
+impl<M> AsRef<[u8]> for HeldMemory<M> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

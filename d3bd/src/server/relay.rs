@@ -14,7 +14,7 @@ use d3b::{ApiError, Code, DatabaseName, ReplicaId};
 use d3b_replica::http_client::{PeerConnector, peer_uri};
 use d3b_replica::{Handle, Permit, PermitPool};
 use futures_util::StreamExt as _;
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
 use hyper::{HeaderMap, Request, Response, StatusCode};
@@ -57,9 +57,8 @@ impl RelayScope {
     pub(crate) fn of(route: &Route, path: &str) -> RelayScope {
         match route.permission {
             Permission::Database(_) | Permission::Shape | Permission::Owner => {
-                let db = parameters::database(path.split('/').nth(3).unwrap_or_default());
                 // An invalid name is rejected locally.
-                db.map_or(RelayScope::Nothing, RelayScope::Database)
+                parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
             }
             Permission::Account | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {
                 RelayScope::All
@@ -147,7 +146,7 @@ impl Relays {
     async fn probe(&self, to: ReplicaId, head: &Head) -> bool {
         // The peer may have just closed an idle connection, so retry once.
         for _ in 0..2 {
-            let mut probe = request(to, head, Empty::new().map_err(|never| match never {}).boxed());
+            let mut probe = request(to, head, RelayedBody::default());
             let mut connection = capture_connection(&mut probe);
             // Connecting has its own timeout.
             let timeout = async {

@@ -9,7 +9,6 @@ use d3b_replica::Permit;
 use d3b_replica::client::StreamContext;
 use futures_util::{Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
-use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
 
@@ -28,7 +27,7 @@ pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memo
     let length = bytes.len();
     // For a plain response, the dispatcher charges the memory or substitutes an error.
     if length <= SMALL || memory.grow(length).is_err() {
-        return respond(StatusCode::OK, content_type, bytes);
+        return respond(content_type, bytes);
     }
     let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(held(bytes, memory)))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -29,7 +29,7 @@ pub(crate) struct Upgrade {
 
 /// Accepts a handshake on a database URL. The client authenticates in its first message.
 pub(crate) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Response, ApiError> {
-    let db = parameters::database(head.uri.path().split('/').nth(3).unwrap_or_default())?;
+    let db = parameters::database(head.uri.path())?;
     let is_supported =
         version == Version::HTTP_11 && head.headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|sent| sent == "13");
     let has_upgrade = head.headers.contains_key(hyper::header::UPGRADE);

@@ -6,17 +6,17 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::shape::{Shape, ShapeOffset};
-use d3b::{ApiError, Client, DatabaseName, Slot};
+use d3b::{ApiError, Client, DatabaseName, Slot, lock};
 use d3b_replica::{Handle, Level, Permit, PermitPool, ReadOptions, ShapePage, ShapePlan, client};
 use tokio::sync::watch;
 
 use crate::encode::shape::{MessageFrame, MessageValues, write_messages};
-use crate::server::memory::Memory;
+use crate::server::memory::{Memory, held};
 
 /// Maximum number of live shapes per replica.
 const FEEDS_MAX: u64 = 16_384;
@@ -97,18 +97,9 @@ struct EncodedMessages {
     starts: Vec<(Slot, usize)>,
 }
 
-/// Bytes that count against the memory limit until the last subscriber has received them.
-struct CountedBytes(Vec<u8>, #[expect(dead_code, reason = "released on drop")] Permit);
-
-impl AsRef<[u8]> for CountedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
 impl Feeds {
     pub fn find(&self, key: &FeedKey) -> Option<watch::Receiver<RecentChanges>> {
-        self.running().get(key).map(watch::Sender::subscribe)
+        lock(&self.running).get(key).map(watch::Sender::subscribe)
     }
 
     /// Subscribes to a feed. If it does not exist, starts it after slot `after` and charges it to `client`.
@@ -124,7 +115,7 @@ impl Feeds {
         plan: &Arc<ShapePlan>,
         after: Slot,
     ) -> Result<watch::Receiver<RecentChanges>, ApiError> {
-        let mut running = self.running();
+        let mut running = lock(&self.running);
         if let Some(feed) = running.get(key) {
             return Ok(feed.subscribe());
         }
@@ -138,10 +129,6 @@ impl Feeds {
         drop(running);
         tokio::spawn(client::detach(task.run()));
         Ok(receiver)
-    }
-
-    fn running(&self) -> MutexGuard<'_, HashMap<FeedKey, watch::Sender<RecentChanges>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -245,7 +232,7 @@ impl FeedTask {
                 // A feed holds many small pages, so charge each for its exact size.
                 drop(growing);
                 let permit = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
-                Ok::<_, ApiError>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, permit)), starts })
+                Ok::<_, ApiError>(EncodedMessages { bytes: held(bytes, permit), starts })
             };
             let elements = encode(MessageFrame::Element)?;
             let events = encode(MessageFrame::Event)?;
@@ -283,6 +270,6 @@ impl FeedTask {
 
 impl Drop for FeedTask {
     fn drop(&mut self) {
-        self.feeds.running().remove(&self.key);
+        lock(&self.feeds.running).remove(&self.key);
     }
 }

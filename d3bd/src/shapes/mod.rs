@@ -20,7 +20,7 @@ use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
 use crate::api::changes;
-use crate::api::context::{RequestContext, respond, set_header};
+use crate::api::context::{RequestContext, respond, set_header, with_status};
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
 use crate::server::error::bad_request;
 use crate::server::streams;
@@ -45,7 +45,7 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.
         (Err(error), Some(handle)) if request.slot().is_some() && invalidates_shape(&error, &request.shape) => {
-            let mut response = respond(StatusCode::CONFLICT, "application/json", must_refetch(&error));
+            let mut response = with_status(respond("application/json", must_refetch(&error)), StatusCode::CONFLICT);
             set_header(&mut response, "electric-handle", &handle.successor().to_string());
             set_header(&mut response, "cache-control", "no-store");
             Ok(response)

@@ -4,7 +4,7 @@ pub(super) mod get;
 pub(super) mod put;
 
 use d3b::api::{MediaInfo, MediaList, SlotResponse};
-use d3b::client::{Method, Request, Response};
+use d3b::client::{Request, Response};
 
 use super::confirm;
 use crate::cli;
@@ -71,8 +71,7 @@ pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &m
     };
     confirm(session, &format!("delete {what}"))?;
     for id in ids {
-        let request = session.change(Request::new(Method::DELETE, &["v1", "db", db, "media", id]), db);
-        let Some(response) = session.write(&request)? else { continue };
+        let Some(response) = session.delete(&["v1", "db", db, "media", id], db)? else { continue };
         let (SlotResponse { slot }, body) = response.json_and_bytes()?;
         let message = format!("{id} deleted at slot {slot}");
         output.change(&body, &message, vec![("file_id", text(id)), ("slot", cell(slot))])?;
