@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::sql::{SqlToken, TokenKind, tokens};
+use crate::sql::{SqlToken, significant_tokens, tokens};
 use crate::{DatabaseName, InvalidId, Slot, Value};
 
 /// The shape a client requests.
@@ -109,7 +109,7 @@ impl std::str::FromStr for ShapeGrant {
 /// Parses a comma-separated list of SQL identifiers.
 #[must_use]
 pub fn names(list: &str) -> Option<Vec<String>> {
-    let tokens: Vec<SqlToken<'_>> = tokens(list).filter(|token| token.kind != TokenKind::Space).collect();
+    let tokens: Vec<SqlToken<'_>> = significant_tokens(list).collect();
     let name = |tokens: &[SqlToken<'_>]| if let [only] = tokens { only.name() } else { None };
     tokens.split(|token| token.text == ",").map(name).collect()
 }

@@ -145,11 +145,16 @@ pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     })
 }
 
+/// Like [`tokens`], without whitespace and comments.
+pub fn significant_tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
+    tokens(sql).filter(|token| token.kind != TokenKind::Space)
+}
+
 /// Returns the tokens that follow the leading `keyword`, without whitespace or trailing semicolons. Returns `None` if
 /// the statement starts with something else or has more than `count_max` such tokens.
 pub fn words<'a>(sql: &'a str, keyword: &str, count_max: usize) -> Option<Vec<SqlToken<'a>>> {
     let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
-    let mut rest = tokens(sql).filter(|token| token.kind != TokenKind::Space).skip_while(is_end);
+    let mut rest = significant_tokens(sql).skip_while(is_end);
     rest.next().filter(|first| first.is(keyword))?;
     let words = rest.by_ref().take_while(|token| !is_end(token)).take(count_max).collect();
     rest.all(|token| is_end(&token)).then_some(words)
@@ -180,7 +185,7 @@ pub fn only_reads(sql: &str) -> bool {
 /// Returns true if the SQL calls `last_insert_rowid()`, `changes()` or `total_changes()`.
 pub fn asks_for_counters(sql: &str) -> bool {
     let functions = ["last_insert_rowid", "changes", "total_changes"];
-    let mut tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space).peekable();
+    let mut tokens = significant_tokens(sql).peekable();
     while let Some(token) = tokens.next() {
         if functions.iter().any(|name| token.is(name)) && tokens.peek().is_some_and(|next| next.text == "(") {
             return true;
@@ -208,8 +213,7 @@ pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the lowercased, unquoted tokens, without whitespace or comments.
 pub fn plain_words(sql: &str) -> impl Iterator<Item = String> {
-    let tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space);
-    tokens.map(|token| token.name().as_deref().unwrap_or(token.text).to_ascii_lowercase())
+    significant_tokens(sql).map(|token| token.name().as_deref().unwrap_or(token.text).to_ascii_lowercase())
 }
 
 /// Quotes a string as an SQL literal.

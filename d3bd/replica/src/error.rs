@@ -59,6 +59,13 @@ pub enum ReplicaError {
     Poisoned(String),
 }
 
+impl ReplicaError {
+    /// A thread could not be spawned.
+    pub(crate) fn no_thread(source: std::io::Error) -> ReplicaError {
+        ReplicaError::System { what: "a thread", source }
+    }
+}
+
 /// An error that stops the applier.
 #[derive(Debug)]
 pub(crate) struct Failure {

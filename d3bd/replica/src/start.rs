@@ -363,8 +363,7 @@ impl OpenReplica {
             spare: log::Reserve::of(&settings.data_dir),
             stop: Arc::clone(&stop),
         };
-        let (applier, applier_thread) =
-            apply::spawn(applier).map_err(|source| ReplicaError::System { what: "a thread", source })?;
+        let (applier, applier_thread) = apply::spawn(applier).map_err(ReplicaError::no_thread)?;
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let repairer = Repairer {
             readers: readers.clone(),
@@ -453,14 +452,12 @@ impl OpenReplica {
         };
         let watchdog = Watchdog::new(marks, watched);
         disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), Arc::clone(&stop))
-            .map_err(|source| ReplicaError::System { what: "a thread", source })?;
+            .map_err(ReplicaError::no_thread)?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
         let ended = Arc::clone(&stop);
-        let driver = events
-            .start("d3bd-driver", event_loop, move || ended.asked())
-            .map_err(|source| ReplicaError::System { what: "a thread", source })?;
+        let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
         let scrubber = (settings.scrub_bytes_per_second > 0).then(|| scrub::spawn(scrubber)).transpose();
-        let scrubber = scrubber.map_err(|source| ReplicaError::System { what: "a thread", source })?;
+        let scrubber = scrubber.map_err(ReplicaError::no_thread)?;
         if is_new {
             crate::net::join::ask(&settings, disk, peer_address, &stop)?;
         }

@@ -84,6 +84,20 @@ pub fn bind_one(
     Ok(())
 }
 
+/// Converts a value read from SQLite. Invalid UTF-8 in text is replaced.
+pub fn from_sqlite(value: ValueRef<'_>) -> d3b::ValueRef<'_> {
+    match value {
+        ValueRef::Null => d3b::ValueRef::Null,
+        ValueRef::Integer(integer) => d3b::ValueRef::Integer(integer),
+        ValueRef::Real(real) => d3b::ValueRef::Real(real),
+        // `from_utf8` is several times faster than `from_utf8_lossy`.
+        ValueRef::Text(bytes) => {
+            d3b::ValueRef::Text(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into))
+        }
+        ValueRef::Blob(bytes) => d3b::ValueRef::Blob(bytes),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use rusqlite::Connection;

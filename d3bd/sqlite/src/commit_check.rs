@@ -20,7 +20,7 @@ use rusqlite::vtab::{
 };
 use rusqlite::{Connection, ffi};
 
-use crate::error::{sql_error, sqlite_error};
+use crate::error::{sql_error, sqlite_error, sqlite_failure};
 
 /// Makes [`Brake`] join the open transaction. It must be the first statement of every transaction that is checked.
 pub const JOIN: &str = "/*d3b*/DELETE FROM sqlite_d3b_commit_check WHERE 0";
@@ -111,7 +111,7 @@ impl UpdateVTab for Brake {
 impl TransactionVTab for Brake {
     fn sync(&mut self) -> rusqlite::Result<()> {
         if DRY_RUN.replace(false) {
-            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_BUSY), None));
+            return Err(sqlite_failure(ffi::SQLITE_BUSY, None));
         }
         Ok(())
     }

@@ -45,7 +45,12 @@ pub fn describe(error: &rusqlite::Error) -> String {
 
 /// Whether an error indicates a full disk. The engine has already converted other `SQLITE_FULL` errors to outcomes.
 pub fn is_full(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| error.code == ErrorCode::DiskFull)
+    has_code(error, ErrorCode::DiskFull)
+}
+
+/// Whether an error has the given primary result code.
+pub fn has_code(error: &rusqlite::Error, code: ErrorCode) -> bool {
+    sqlite_error(error).is_some_and(|error| error.code == code)
 }
 
 /// Extracts the underlying SQLite error, which rusqlite stores in several variants.
@@ -65,9 +70,14 @@ pub fn message(error: &rusqlite::Error) -> Option<&str> {
     }
 }
 
+/// Creates an error from an SQLite result code.
+pub fn sqlite_failure(code: i32, message: Option<String>) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(code), message)
+}
+
 /// Creates a generic `SQLITE_ERROR` with a message.
 pub(crate) fn sql_error(message: impl Into<String>) -> rusqlite::Error {
-    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(message.into()))
+    sqlite_failure(ffi::SQLITE_ERROR, Some(message.into()))
 }
 
 thread_local! {

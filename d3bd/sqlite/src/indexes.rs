@@ -14,7 +14,7 @@ use std::ffi::c_int;
 use d3b::sql::{TokenKind, tokens};
 use rusqlite::{Connection, ErrorCode, ffi};
 
-use crate::error::sqlite_error;
+use crate::error::has_code;
 use crate::functions::math;
 use crate::missing::{self, ask};
 use crate::text::quoted_name;
@@ -76,7 +76,7 @@ impl IndexDefinition {
             quoted_name(&self.table)
         );
         match connection.query_row(&sql, [], |row| row.get(0)) {
-            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(None),
+            Err(error) if has_code(&error, ErrorCode::Unknown) => Ok(None),
             counted => counted,
         }
     }
@@ -175,7 +175,7 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
         });
         match checked {
             // An expression fails for some row, in every build.
-            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(findings),
+            Err(error) if has_code(&error, ErrorCode::Unknown) => Ok(findings),
             checked => checked.map(|()| findings),
         }
     };

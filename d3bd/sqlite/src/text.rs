@@ -1,6 +1,6 @@
 //! Lexical analysis of SQL before SQLite prepares it: statement kinds and identifiers.
 
-use d3b::sql::{self, SqlToken, TokenKind};
+use d3b::sql::{self, SqlToken};
 
 /// A statement's kind, judged by its first keyword.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,7 +198,7 @@ impl<'a> ColumnChange<'a> {
 
     /// Substitutes the new definition into a CREATE TABLE statement. Returns `None` if the column does not exist.
     pub fn apply_to(&self, table: &str) -> Option<String> {
-        let words: Vec<_> = sql::tokens(table).filter(|token| token.kind != TokenKind::Space).collect();
+        let words: Vec<_> = sql::significant_tokens(table).collect();
         let mut rest = &words[words.iter().position(|token| token.text == "(")? + 1..];
         while !rest.first()?.names(&self.column) {
             rest = rest[list_item(rest).len()..].split_first().filter(|(comma, _)| comma.text == ",")?.1;

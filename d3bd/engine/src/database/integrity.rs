@@ -5,7 +5,7 @@ use std::ffi::CStr;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
-use d3b_sqlite::error::{is_corruption, sqlite_error};
+use d3b_sqlite::error::{has_code, is_corruption};
 use d3b_sqlite::indexes::is_about;
 use d3b_sqlite::missing;
 use d3b_sqlite::text::quoted_name;
@@ -74,7 +74,7 @@ pub(crate) fn find(
         }
         Ok(())
     };
-    let is_sql_error = |error: &_| sqlite_error(error).is_some_and(|error| error.code == ErrorCode::Unknown);
+    let is_sql_error = |error: &_| has_code(error, ErrorCode::Unknown);
     let mut checked = run_check(&mut worst);
     // A virtual table's tokenizer or backing table may be missing. Without the modules, SQLite checks everything else.
     if let Some(error) = checked.as_ref().err().filter(|error| is_sql_error(error)) {

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use d3b::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
+use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{Limited, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -327,7 +328,7 @@ impl Database {
             return Ok(());
         }
         if self.guard.has_preempted() {
-            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None));
+            return Err(sqlite_failure(ffi::SQLITE_INTERRUPT, None));
         }
         forget_foreign_syncs(self.id);
         let keys_late = mutant!(KeysOutsideTransaction);
@@ -636,7 +637,7 @@ impl Database {
     /// Returns `SQLITE_BUSY` if a reader blocks the checkpoint. Also fails if the checkpoint or an fsync fails.
     pub fn flush(&self) -> rusqlite::Result<()> {
         let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
-        let failure = |code, text: String| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text));
+        let failure = |code, text: String| sqlite_failure(code, Some(text));
         if is_busy {
             return Err(failure(
                 ffi::SQLITE_BUSY,
@@ -703,5 +704,5 @@ fn check_syncs() -> rusqlite::Result<()> {
         return Ok(());
     }
     let reason = "fsync failed: written data may not have reached the disk".to_owned();
-    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(reason)))
+    Err(sqlite_failure(ffi::SQLITE_IOERR_FSYNC, Some(reason)))
 }

@@ -134,7 +134,7 @@ fn step(
                 for (column, name) in result.columns.iter().enumerate() {
                     let value = row.get_ref(column)?;
                     *budget = budget.checked_sub(value_overhead(name) + size(value)).ok_or_else(too_large)?;
-                    values.push(owned(value));
+                    values.push(arguments::from_sqlite(value).to_owned());
                 }
                 result.rows.push(values);
             }
@@ -157,16 +157,6 @@ pub(crate) fn size(value: ValueRef<'_>) -> u64 {
             bytes.utf8_chunks().map(|chunk| (chunk.valid().len() + replacement(chunk.invalid())) as u64).sum()
         }
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
-    }
-}
-
-fn owned(value: ValueRef<'_>) -> Value {
-    match value {
-        ValueRef::Null => Value::Null,
-        ValueRef::Integer(integer) => Value::Integer(integer),
-        ValueRef::Real(real) => Value::Real(real),
-        ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
-        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Cancels reads at their deadline or when their client disconnects.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use d3b::{Client, lock};
@@ -54,7 +54,7 @@ impl CancelToken {
     /// Cancels the read, even if it has not started yet.
     pub fn cancel(&self) {
         self.shared.cancelled.store(true, Ordering::Release);
-        if let Some(connection) = &*self.connection() {
+        if let Some(connection) = &*lock(&self.shared.connection) {
             connection.interrupt();
         }
     }
@@ -67,12 +67,8 @@ impl CancelToken {
     /// Lets [`CancelToken::cancel`] interrupt a connection until the returned guard is dropped. The connection may then
     /// be reused for other reads.
     pub(super) fn running(&self, connection: InterruptHandle) -> Running<'_> {
-        *self.connection() = Some(connection);
+        *lock(&self.shared.connection) = Some(connection);
         Running { token: self }
-    }
-
-    fn connection(&self) -> MutexGuard<'_, Option<InterruptHandle>> {
-        lock(&self.shared.connection)
     }
 }
 
@@ -83,6 +79,6 @@ pub(super) struct Running<'w> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        *self.token.connection() = None;
+        *lock(&self.token.shared.connection) = None;
     }
 }

@@ -2,7 +2,7 @@
 
 use d3b::pragma::Pragma;
 use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
-use d3b_sqlite::error::{OperationError, sqlite_error};
+use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
@@ -213,7 +213,7 @@ fn send_rows(
         let width = row.as_ref().column_count();
         let mut values = Vec::with_capacity(width);
         for column in 0..width {
-            values.push(value(row.get_ref(column)?));
+            values.push(arguments::from_sqlite(row.get_ref(column)?));
         }
         bytes += values.iter().map(|value| value.size() as u64).sum::<u64>();
         if let Some(bound) = result_bytes_max
@@ -229,19 +229,6 @@ fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn R
     Ok(sink.columns(names, types).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?)
 }
 
-pub(super) fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
-    match value {
-        rusqlite::types::ValueRef::Null => ValueRef::Null,
-        rusqlite::types::ValueRef::Integer(integer) => ValueRef::Integer(integer),
-        rusqlite::types::ValueRef::Real(real) => ValueRef::Real(real),
-        // `from_utf8` is several times faster than `from_utf8_lossy`.
-        rusqlite::types::ValueRef::Text(bytes) => {
-            ValueRef::Text(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into))
-        }
-        rusqlite::types::ValueRef::Blob(bytes) => ValueRef::Blob(bytes),
-    }
-}
-
 /// Converts a SQLite error from a read.
 pub(super) fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
     if is_interrupt(&error) {
@@ -251,7 +238,7 @@ pub(super) fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
 }
 
 fn is_interrupt(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted)
+    has_code(error, ErrorCode::OperationInterrupted)
 }
 
 fn too_large(bound: u64) -> OperationError {

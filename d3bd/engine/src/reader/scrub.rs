@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
+use d3b_sqlite::error::{describe, has_code, is_corruption};
 use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::{checksum, missing};
 use rusqlite::types::ValueRef;
@@ -128,7 +128,7 @@ impl PinnedSnapshot {
             })
         };
         let scrubbed = read().unwrap_or_else(|error| {
-            let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
+            let interrupted = has_code(&error, ErrorCode::OperationInterrupted);
             if is_corruption(&error) && !interrupted {
                 Scrubbed::Corrupt { slot, reason: describe(&error) }
             } else {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
 use d3b::{BlobReference, DatabaseId, Operation, OperationResult, Slot, mutant};
+use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{limits, vfs};
 use rusqlite::ffi;
@@ -416,7 +417,7 @@ impl Job {
 /// Local failures can be disguised: rusqlite panics if SQLite runs out of memory while converting a value, and SQLite
 /// reports `EIO` from a read as corruption. They are reclassified here, because a retry may succeed.
 fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
-    let local = |code, text: &str| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text.to_owned())).into();
+    let local = |code, text: &str| sqlite_failure(code, Some(text.to_owned())).into();
     let _ = vfs::take_read_failed();
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Err(error)) if error.kind() == FailureKind::Corruption && vfs::take_read_failed() => {

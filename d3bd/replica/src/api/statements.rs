@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -71,12 +71,8 @@ impl StatementList {
         let started_at = Instant::now();
         let statement = Arc::new(RunningStatement { request, db, started_at, work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
-        self.statements().insert(number, Arc::clone(&statement));
+        lock(&self.statements).insert(number, Arc::clone(&statement));
         ListedStatement { running: self, number, statement }
-    }
-
-    fn statements(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<RunningStatement>>> {
-        lock(&self.statements)
     }
 }
 
@@ -89,7 +85,7 @@ pub(super) struct ListedStatement<'r> {
 
 impl Drop for ListedStatement<'_> {
     fn drop(&mut self) {
-        self.running.statements().remove(&self.number);
+        lock(&self.running.statements).remove(&self.number);
         self.statement.log(self.running.slow);
     }
 }
@@ -153,7 +149,7 @@ impl AdminApi<'_> {
     /// Lists the running requests whose author satisfies `is_visible`.
     #[must_use]
     pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
-        let statements: Vec<_> = self.handle.inner.running.statements().values().cloned().collect();
+        let statements: Vec<_> = lock(&self.handle.inner.running.statements).values().cloned().collect();
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
             let started_at =
@@ -176,7 +172,7 @@ impl AdminApi<'_> {
     ///
     /// Returns `not-found` if there is no such request, or `precondition` if it is a write awaiting its outcome.
     pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
-        let statements = self.handle.inner.running.statements();
+        let statements = lock(&self.handle.inner.running.statements);
         let of_request = |statement: &&Arc<RunningStatement>| {
             statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
         };

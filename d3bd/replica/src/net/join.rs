@@ -152,7 +152,7 @@ pub(crate) fn ask(
         }
     };
     let spawned = std::thread::Builder::new().name("d3bd-join".to_owned()).spawn(work);
-    spawned.map(|_| ()).map_err(|source| ReplicaError::System { what: "a thread", source })
+    spawned.map(|_| ()).map_err(ReplicaError::no_thread)
 }
 
 fn send(client: &HttpClient, add: &AddReplica) -> Result<MembersChanged, ClientError> {

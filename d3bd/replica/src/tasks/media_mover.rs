@@ -49,7 +49,7 @@ pub(crate) fn spawn(handle: &Handle, stop: &Arc<Stop>, runtime: &tokio::runtime:
     let (absent, condemned, due) = Default::default();
     let mover = MediaMover { replica, bucket, stop, runtime, absent, condemned, due };
     let thread = std::thread::Builder::new().name("d3bd-media".to_owned()).spawn(|| mover.run());
-    thread.map(drop).map_err(|source| ReplicaError::System { what: "a thread", source })
+    thread.map(drop).map_err(ReplicaError::no_thread)
 }
 
 impl MediaMover {

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -181,16 +181,12 @@ impl ScrubSpeed {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
     }
 
-    fn owed(&self) -> MutexGuard<'_, Owed> {
-        lock(&self.owed)
-    }
-
     /// Sleeps off the bytes read so far. Returns `false` on shutdown.
     fn rest(&self) -> bool {
-        let bytes = self.owed().bytes;
+        let bytes = lock(&self.owed).bytes;
         let left = self.time(bytes);
         if left >= PAUSE {
-            self.owed().bytes = 0;
+            lock(&self.owed).bytes = 0;
             self.pause(left);
         }
         !self.stop.asked()
@@ -206,15 +202,15 @@ impl ScrubSpeed {
 
     /// Waits until the next round may start.
     fn end_round(&self) {
-        let read = std::mem::take(&mut self.owed().round);
-        self.owed().bytes += ROUND_BYTES_MIN.saturating_sub(read);
+        let read = std::mem::take(&mut lock(&self.owed).round);
+        lock(&self.owed).bytes += ROUND_BYTES_MIN.saturating_sub(read);
         self.rest();
     }
 }
 
 impl ScrubPace for ScrubSpeed {
     fn read(&self, bytes: u64) -> bool {
-        let mut owed = self.owed();
+        let mut owed = lock(&self.owed);
         owed.bytes += bytes;
         owed.fresh += bytes;
         owed.round += bytes;

@@ -94,6 +94,7 @@ pub(super) struct Sums {
     file: File,
     /// A copy of the header's page size, for lock-free access.
     page_bytes: AtomicUsize,
+    // Lock poisoning is ignored: a partial update can only cause a mismatch, never hide one.
     header: Mutex<Header>,
     cache: Mutex<Cache>,
 }

@@ -7,6 +7,8 @@ use std::ffi::{CStr, c_int};
 
 use rusqlite::{Connection, ffi};
 
+use crate::error::sqlite_failure;
+
 /// Client data key for the value of `changes()` before the operation. It applies until a statement of the operation has
 /// counted its rows.
 const LAST: &CStr = c"d3b changes before";
@@ -47,7 +49,7 @@ fn set_client_data(connection: &Connection, name: &CStr, number: i64) -> rusqlit
     // SAFETY: the handle belongs to an open connection. SQLite stores the number as a pointer and never dereferences
     // it.
     let code = unsafe { ffi::sqlite3_set_clientdata(connection.handle(), name.as_ptr(), pointer, None) };
-    if code == ffi::SQLITE_OK { Ok(()) } else { Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)) }
+    if code == ffi::SQLITE_OK { Ok(()) } else { Err(sqlite_failure(code, None)) }
 }
 
 /// # Safety

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use rusqlite::{Connection, ffi};
 
 use super::FunctionCall;
+use crate::error::sqlite_failure;
 use crate::limits;
 
 /// Maximum number of dimensions, as in libsql.
@@ -242,7 +243,7 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
             ffi::sqlite3_create_function_v2(connection.handle(), name, *count, flags, data, Some(run), None, None, None)
         };
         if code != ffi::SQLITE_OK {
-            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
+            return Err(sqlite_failure(code, None));
         }
     }
     Ok(())

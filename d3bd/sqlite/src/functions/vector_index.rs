@@ -3,7 +3,7 @@
 //! The search is exact: it scans all rows and breaks ties by key. The index only names the column and the metric. Its
 //! entries are the vectors' types, so checking its first and last entry verifies that all vectors match the column.
 
-use d3b::sql::{TokenKind, tokens};
+use d3b::sql::{significant_tokens, tokens};
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension as _, ffi, params};
 
@@ -58,7 +58,7 @@ impl VectorIndex {
     fn read(connection: &Connection, index: &IndexDefinition) -> rusqlite::Result<VectorIndex> {
         let invalid = |message: &str| sql_error(format!("vector index {}: {message}", index.name));
         let (head, condition) = index.split();
-        let words: Vec<_> = tokens(head).filter(|token| token.kind != TokenKind::Space).collect();
+        let words: Vec<_> = significant_tokens(head).collect();
         let open = words.iter().position(|token| token.text == "(").unwrap_or(0);
         let (column, settings) = match &words[open..] {
             [_, marker, _, column, settings @ .., _, _] if marker.is(MARKER) && !words[1].is("UNIQUE") => {

@@ -14,7 +14,7 @@ use d3b::script::{
     Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_rejection,
 };
 use d3b::{BlobReference, Code, Rejection, StatementResult, sql};
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
@@ -54,9 +54,7 @@ pub(crate) fn run(
     let mut outermost = (0, 1);
     for (index, statement) in ScriptReader::new(text).enumerate() {
         let statement = statement.map_err(|error| match error {
-            ScriptError::Io(error) => {
-                rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_READ), Some(error.to_string())).into()
-            }
+            ScriptError::Io(error) => sqlite_failure(ffi::SQLITE_IOERR_READ, Some(error.to_string())).into(),
             ScriptError::Malformed { line, reason } => {
                 with_location(Rejection::new(Code::SqlError, reason).into(), index, line)
             }
@@ -253,6 +251,6 @@ fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
     if limits::spend_steps(steps) && !database.guard.slice().is_some_and(|slice| slice.is_over()) {
         return Ok(());
     }
-    let interrupt = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
+    let interrupt = sqlite_failure(ffi::SQLITE_INTERRUPT, None);
     Err(rejection(interrupt, &database.guard)?.into())
 }

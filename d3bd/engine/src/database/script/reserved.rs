@@ -5,7 +5,7 @@
 //! tables as ordinary tables, before or after that. No user SQL runs while the schema is writable: d3b validates the
 //! row and inserts it when the transaction ends. From then on SQLite protects the shadow tables.
 
-use d3b::sql::{self, TokenKind};
+use d3b::sql;
 use d3b::{Arguments, Code, Rejection, Statement, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -42,7 +42,7 @@ pub(super) enum ReservedWrite {
 impl ReservedWrite {
     pub fn of(sql: &str) -> Option<ReservedWrite> {
         let before_name = ["INTO", "FROM", "TABLE", "IF", "NOT", "EXISTS"];
-        let mut tokens = sql::tokens(sql).filter(|token| token.kind != TokenKind::Space);
+        let mut tokens = sql::significant_tokens(sql);
         let verb = tokens.next()?;
         let table = tokens.find(|token| !before_name.iter().any(|word| token.is(word)))?.name();
         let table = table.filter(|table| starts_with(table, "sqlite_"))?.to_ascii_lowercase();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use d3b::shape::Shape;
 use d3b::sql::quoted_text;
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
+use d3b_sqlite::arguments::from_sqlite;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
@@ -241,7 +242,7 @@ impl ShapePlan {
         }
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next().map_err(failed)? {
-            let value = |column| row.get_ref(column).map(|value| query::value(value).to_owned());
+            let value = |column| row.get_ref(column).map(|value| from_sqlite(value).to_owned());
             let width = row.as_ref().column_count();
             let bytes = (0..width).map(|column| row.get_ref(column).map(statement::size)).sum::<Result<u64, _>>()?;
             memory.grow(self.row_overhead + bytes as usize)?;

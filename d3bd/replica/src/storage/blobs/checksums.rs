@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use d3b::{Digest, Hasher, lock};
 use tokio::sync::OwnedMutexGuard;
@@ -71,12 +71,8 @@ fn entry_bytes(sums: &[u64]) -> usize {
 }
 
 impl ChunkCache {
-    fn lock(&self) -> MutexGuard<'_, CacheState> {
-        lock(&self.state)
-    }
-
     pub(super) fn get(&self, digest: &Digest) -> Option<ChunkSums> {
-        self.lock().sums.get(digest).cloned()
+        lock(&self.state).sums.get(digest).cloned()
     }
 
     /// Caches and returns the checksums, or returns `None` if the digest does not match.
@@ -85,7 +81,7 @@ impl ChunkCache {
             return None;
         }
         let sums = ChunkSums::from(hashed.sums);
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.sums.insert(*digest, Arc::clone(&sums)).is_none() {
             state.oldest_first.push_back(*digest);
             state.bytes += entry_bytes(&sums);
