@@ -75,6 +75,9 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
 fn failure(error: &(dyn Error + 'static)) -> (u8, String) {
     let is_usage = error.is::<ConfigError>() || matches!(error.downcast_ref(), Some(RecoverError::NeedsYes));
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    // Some errors quote their source in their own message.
+    let message = error.to_string();
+    let causes = causes.map(ToString::to_string).filter(|cause| !message.contains(cause));
     let causes: String = causes.map(|cause| format!("  because: {cause}\n")).collect();
     (if is_usage { EXIT_USAGE } else { EXIT_FAILED }, format!("error: {error}\n{causes}"))
 }

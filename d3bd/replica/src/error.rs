@@ -12,7 +12,7 @@ use crate::storage::snapshot;
 pub enum ReplicaError {
     #[error("cannot create directory {}", path.display())]
     Directory { path: PathBuf, source: std::io::Error },
-    #[error("log error: {0}")]
+    #[error(transparent)]
     Log(#[from] LogError),
     #[error("database error: {0}")]
     Engine(#[from] d3b_engine::Fatal),
