@@ -1,7 +1,7 @@
 //! The fair-share rule for limited resources such as memory and read permits.
 //!
-//! A client may acquire more only if its new total is at most what was free beforehand. A single client can therefore
-//! hold at most half, which leaves capacity for the next one.
+//! A client may acquire more only if its new total is at most what was free beforehand. A client that acquires small
+//! amounts therefore stops at half, which leaves capacity for the next one. A single large request can take more.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
