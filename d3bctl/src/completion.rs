@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cli::{self, Globals};
 use crate::config::contexts::{self, Contexts};
 use crate::config::settings::Settings;
-use crate::error::{CliError, at};
+use crate::error::{Result, at};
 use crate::session::Session;
 use crate::sql::tables::Tables;
 
@@ -22,7 +22,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// Fails if clap cannot write the script.
-pub fn script(shell: clap_complete::Shell) -> Result<Vec<u8>, CliError> {
+pub fn script(shell: clap_complete::Shell) -> Result<Vec<u8>> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
     let shell = shells.completer(&shell.to_string()).expect("clap supports its own shells");
@@ -45,7 +45,7 @@ fn with_names(command: Command, group: &str) -> Command {
 }
 
 /// Fetches the candidates for an argument.
-type NameSource = fn(&TypedLine) -> Result<Vec<String>, CliError>;
+type NameSource = fn(&TypedLine) -> Result<Vec<String>>;
 
 /// Returns the completer for an argument of the command `name` in `group`.
 fn source(group: &str, name: &str, argument: &Arg) -> Option<NameSource> {
@@ -87,7 +87,7 @@ impl TypedLine {
         Some(TypedLine { globals: Globals::from_arg_matches(&matches).ok()?, matches })
     }
 
-    fn session(&self) -> Result<Session, CliError> {
+    fn session(&self) -> Result<Session> {
         let mut globals = contexts::complete(&self.globals)?;
         if globals.needs_password() {
             // Never prompt during completion.
@@ -97,7 +97,7 @@ impl TypedLine {
     }
 
     /// Returns the database named on the command line.
-    fn db(&self) -> Result<String, CliError> {
+    fn db(&self) -> Result<String> {
         let mut matches = &self.matches;
         while let Some((_, subcommand)) = matches.subcommand() {
             matches = subcommand;
@@ -106,7 +106,7 @@ impl TypedLine {
     }
 
     /// Fetches a list from the server and extracts `member` from each item.
-    fn list(&self, segments: &[&str], list: &str, member: &str) -> Result<Vec<String>, CliError> {
+    fn list(&self, segments: &[&str], list: &str, member: &str) -> Result<Vec<String>> {
         let body: Value = self.session()?.get(segments)?;
         let items = body[list].as_array().into_iter().flatten();
         Ok(items.map(|item| item[member].as_str().map_or_else(|| item[member].to_string(), str::to_owned)).collect())

@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use d3b::client::ClientError;
 use d3b::{ApiError, Code};
 
+/// The result of a command, unless another error type is given.
+pub type Result<T, E = CliError> = std::result::Result<T, E>;
+
 /// Exit code for a closed output pipe: 128 plus SIGPIPE, as a shell reports it.
 pub const EXIT_PIPE: u8 = 141;
 

@@ -9,7 +9,7 @@ use d3bctl::cmd;
 use d3bctl::completion;
 use d3bctl::config::contexts;
 use d3bctl::config::settings::{Settings, colored};
-use d3bctl::error::{CliError, EXIT_PIPE};
+use d3bctl::error::{EXIT_PIPE, Result};
 use d3bctl::output::Output;
 use d3bctl::output::report::report;
 use d3bctl::session::Session;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(cli: &Cli) -> Result<(), CliError> {
+fn run(cli: &Cli) -> Result<()> {
     let command = match &cli.command {
         AnyCommand::Local(command) => return cmd::run_local(command, &cli.globals),
         AnyCommand::Login(command) => return cmd::login::run(command, &cli.globals),

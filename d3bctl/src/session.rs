@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use crate::cli::TIMEOUT_MAX;
 use crate::config::credentials::{self, Credentials};
 use crate::config::settings::{ReadLevel, Settings};
-use crate::error::{CliError, Exit, usage};
+use crate::error::{CliError, Exit, Result, usage};
 use crate::output::curl;
 use crate::output::progress::Indicator;
 use crate::signals;
@@ -34,7 +34,7 @@ impl Session {
     /// # Errors
     ///
     /// Returns a usage error if the credentials are not a valid header value.
-    pub fn new(settings: Settings) -> Result<Session, CliError> {
+    pub fn new(settings: Settings) -> Result<Session> {
         let agent = concat!("d3bctl/", env!("CARGO_PKG_VERSION"));
         let mut client = HttpClient::new(settings.endpoints.clone(), &settings.tls, agent);
         if settings.flags.verbose {
@@ -51,7 +51,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`Session::new`].
-    pub fn with_credentials(&self, credentials: Credentials) -> Result<Session, CliError> {
+    pub fn with_credentials(&self, credentials: Credentials) -> Result<Session> {
         Session::new(self.settings.clone().with_credentials(credentials))
     }
 
@@ -103,7 +103,7 @@ impl Session {
     /// # Errors
     ///
     /// Returns a usage error if the option is set.
-    pub fn reject_key(&self) -> Result<(), CliError> {
+    pub fn reject_key(&self) -> Result<()> {
         let cause = "--idempotency-key identifies a single write, but this command performs several";
         if self.settings.key.is_some() { Err(usage(cause)) } else { Ok(()) }
     }
@@ -120,7 +120,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails if the member's HTTP address is unknown.
-    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<HttpClient, CliError> {
+    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<HttpClient> {
         let endpoint: Option<Endpoint> = replica.http.as_ref().and_then(|http| http.parse().ok());
         let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("the replica's HTTP address is unknown"))?;
         Ok(self.client.only(&endpoint))
@@ -131,7 +131,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails if the address is unknown, the request fails, or the response is not a `T`.
-    pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T, CliError> {
+    pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T> {
         Ok(self.send_with(&self.client_of(replica)?, &self.quick(request))?.json()?)
     }
 
@@ -140,7 +140,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn send(&self, request: &Request) -> Result<Response, CliError> {
+    pub fn send(&self, request: &Request) -> Result<Response> {
         self.send_with(&self.client, request)
     }
 
@@ -149,7 +149,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn send_with(&self, client: &HttpClient, request: &Request) -> Result<Response, CliError> {
+    pub fn send_with(&self, client: &HttpClient, request: &Request) -> Result<Response> {
         self.show_curl(client, request, &[]);
         Ok(client.send(request)?)
     }
@@ -159,7 +159,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails if the request fails or the response is not a `T`.
-    pub fn get<T: DeserializeOwned>(&self, segments: &[&str]) -> Result<T, CliError> {
+    pub fn get<T: DeserializeOwned>(&self, segments: &[&str]) -> Result<T> {
         Ok(self.send(&self.local(segments))?.json()?)
     }
 
@@ -168,7 +168,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`Session::get`].
-    pub fn cluster(&self) -> Result<ClusterInfo, CliError> {
+    pub fn cluster(&self) -> Result<ClusterInfo> {
         self.get(&["v1", "cluster"])
     }
 
@@ -177,7 +177,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`Session::get`].
-    pub fn database_names(&self) -> Result<Vec<String>, CliError> {
+    pub fn database_names(&self) -> Result<Vec<String>> {
         let request = self.quick(Request::get(&["v1", "db"]).parameter("limit", "1000"));
         let list: DatabaseList = self.client.send(&request)?.json()?;
         Ok(list.databases.into_iter().map(|database| database.name).collect())
@@ -188,7 +188,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn write(&self, request: &Request) -> Result<Option<Response>, CliError> {
+    pub fn write(&self, request: &Request) -> Result<Option<Response>> {
         self.write_with(&self.client, request, &[])
     }
 
@@ -197,7 +197,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails in the same cases as [`Session::write`].
-    pub fn delete(&self, segments: &[&str], db: &str) -> Result<Option<Response>, CliError> {
+    pub fn delete(&self, segments: &[&str], db: &str) -> Result<Option<Response>> {
         self.write(&self.change(Request::new(Method::DELETE, segments), db))
     }
 
@@ -212,7 +212,7 @@ impl Session {
         message: String,
         wait: Duration,
         curl: &[String],
-    ) -> Result<Option<Response>, CliError> {
+    ) -> Result<Option<Response>> {
         let progress = Indicator::bytes(&self.settings, message, Some(request.body.length()));
         let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
         self.write_with(&self.client, &request.probing("readyz").reporting(progress.setter()), curl)
@@ -223,12 +223,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn write_with(
-        &self,
-        client: &HttpClient,
-        request: &Request,
-        curl: &[String],
-    ) -> Result<Option<Response>, CliError> {
+    pub fn write_with(&self, client: &HttpClient, request: &Request, curl: &[String]) -> Result<Option<Response>> {
         self.show_curl(client, request, curl);
         let endpoint = &client.endpoints()[0];
         if self.settings.flags.dry_run {

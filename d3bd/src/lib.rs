@@ -16,3 +16,6 @@ pub mod server;
 mod shapes;
 mod systemd;
 mod webhooks;
+
+/// The result of handling a request, unless another error type is given.
+type Result<T, E = d3b::ApiError> = std::result::Result<T, E>;

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::confirm;
 use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, RoleName, TokenCreate};
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
-use crate::error::{CliError, Exit, usage};
+use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session, print_error};
 
@@ -27,12 +27,12 @@ fn databases(account: &AccountInfo) -> String {
     if names.is_empty() { "all".to_owned() } else { names.join(", ") }
 }
 
-pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
     let (list, body): (AccountList, _) = session.send(&session.local(&["v1", "accounts"]))?.json_and_bytes()?;
     output.list(&body, ACCOUNTS, &list.accounts)
 }
 
-pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut Output) -> Result<()> {
     let AccountCreate { name, role, databases } = arguments;
     let account = AccountName::new(name.as_str()).map_err(usage)?;
     let databases = names(databases)?;
@@ -53,7 +53,7 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
     }
 }
 
-pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &mut Output) -> Result<()> {
     let AccountRights { name, role, databases } = arguments;
     let session = &reauthenticate(session)?;
     let role = Some(role_of(*role));
@@ -63,11 +63,7 @@ pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &
     report(sent, &format!("changed the rights of {name}"), output)
 }
 
-pub(super) fn set_password(
-    arguments: &AccountPassword,
-    session: &Session,
-    output: &mut Output,
-) -> Result<(), CliError> {
+pub(super) fn set_password(arguments: &AccountPassword, session: &Session, output: &mut Output) -> Result<()> {
     let caller = session.get::<SessionInfo>(&["v1", "session"])?.account;
     let name = arguments.name.clone().or(caller.clone());
     let name = name.ok_or(usage("specify an account: this command is not authenticated as one"))?;
@@ -83,17 +79,17 @@ pub(super) fn set_password(
     report(sent, &format!("changed the password of {name}"), output)
 }
 
-pub(super) fn delete(name: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn delete(name: &str, session: &Session, output: &mut Output) -> Result<()> {
     confirm(session, &format!("delete account {name} and its tokens"))?;
     report(session.delete(&["v1", "accounts", name], CATALOGUE)?, &format!("deleted account {name}"), output)
 }
 
-pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<()> {
     let (list, body): (TokenList, _) = session.send(&session.local(&["v1", "tokens"]))?.json_and_bytes()?;
     output.list(&body, TOKENS, &list.tokens)
 }
 
-pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<()> {
     let TokenCreate { note, days, account, shapes, signing_key } = arguments;
     let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
     let tables: Vec<String> = shapes.iter().map(|shape| format!("{}/{}", shape.db, shape.table)).collect();
@@ -121,13 +117,13 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
     }
 }
 
-pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> Result<()> {
     report(session.delete(&["v1", "tokens", id], CATALOGUE)?, &format!("deleted token {id}"), output)
 }
 
 /// Switches from a saved login to the account's password, for commands that grant long-lived access. A login is an
 /// expiring token: it cannot create accounts, and tokens it creates are revoked at logout.
-pub(super) fn reauthenticate(session: &Session) -> Result<Session, CliError> {
+pub(super) fn reauthenticate(session: &Session) -> Result<Session> {
     match &session.settings.credentials {
         Some(Credentials::Login(login)) if login.token_id.is_some() => with_password(&login.account, session),
         _ => Ok(session.clone()),
@@ -136,7 +132,7 @@ pub(super) fn reauthenticate(session: &Session) -> Result<Session, CliError> {
 
 /// Authenticates with the password from `D3B_PASSWORD` or a prompt. If neither is available, the credentials are
 /// unchanged.
-fn with_password(account: &str, session: &Session) -> Result<Session, CliError> {
+fn with_password(account: &str, session: &Session) -> Result<Session> {
     if session.settings.flags.dry_run || matches!(session.settings.credentials, Some(Credentials::Password { .. })) {
         return Ok(session.clone());
     }
@@ -148,13 +144,13 @@ fn with_password(account: &str, session: &Session) -> Result<Session, CliError> 
     session.with_credentials(Credentials::Password { account: account.to_owned(), password })
 }
 
-fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>, CliError> {
+fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>> {
     let request = request.json(body);
     // Omit the body from the curl command, because it contains the password.
     session.write_with(&session.client, &session.change(request, CATALOGUE), &["-d".to_owned(), "@-".to_owned()])
 }
 
-fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<(), CliError> {
+fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<()> {
     let Some(response) = response else { return Ok(()) };
     let (changed, body): (AccessChanged, _) = response.json_and_bytes()?;
     let revoked = match changed.tokens_ended {
@@ -173,12 +169,12 @@ fn role_of(role: RoleName) -> Role {
     }
 }
 
-fn names(databases: &[String]) -> Result<Vec<DatabaseName>, CliError> {
+fn names(databases: &[String]) -> Result<Vec<DatabaseName>> {
     databases.iter().map(|name| DatabaseName::new(name.as_str()).map_err(usage)).collect()
 }
 
 /// Prompts twice for a new password, or reads it from standard input.
-fn new_password(name: &str, session: &Session) -> Result<String, CliError> {
+fn new_password(name: &str, session: &Session) -> Result<String> {
     if !std::io::stdin().is_terminal() {
         let mut line = String::new();
         std::io::stdin().lock().read_line(&mut line).map_err(CliError::Input)?;

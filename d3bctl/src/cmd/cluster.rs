@@ -7,11 +7,11 @@ use serde::Serialize;
 use super::status::{EndpointStatus, endpoint_status};
 use super::{all_agree, all_serve, in_parallel};
 use crate::cli::Format;
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::{Column, Output, cell, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
-pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
     let (cluster, body): (ClusterInfo, _) = response.json_and_bytes()?;
     match output.format() {
@@ -52,7 +52,7 @@ const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = columns![
     "peer" = |(replica, _)| text(&replica.peer),
 ];
 
-fn members(cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
+fn members(cluster: &ClusterInfo, output: &mut Output) -> Result<()> {
     if output.format() == Format::Ndjson {
         return cluster.replicas.iter().try_for_each(|replica| output.line(&json(replica)));
     }
@@ -157,7 +157,7 @@ struct Comparison {
 const COMPARISON_COLUMNS: &[Column<Comparison>] =
     columns![id, state, applied, databases, compared, "divergent" = |it| text(it.divergent.join(" ")), problem,];
 
-pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
     let comparisons = in_parallel(&replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
@@ -183,7 +183,7 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
 }
 
 /// Rebuilds every quarantined endpoint.
-pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
     let endpoints = session.client.endpoints();
     let statuses = in_parallel(endpoints, |endpoint| endpoint_status(session, endpoint));
     let is_quarantined = |(_, status): &(&Endpoint, &EndpointStatus)| status.state.as_deref() == Some("quarantined");

@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::cli::{ContextCommand, Globals, given};
 use crate::config::contexts::{Context, Contexts};
 use crate::config::settings::Settings;
-use crate::error::{CliError, at};
+use crate::error::{Result, at};
 use crate::output::{Column, Output, cell, columns, json, text};
 
 /// One row of `context list`.
@@ -28,7 +28,7 @@ const COLUMNS: &[Column<ContextItem>] = columns![
     "account" = |it| cell(&it.context.account),
 ];
 
-pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), CliError> {
+pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<()> {
     // Passwords are neither needed nor saved.
     let settings = Settings::anonymous(globals)?;
     let mut output = Output::new(&settings);
@@ -72,7 +72,7 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), Cli
 }
 
 /// Builds a context from the command line. Paths are made absolute so that they work from any directory.
-fn saved(globals: &Globals, settings: &Settings) -> Result<Context, CliError> {
+fn saved(globals: &Globals, settings: &Settings) -> Result<Context> {
     let absolute =
         |path: &Option<PathBuf>| given(path).map(|path| std::path::absolute(&path).map_err(at(path))).transpose();
     Ok(Context {

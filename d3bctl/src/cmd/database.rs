@@ -9,7 +9,7 @@ use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
-use crate::error::{CliError, Exit, REPLACE, at};
+use crate::error::{CliError, Exit, REPLACE, Result, at};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, text};
 use crate::session::Session;
@@ -26,17 +26,13 @@ const EXPORT_WAIT: Duration = Duration::from_secs(1800);
 const LIST_PAGE: u32 = 500;
 
 /// Hashes a file before upload. Returns the `Repr-Digest` value and the timeout that applies after the last byte.
-pub(super) fn prepare_upload(
-    source: &InputFile,
-    file: &Path,
-    session: &Session,
-) -> Result<(String, Duration), CliError> {
+pub(super) fn prepare_upload(source: &InputFile, file: &Path, session: &Session) -> Result<(String, Duration)> {
     let progress = Indicator::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
     let digest = source.digest(&progress).map_err(at(file))?;
     Ok((digest.to_repr_digest(), UPLOAD_WAIT + Duration::from_secs(source.length / UPLOAD_BYTES_PER_SECOND)))
 }
 
-pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output) -> Result<()> {
     let Upload { db, file, replace, owner } = arguments;
     if let Some(journal) = find_journal(file) {
         let cause = format!("{} contains changes that are not yet in the database file", journal.display());
@@ -69,7 +65,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     report(session.upload(request, format!("uploading {}", file.display()), wait, &curl)?, "replaced", output)
 }
 
-pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     report(session.write(&session.change(put_file(db, Body::default(), false), db))?, "replaced", output)
 }
 
@@ -80,7 +76,7 @@ pub(super) fn put_file(db: &str, file: Body, replace: bool) -> Request {
 }
 
 /// Confirms replacing a database. Without a terminal, `--replace` is sufficient and only a notice is printed.
-fn confirm_replacement(session: &Session, what: &str) -> Result<(), CliError> {
+fn confirm_replacement(session: &Session, what: &str) -> Result<()> {
     if session.settings.flags.yes || !can_ask(session) {
         session.note(&format!("replacing {what}"));
         return Ok(());
@@ -95,7 +91,7 @@ fn find_journal(file: &Path) -> Option<PathBuf> {
 }
 
 /// Describes a database for a confirmation prompt, or returns `None` if it does not exist.
-fn describe(session: &Session, db: &str) -> Result<Option<String>, CliError> {
+fn describe(session: &Session, db: &str) -> Result<Option<String>> {
     let request = Request::get(&["v1", "db", db]).waiting(session.settings.wait(), true);
     match session.client.send(&request).map_err(CliError::from) {
         Ok(response) => {
@@ -110,7 +106,7 @@ fn describe(session: &Session, db: &str) -> Result<Option<String>, CliError> {
 }
 
 /// Prints a change. `removal` is the verb to use if an existing database was removed.
-fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Result<(), CliError> {
+fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Result<()> {
     let Some(response) = response else { return Ok(()) };
     let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
     let what = if change.replaced { removal } else { "created" };
@@ -118,7 +114,7 @@ fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Res
     output.change(&body, &format!("{} {what} at slot {}", change.name, change.slot), fields)
 }
 
-pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), CliError> {
+pub(super) fn download(arguments: &Download, session: &Session) -> Result<()> {
     let Download { db, file } = arguments;
     let path = match file {
         Some(path) => path.clone(),
@@ -158,7 +154,7 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
     }
 }
 
-fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFile) -> Result<Response, CliError> {
+fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFile) -> Result<Response> {
     let progress = Indicator::waiting(&session.settings, format!("waiting for a copy of {db}"));
     let request = session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT);
     let mut response = session.send_with(client, &request)?;
@@ -168,7 +164,7 @@ fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFi
     Ok(response)
 }
 
-pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     if !session.settings.flags.dry_run
         && let Some(what) = describe(session, db)?
     {
@@ -180,7 +176,7 @@ pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result
 
 const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];
 
-pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
     let mut listing = Listing::new(output, Some("databases"), COLUMNS);
     let mut after = None;
     loop {
@@ -192,7 +188,7 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
     }
 }
 
-pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
     let mut fields = [fields(&info, COLUMNS), fields(&info, columns![id, fingerprint])].concat();
     if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
@@ -207,7 +203,7 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];
 
 /// Prints a schema. In table format, prints the SQL that creates it.
-pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output: &mut Output) -> Result<()> {
     let cli::TableArguments { db, table } = arguments;
     let mut schema: Schema = session.send(&session.read(&["v1", "db", db, "schema"]))?.json()?;
     if let Some(table) = table {

@@ -7,7 +7,7 @@ use d3b::api::{DebugInfo, LogPage};
 use d3b::client::{HttpClient, Request};
 
 use super::in_parallel;
-use crate::error::{CliError, at};
+use crate::error::{Result, at};
 use crate::output::json;
 use crate::session::Session;
 use crate::transfer::{Expected, OutputFile};
@@ -17,7 +17,7 @@ const ENTRIES: &str = "200";
 /// Maximum length of each statement, in bytes.
 const STATEMENT_BYTES_MAX: usize = 4_000;
 
-pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
+pub(super) fn bundle(file: &Path, session: &Session) -> Result<()> {
     let mut target = OutputFile::create(file)?;
     let (sources, failure) = sources(session);
     let collected = in_parallel(sources, |(name, client)| match client {
@@ -46,7 +46,7 @@ pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
 
 /// Returns a client for each replica. If the membership is unavailable, returns the configured endpoints and the error
 /// instead.
-fn sources(session: &Session) -> (Vec<(String, Result<HttpClient, CliError>)>, Option<String>) {
+fn sources(session: &Session) -> (Vec<(String, Result<HttpClient>)>, Option<String>) {
     match session.cluster() {
         Ok(cluster) => {
             let sources = cluster.replicas.iter().map(|it| (format!("replica-{}", it.id), session.client_of(it)));
@@ -61,7 +61,7 @@ fn sources(session: &Session) -> (Vec<(String, Result<HttpClient, CliError>)>, O
 }
 
 /// Collects one replica's files, each with its content or the error that prevented fetching it.
-fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, Result<Vec<u8>, CliError>)> {
+fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, Result<Vec<u8>>)> {
     let mut collected = Vec::new();
     let mut add = |file: &str, content| collected.push((format!("{name}/{file}"), content));
     let get = |request: Request| session.send_with(client, &session.quick(request));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use d3b::{Value, ValueRef, sql};
 
 use crate::cli::TableArguments;
-use crate::error::CliError;
+use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::session::Session;
 use crate::sql::keywords::quoted_name;
@@ -48,7 +48,7 @@ struct DumpPlan {
     encoding: String,
 }
 
-pub(super) fn run(arguments: &TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(arguments: &TableArguments, session: &Session, output: &mut Output) -> Result<()> {
     let TableArguments { db, table } = arguments;
     for _ in 0..ATTEMPTS_MAX {
         let plan = DumpPlan::make(session, arguments)?;
@@ -68,7 +68,7 @@ fn schema_query(table: Option<&str>) -> String {
 }
 
 impl DumpPlan {
-    fn make(session: &Session, arguments: &TableArguments) -> Result<DumpPlan, CliError> {
+    fn make(session: &Session, arguments: &TableArguments) -> Result<DumpPlan> {
         const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
         let TableArguments { db, table } = arguments;
@@ -134,7 +134,7 @@ impl DumpPlan {
     }
 
     /// Writes the dump. Returns false, without writing anything, if the schema has changed.
-    fn write(&self, session: &Session, db: &str, only: Option<&str>, output: &mut Output) -> Result<bool, CliError> {
+    fn write(&self, session: &Session, db: &str, only: Option<&str>, output: &mut Output) -> Result<bool> {
         let mut result = ResultReader::select(session, db, &self.sql(only))?;
         let mut schema = self.schema.iter();
         let mut writer = DumpWriter { plan: self, output, only, started: 0, insert: String::new(), rows: 0 };
@@ -176,7 +176,7 @@ struct DumpWriter<'a> {
 
 impl DumpWriter<'_> {
     /// Writes the CREATE statements for all tables up to `number`.
-    fn begin_tables(&mut self, number: usize) -> Result<(), CliError> {
+    fn begin_tables(&mut self, number: usize) -> Result<()> {
         if self.started < number {
             self.end_insert()?;
         }
@@ -226,7 +226,7 @@ impl DumpWriter<'_> {
 
     /// Writes virtual tables directly into the schema, as sqlite3 does. CREATE VIRTUAL TABLE would also create the
     /// shadow tables, which are dumped as ordinary tables.
-    fn virtual_tables(&mut self) -> Result<(), CliError> {
+    fn virtual_tables(&mut self) -> Result<()> {
         let is_virtual = |object: &&Vec<Value>| text(&object[3]).starts_with("CREATE VIRTUAL");
         let mut objects = self.plan.schema.iter().filter(is_virtual).peekable();
         if objects.peek().is_none() {
@@ -244,7 +244,7 @@ impl DumpWriter<'_> {
         self.output.line(b"PRAGMA writable_schema=OFF;")
     }
 
-    fn row(&mut self, table: &DumpedTable, row: &[Value]) -> Result<(), CliError> {
+    fn row(&mut self, table: &DumpedTable, row: &[Value]) -> Result<()> {
         let values: Vec<String> =
             row.iter().take(table.columns.len()).map(|value| stored_literal(value, &self.plan.encoding)).collect();
         let is_other = |only| !values.first().is_some_and(|name| name.eq_ignore_ascii_case(&text_literal(only)));
@@ -266,7 +266,7 @@ impl DumpWriter<'_> {
         if self.rows >= INSERT_ROWS_MAX || self.insert.len() >= INSERT_BYTES_MAX { self.end_insert() } else { Ok(()) }
     }
 
-    fn end_insert(&mut self) -> Result<(), CliError> {
+    fn end_insert(&mut self) -> Result<()> {
         if std::mem::take(&mut self.rows) > 0 {
             self.insert.push(';');
             self.output.line(self.insert.as_bytes())?;
@@ -275,7 +275,7 @@ impl DumpWriter<'_> {
     }
 
     /// Writes virtual tables, indexes and views, and finally triggers, which must not fire for the dumped rows.
-    fn end(&mut self) -> Result<(), CliError> {
+    fn end(&mut self) -> Result<()> {
         self.end_insert()?;
         self.virtual_tables()?;
         for object in self.plan.objects(&["index", "view"]).chain(self.plan.objects(&["trigger"])) {

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use d3b::client::{Request, Response};
 use serde::Deserialize;
 
-use crate::error::{CliError, Exit};
+use crate::error::{Exit, Result};
 use crate::session::Session;
 use crate::sql::results::parse_line;
 
@@ -55,7 +55,7 @@ impl<'a> LineFollower<'a> {
     /// # Errors
     ///
     /// Fails if the request fails, the server sends a malformed line or an error, or `flush` fails.
-    pub fn next(&mut self, mut flush: impl FnMut() -> Result<(), CliError>) -> Result<Option<String>, CliError> {
+    pub fn next(&mut self, mut flush: impl FnMut() -> Result<()>) -> Result<Option<String>> {
         loop {
             if self.reader.as_ref().is_none_or(|reader| !reader.buffer().contains(&b'\n')) {
                 flush()?;
@@ -91,7 +91,7 @@ impl<'a> LineFollower<'a> {
 }
 
 /// Parses a line returned by [`LineFollower::next`].
-pub(super) fn parse<'l, T: Deserialize<'l>>(line: &'l str) -> Result<T, CliError> {
+pub(super) fn parse<'l, T: Deserialize<'l>>(line: &'l str) -> Result<T> {
     let hint = "compare client and server versions with d3bctl version";
     serde_json::from_str(line).map_err(|error| Exit::Rejected.with_hint(format!("{UNKNOWN_LINE}: {error}"), hint))
 }

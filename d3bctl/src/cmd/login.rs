@@ -11,7 +11,7 @@ use crate::config::contexts;
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::config::logins::{Logins, SavedLogin};
 use crate::config::settings::Settings;
-use crate::error::{CliError, Exit, usage};
+use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{Output, cell, json, text};
 use crate::session::{CATALOGUE, Session, print_error};
 
@@ -24,7 +24,7 @@ const LINE_BYTES_MAX: u64 = 4_096;
 /// # Errors
 ///
 /// Fails if the cluster is unreachable or rejects the credentials, or if the logins file cannot be updated.
-pub fn run(command: &LoginCommand, globals: &Globals) -> Result<(), CliError> {
+pub fn run(command: &LoginCommand, globals: &Globals) -> Result<()> {
     let anonymous = Session::new(Settings::anonymous(&contexts::complete(globals)?)?)?;
     let mut output = Output::new(&anonymous.settings);
     match command {
@@ -34,7 +34,7 @@ pub fn run(command: &LoginCommand, globals: &Globals) -> Result<(), CliError> {
     output.flush()
 }
 
-fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) -> Result<(), CliError> {
+fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) -> Result<()> {
     // Check first, so that the user is not prompted for an unreachable cluster or one that needs no password.
     match anonymous.get::<SessionInfo>(&["v1", "session"]) {
         Err(error) if error.is(Code::Unauthorized) => {}
@@ -76,7 +76,7 @@ fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) 
 }
 
 /// Prompts for the account and password, unless they were provided.
-fn password(arguments: &LoginArguments, anonymous: &Session) -> Result<Credentials, CliError> {
+fn password(arguments: &LoginArguments, anonymous: &Session) -> Result<Credentials> {
     let account = match arguments.account.clone().or_else(|| anonymous.settings.flags.account()) {
         Some(account) => account,
         None if super::can_ask(anonymous) => {
@@ -94,19 +94,19 @@ fn password(arguments: &LoginArguments, anonymous: &Session) -> Result<Credentia
 }
 
 /// Prompts for a secret on a terminal, or reads it from standard input.
-fn secret(name: &str, ask: impl FnOnce() -> Result<String, CliError>) -> Result<String, CliError> {
+fn secret(name: &str, ask: impl FnOnce() -> Result<String>) -> Result<String> {
     let secret = if std::io::stdin().is_terminal() { ask() } else { read_line() }?;
     let hint = "enter it at the prompt, or pass it on standard input";
     if secret.is_empty() { Err(Exit::Usage.with_hint(format!("the {name} is missing"), hint)) } else { Ok(secret) }
 }
 
-fn read_line() -> Result<String, CliError> {
+fn read_line() -> Result<String> {
     let mut line = String::new();
     std::io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line).map_err(CliError::Input)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn create_token(days: u32, session: &Session) -> Result<CreatedToken, CliError> {
+fn create_token(days: u32, session: &Session) -> Result<CreatedToken> {
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| format!(" on {}", name.trim()));
     let note = format!("d3bctl login{}", machine.unwrap_or_default());
     let request =
@@ -128,7 +128,7 @@ fn print_login_hints(session: &Session) {
     }
 }
 
-fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> Result<(), CliError> {
+fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> Result<()> {
     let endpoints = &anonymous.settings.endpoints;
     let account = anonymous.settings.flags.account();
     let logins = Logins::load()?;
@@ -178,7 +178,7 @@ fn still_logged_in(error: CliError) -> CliError {
 }
 
 /// Deletes the token created by a login. Returns false if it no longer exists.
-fn delete_token(login: &SavedLogin, session: &Session) -> Result<bool, CliError> {
+fn delete_token(login: &SavedLogin, session: &Session) -> Result<bool> {
     let Some(id) = &login.token_id else { return Ok(false) };
     match session.delete(&["v1", "tokens", id], CATALOGUE) {
         Err(error) if error.is(Code::Unauthorized) || error.is(Code::NotFound) => Ok(false),
@@ -186,11 +186,11 @@ fn delete_token(login: &SavedLogin, session: &Session) -> Result<bool, CliError>
     }
 }
 
-pub(super) fn whoami(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn whoami(session: &Session, output: &mut Output) -> Result<()> {
     show_caller(&session.get(&["v1", "session"])?, session, output)
 }
 
-fn show_caller(caller: &SessionInfo, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn show_caller(caller: &SessionInfo, session: &Session, output: &mut Output) -> Result<()> {
     let (proof, login) = match session.settings.credentials.as_ref().filter(|_| caller.account.is_some()) {
         Some(Credentials::Login(login)) => (Some("login"), Some(login)),
         Some(Credentials::Token(_)) => (Some("token"), None),

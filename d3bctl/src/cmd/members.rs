@@ -7,7 +7,7 @@ use d3b::client::{Endpoint, Method, Request};
 
 use super::{confirm, wait_until};
 use crate::cli::Format;
-use crate::error::{CliError, Exit};
+use crate::error::{CliError, Exit, Result};
 use crate::output::progress::Indicator;
 use crate::output::{Output, json};
 use crate::session::{Session, print_error};
@@ -16,13 +16,7 @@ use crate::session::{Session, print_error};
 const CATCH_UP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Adds a replica, then waits until it is serving and any replica it replaces has been removed.
-pub(super) fn add(
-    id: u32,
-    url: &str,
-    replaces: Option<u32>,
-    session: &Session,
-    output: &mut Output,
-) -> Result<(), CliError> {
+pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, output: &mut Output) -> Result<()> {
     let hint = "start the new replica first with d3bd --id ID --join URL, where URL is any member";
     let invalid = |cause: String| Exit::Usage.with_hint(cause, hint);
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| invalid(error.to_string()))?;
@@ -53,12 +47,7 @@ pub(super) fn add(
 
 /// Waits until a learner has been promoted to voter, or a read replica has caught up, and the replaced replica has been
 /// removed.
-fn wait_until_serving(
-    id: u32,
-    replaces: Option<u32>,
-    cluster: ClusterInfo,
-    session: &Session,
-) -> Result<ClusterInfo, CliError> {
+fn wait_until_serving(id: u32, replaces: Option<u32>, cluster: ClusterInfo, session: &Session) -> Result<ClusterInfo> {
     let progress = Indicator::waiting(&session.settings, format!("replica {id} is catching up"));
     let added_at = cluster.commit;
     let mut latest = Some(cluster);
@@ -80,7 +69,7 @@ fn wait_until_serving(
     joined.ok_or_else(|| CliError::timed_out(&format!("replica {id} is no longer a member")))
 }
 
-pub(super) fn remove(id: u32, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn remove(id: u32, session: &Session, output: &mut Output) -> Result<()> {
     confirm(session, &format!("remove replica {id} from the cluster"))?;
     change(removal(id), &format!("removed replica {id}"), session, output)
 }
@@ -89,13 +78,13 @@ fn removal(id: u32) -> Request {
     Request::new(Method::DELETE, &["v1", "cluster", "replicas", &id.to_string()])
 }
 
-pub(super) fn transfer(to: Option<u32>, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn transfer(to: Option<u32>, session: &Session, output: &mut Output) -> Result<()> {
     let request = Request::post(&["v1", "cluster", "transfer"]);
     let request = request.json(&TransferRequest { to });
     change(request, "transferred leadership", session, output)
 }
 
-fn change(request: Request, done: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn change(request: Request, done: &str, session: &Session, output: &mut Output) -> Result<()> {
     let Some(cluster) = send_change(request, session)? else { return Ok(()) };
     let leader =
         cluster.leader.map_or_else(|| "there is no leader".to_owned(), |id| format!("replica {id} is the leader"));
@@ -103,12 +92,12 @@ fn change(request: Request, done: &str, session: &Session, output: &mut Output) 
 }
 
 /// Sends a change and returns the resulting cluster, or `None` with `--dry-run`.
-fn send_change(request: Request, session: &Session) -> Result<Option<ClusterInfo>, CliError> {
+fn send_change(request: Request, session: &Session) -> Result<Option<ClusterInfo>> {
     let response = session.write(&request.waiting(session.settings.wait(), true))?;
     Ok(response.map(|response| response.json::<MembersChanged>()).transpose()?.map(|changed| changed.cluster))
 }
 
-fn report(message: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
+fn report(message: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<()> {
     if output.format() == Format::Json {
         return output.line(&json(cluster));
     }

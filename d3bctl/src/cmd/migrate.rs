@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::script;
 use crate::cli::Migrate;
-use crate::error::{CliError, at, rejected};
+use crate::error::{Result, at, rejected};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, json};
 use crate::session::Session;
@@ -44,7 +44,7 @@ struct MigrationStatus {
 
 const COLUMNS: &[Column<MigrationStatus>] = columns![file, state, slot,];
 
-pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<()> {
     session.reject_key()?;
     let Migrate { db, directory } = arguments;
     let migrations = read(directory)?;
@@ -76,7 +76,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
 }
 
 /// Reads a directory's migrations, ordered by number.
-fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
+fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>> {
     let mut migrations: BTreeMap<i64, Migration> = BTreeMap::new();
     for entry in std::fs::read_dir(directory).map_err(at(directory))? {
         let path = entry.map_err(at(directory))?.path();
@@ -101,7 +101,7 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
 }
 
 /// Returns the numbers and digests of the applied migrations.
-fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliError> {
+fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>> {
     let rows = match select(session, db, "SELECT number, sha256 FROM d3b_migrations") {
         Err(error) if error.to_string() == "no such table: d3b_migrations" => Vec::new(),
         rows => rows?,
@@ -159,14 +159,14 @@ fn part_after(line: &str) -> Option<MigrationPart> {
 
 impl Migration {
     /// Opens the file and computes its SHA-256.
-    fn open(&self, session: &Session) -> Result<(InputFile, String), CliError> {
+    fn open(&self, session: &Session) -> Result<(InputFile, String)> {
         let file = InputFile::open(&self.path)?;
         let progress = Indicator::bytes(&session.settings, format!("reading {}", self.name), Some(file.length));
         let digest = file.digest(&progress).map_err(at(&self.path))?;
         Ok((file, digest.to_string()))
     }
 
-    fn check(&self, applied: &str, session: &Session) -> Result<(), CliError> {
+    fn check(&self, applied: &str, session: &Session) -> Result<()> {
         if self.open(session)?.1 == applied {
             return Ok(());
         }
@@ -175,7 +175,7 @@ impl Migration {
     }
 
     /// Applies the file. Returns its slot, or `None` if a concurrent run applied it.
-    fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>, CliError> {
+    fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>> {
         const PREAMBLE_STATEMENTS: usize = 2;
         let (mut file, sha256) = self.open(session)?;
         file.length = length_of_up(&file).map_err(at(&self.path))?;

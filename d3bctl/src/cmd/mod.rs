@@ -31,7 +31,7 @@ use crate::cli::{
     Requests, TokenCommand,
 };
 use crate::completion;
-use crate::error::{CliError, Exit, rejected};
+use crate::error::{CliError, Exit, Result, rejected};
 use crate::output::Output;
 use crate::session::{Session, print_error};
 use crate::sql::location::suggest_database;
@@ -41,7 +41,7 @@ use crate::sql::location::suggest_database;
 /// # Errors
 ///
 /// Returns the command's error.
-pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliError> {
+pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<()> {
     match command {
         LocalCommand::Context(command) => context::run(command, globals),
         LocalCommand::Completion { shell } => {
@@ -55,11 +55,11 @@ pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliErr
 /// # Errors
 ///
 /// Returns the command's error, with suggestions and login hints added.
-pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {
     dispatch(command, session, output).map_err(|error| session.explain(suggest_database(error, session)))
 }
 
-fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {
     match command {
         RemoteCommand::Upload(arguments) => database::upload(arguments, session, output),
         RemoteCommand::Create(arguments) => database::create(&arguments.db, session, output),
@@ -126,7 +126,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
 
 /// Asks the user to confirm an irreversible action, such as "delete database shop". Without a terminal, requires
 /// `--yes`.
-fn confirm(session: &Session, action: &str) -> Result<(), CliError> {
+fn confirm(session: &Session, action: &str) -> Result<()> {
     if session.settings.flags.yes || session.settings.flags.dry_run {
         return Ok(());
     }
@@ -143,7 +143,7 @@ fn can_ask(session: &Session) -> bool {
 }
 
 /// Asks a yes/no question, and returns an error unless the user confirms.
-fn ask(question: &str) -> Result<(), CliError> {
+fn ask(question: &str) -> Result<()> {
     // Ignore write errors: a user who sees no prompt will not confirm.
     let _ = write!(std::io::stderr(), "{question} [y/N] ");
     let _ = std::io::stderr().flush();
@@ -167,7 +167,7 @@ fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl 
 }
 
 /// Polls `check` until it succeeds. After `timeout`, returns its last error.
-fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>) -> Result<T, CliError> {
+fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>) -> Result<T> {
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + timeout;
     loop {
@@ -180,16 +180,16 @@ fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>
 }
 
 /// Returns the error for an unhealthy cluster.
-fn unhealthy(exit: Exit, cause: &str) -> Result<(), CliError> {
+fn unhealthy(exit: Exit, cause: &str) -> Result<()> {
     Err(exit.with_hint(cause, "run d3bctl cluster status for details"))
 }
 
 /// Fails if any replica is unavailable.
-fn all_serve(failing: usize) -> Result<(), CliError> {
+fn all_serve(failing: usize) -> Result<()> {
     if failing == 0 { Ok(()) } else { unhealthy(Exit::Unhealthy, &format!("unavailable replicas: {failing}")) }
 }
 
 /// Fails if databases have diverged between replicas.
-fn all_agree(is_divergent: bool) -> Result<(), CliError> {
+fn all_agree(is_divergent: bool) -> Result<()> {
     if is_divergent { unhealthy(Exit::Unhealthy, "databases differ between replicas") } else { Ok(()) }
 }

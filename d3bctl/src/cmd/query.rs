@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::script;
 use crate::cli::{Format, Query};
 use crate::config::settings::TIMEOUT_DEFAULT;
-use crate::error::{CliError, at, usage};
+use crate::error::{CliError, Result, at, usage};
 use crate::output::{Output, json};
 use crate::session::{Session, print_error};
 use crate::sql::arguments::{arguments, contents};
@@ -22,7 +22,7 @@ use crate::transfer::InputFile;
 /// The server's limit on statements per batch.
 const BATCH_STATEMENTS_MAX: usize = 10_000;
 
-pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<()> {
     if query.no_header {
         output.hide_headers();
     }
@@ -83,7 +83,7 @@ fn is_script(text: &str) -> bool {
 }
 
 /// Runs a file of any size as a script.
-fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut Output) -> Result<()> {
     if !query.args.is_empty() || query.args_json.is_some() {
         return Err(usage("parameter values require a single UTF-8 statement of at most 1 MiB"));
     }
@@ -120,7 +120,7 @@ fn locate_in_batch<'a>(
 }
 
 /// Copies the server's CSV to the output. On error, the server closes the connection before the end of the body.
-fn copy(mut response: Response, output: &mut Output) -> Result<(), CliError> {
+fn copy(mut response: Response, output: &mut Output) -> Result<()> {
     use std::io::Read as _;
     let mut buffer = vec![0; 64 << 10];
     loop {
@@ -133,11 +133,7 @@ fn copy(mut response: Response, output: &mut Output) -> Result<(), CliError> {
 }
 
 /// Prints a result's rows, and returns its summary and trailer.
-pub(super) fn show(
-    response: Response,
-    session: &Session,
-    output: &mut Output,
-) -> Result<(String, ResultEnd), CliError> {
+pub(super) fn show(response: Response, session: &Session, output: &mut Output) -> Result<(String, ResultEnd)> {
     let mut result = ResultReader::new(response)?;
     // A statement that returns no rows has no columns.
     let has_columns = !result.columns.columns.is_empty();
@@ -175,7 +171,7 @@ fn summary(end: &ResultEnd, has_columns: bool, verbose: bool) -> String {
 }
 
 /// Writes a result as the JSON document the server would send. It is assembled line by line to keep memory use bounded.
-fn document(response: Response, output: &mut Output) -> Result<(), CliError> {
+fn document(response: Response, output: &mut Output) -> Result<()> {
     let mut result = ResultReader::new(response)?;
     let names = json(&result.columns);
     output.raw(names.strip_suffix(b"}").unwrap_or(&names))?;
@@ -210,7 +206,7 @@ pub(super) struct BatchResult<'a> {
 }
 
 /// Runs the `--batch` file.
-fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Result<()> {
     let raw: &RawValue = serde_json::from_slice(body).map_err(|error| usage(format!("--batch: {error}")))?;
     run_batch(db, raw.get(), session, output).map_err(|error| {
         let batch: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
@@ -228,12 +224,7 @@ fn batch_request(db: &str, text: &str) -> Request {
 }
 
 /// Sends a batch as a write.
-pub(super) fn send_batch(
-    db: &str,
-    text: &str,
-    key: &IdempotencyKey,
-    session: &Session,
-) -> Result<Option<Response>, CliError> {
+pub(super) fn send_batch(db: &str, text: &str, key: &IdempotencyKey, session: &Session) -> Result<Option<Response>> {
     session.write(&batch_request(db, text).write(key, db).waiting(session.settings.wait(), true))
 }
 
@@ -245,7 +236,7 @@ fn is_read_only(text: &str) -> bool {
 }
 
 /// Runs a batch and prints the results.
-fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Result<()> {
     let response = if is_read_only(text) {
         session.write(&session.long_read(batch_request(db, text).parameter("read_only", "true"), TIMEOUT_DEFAULT))
     } else {
@@ -254,7 +245,7 @@ fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Re
     write_results(response?, session, output)
 }
 
-fn write_results(response: Option<Response>, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn write_results(response: Option<Response>, session: &Session, output: &mut Output) -> Result<()> {
     match response {
         None => Ok(()),
         Some(mut response) if output.format() == Format::Json => output.line(&response.read_all()?),
@@ -263,11 +254,7 @@ fn write_results(response: Option<Response>, session: &Session, output: &mut Out
 }
 
 /// Prints the rows of a batch or script. For a script, returns the final `last_insert_rowid()` and `changes()`.
-pub(super) fn show_results(
-    mut response: Response,
-    session: &Session,
-    output: &mut Output,
-) -> Result<(i64, u64), CliError> {
+pub(super) fn show_results(mut response: Response, session: &Session, output: &mut Output) -> Result<(i64, u64)> {
     let body = response.read_all()?;
     let batch_response: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;

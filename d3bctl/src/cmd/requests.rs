@@ -4,13 +4,13 @@ use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
 
 use super::{all_serve, in_parallel};
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::{Column, Output, columns, json, text};
 use crate::session::{Session, print_error};
 
 const COLUMNS: &[Column<RunningRequest>] = columns![id, account, db, since, kind, statement,];
 
-pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
     let lists =
         in_parallel(&replicas, |replica| session.ask::<RequestList>(replica, Request::get(&["v1", "requests"])));
@@ -32,7 +32,7 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
     all_serve(unreachable)
 }
 
-pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result<()> {
     // A request ID starts with the ID of the replica that runs it. Other replicas would return not-found.
     let replica = id.split('-').next().and_then(|replica| replica.parse::<u32>().ok());
     let replicas = session.cluster()?.replicas;

@@ -6,7 +6,7 @@ use d3b::client::{Body, ClientError, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::sql;
 
-use crate::error::{CliError, ErrorLocation};
+use crate::error::{CliError, ErrorLocation, Result};
 use crate::session::Session;
 use crate::sql::location::Text;
 use crate::transfer::InputFile;
@@ -15,7 +15,7 @@ pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
     session.change(Request::post(&["v1", "db", db, "script"]).body("text/plain", text), db)
 }
 
-pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>, CliError> {
+pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>> {
     let wait = timeout(request.body.length());
     let mut sent = session.upload(request, "running SQL".to_owned(), wait, &[]);
     // Strip the server's line number, which refers to the request and not to the user's file.

@@ -10,7 +10,7 @@ use d3b::client::{Method, Request, Response};
 use d3b::sink::{SinkFormat, SinkTarget};
 
 use crate::cli::{Format, SinkAdd, SinkCommand, SinkFormatName, SinkId};
-use crate::error::{CliError, Exit, at, usage};
+use crate::error::{Exit, Result, at, usage};
 use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session};
 
@@ -20,7 +20,7 @@ const TABLE: &[Column<SinkInfo>] =
 const ALL: &[Column<SinkInfo>] =
     columns![id, db, table, url, format, signed, state, next, backlog_bytes, backlog_since, gaps, problem,];
 
-pub(super) fn run(command: &SinkCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(command: &SinkCommand, session: &Session, output: &mut Output) -> Result<()> {
     let change = |request| session.write(&session.change(request, CATALOGUE));
     let request = |method, id: &u64| Request::new(method, &["v1", "sinks", &id.to_string()]);
     let pause = |id, paused| change(request(Method::PATCH, id).json(&SinkPause { paused }));
@@ -37,7 +37,7 @@ pub(super) fn run(command: &SinkCommand, session: &Session, output: &mut Output)
     }
 }
 
-fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>, CliError> {
+fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>> {
     let SinkAdd { db, url, format, table, headers, secret_file, receiver_ca } = arguments;
     let target = SinkTarget {
         url: url.clone(),
@@ -58,7 +58,7 @@ fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>, CliEr
     }
 }
 
-fn read_headers(arguments: &[String]) -> Result<BTreeMap<String, String>, CliError> {
+fn read_headers(arguments: &[String]) -> Result<BTreeMap<String, String>> {
     let mut headers = BTreeMap::new();
     for argument in arguments {
         let lines = argument.strip_prefix('@').map_or_else(|| Ok(argument.clone()), |file| read(Path::new(file)))?;
@@ -72,11 +72,11 @@ fn read_headers(arguments: &[String]) -> Result<BTreeMap<String, String>, CliErr
     Ok(headers)
 }
 
-fn read(file: &Path) -> Result<String, CliError> {
+fn read(file: &Path) -> Result<String> {
     Ok(std::fs::read_to_string(file).map_err(at(file))?.trim().to_owned())
 }
 
-fn report(response: Option<Response>, verb: &str, output: &mut Output) -> Result<(), CliError> {
+fn report(response: Option<Response>, verb: &str, output: &mut Output) -> Result<()> {
     let Some(response) = response else { return Ok(()) };
     let (changed, body): (SinkChanged, _) = response.json_and_bytes()?;
     output.change(&body, &format!("{verb} sink {}", changed.id), fields(&changed, columns![id, slot]))

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
 use crate::cli::WaitCondition;
-use crate::error::{CliError, Exit};
+use crate::error::{CliError, Exit, Result};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, cell, columns, json, text};
 use crate::session::Session;
@@ -49,7 +49,7 @@ pub(super) struct EndpointStatus {
 
 const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
 
-pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let statuses = in_parallel(session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
     let health = health(&statuses);
     let document = json(&serde_json::json!({ "healthy": health.is_ok(), "endpoints": statuses }));
@@ -111,7 +111,7 @@ fn cause(error: &CliError) -> String {
     }
 }
 
-fn health(statuses: &[EndpointStatus]) -> Result<(), CliError> {
+fn health(statuses: &[EndpointStatus]) -> Result<()> {
     let failing = statuses.iter().filter(|status| !status.ready).count();
     let mut clusters = statuses.iter().filter_map(|status| status.cluster.as_deref());
     let first = clusters.next();
@@ -130,7 +130,7 @@ fn health(statuses: &[EndpointStatus]) -> Result<(), CliError> {
     if statuses.iter().any(|status| status.disk_full) { unhealthy(Exit::Unhealthy, "a disk is full") } else { Ok(()) }
 }
 
-pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<(), CliError> {
+pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<()> {
     let message = match condition {
         WaitCondition::Leader => "waiting for a leader".to_owned(),
         WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
@@ -148,9 +148,9 @@ pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<(), Cl
 }
 
 /// Prints the client and server versions. If no server responds, prints only the client's.
-pub(super) fn version(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn version(session: &Session, output: &mut Output) -> Result<()> {
     const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
-    let server: Result<Version, CliError> = session.get(&["version"]);
+    let server: Result<Version> = session.get(&["version"]);
     let mut fields = vec![("d3bctl", text(CLIENT_VERSION))];
     if let Ok(version) = &server {
         fields.push(("d3bd", text(&version.version)));

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::follow::{self, LineFollower};
 use crate::cli::{Format, Watch};
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::{Output, cell, text};
 use crate::session::Session;
 
@@ -55,7 +55,7 @@ impl WatchedChange<'_> {
     }
 }
 
-pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> Result<()> {
     let Watch { db, table, from, to, keep, drop } = arguments;
     let mut from = *from;
     if *keep || *drop {
@@ -93,7 +93,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
 }
 
 /// Returns descriptions of a database's changes at one slot.
-pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<String>, CliError> {
+pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<String>> {
     let request = session.local(&["v1", "db", db, "changes"]).parameter("from", slot).parameter("to", slot);
     let lines = session.send(&request)?.read_all()?;
     let changes = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());

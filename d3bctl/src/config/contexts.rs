@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::{Globals, given};
 use crate::config::files;
-use crate::error::{CliError, Exit};
+use crate::error::{Exit, Result};
 
 const FILE: &str = "contexts.toml";
 
@@ -44,7 +44,7 @@ impl Contexts {
     /// # Errors
     ///
     /// Fails if the file is unreadable or malformed.
-    pub fn load() -> Result<Contexts, CliError> {
+    pub fn load() -> Result<Contexts> {
         files::load(FILE)
     }
 
@@ -53,7 +53,7 @@ impl Contexts {
     /// # Errors
     ///
     /// Fails if the file cannot be written.
-    pub fn save(&self) -> Result<(), CliError> {
+    pub fn save(&self) -> Result<()> {
         files::save(FILE, self)
     }
 
@@ -62,7 +62,7 @@ impl Contexts {
     /// # Errors
     ///
     /// Returns a usage error if it does not exist.
-    pub fn get(&self, name: &str) -> Result<&Context, CliError> {
+    pub fn get(&self, name: &str) -> Result<&Context> {
         let hint = "list contexts with d3bctl context list, or create one with d3bctl context save";
         self.by_name.get(name).ok_or_else(|| Exit::Usage.with_hint(format!("unknown context {name}"), hint))
     }
@@ -73,7 +73,7 @@ impl Contexts {
 /// # Errors
 ///
 /// Fails if the contexts file is unreadable or the context does not exist.
-pub fn complete(globals: &Globals) -> Result<Globals, CliError> {
+pub fn complete(globals: &Globals) -> Result<Globals> {
     let named = globals.context.clone().filter(|name| !name.is_empty());
     if named.is_none() && globals.has_endpoints() {
         // Never send a context's token to other endpoints.

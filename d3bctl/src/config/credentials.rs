@@ -9,7 +9,7 @@ use d3b::client::{ClientError, Endpoint};
 
 use crate::cli::{Globals, given};
 use crate::config::logins::{Logins, SavedLogin};
-use crate::error::{CliError, Exit, at, usage};
+use crate::error::{CliError, Exit, Result, at, usage};
 use crate::output::curl::quoted;
 
 /// The user's credentials. Redacted in debug output.
@@ -46,7 +46,7 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if the account name is invalid, a file is unreadable, or the prompt fails.
-    pub fn of(globals: &Globals, endpoints: &[Endpoint]) -> Result<Option<Credentials>, CliError> {
+    pub fn of(globals: &Globals, endpoints: &[Endpoint]) -> Result<Option<Credentials>> {
         let login = |account: Option<&str>| {
             Logins::load().map(|logins| logins.find(endpoints, account).cloned().map(Credentials::Login))
         };
@@ -138,7 +138,7 @@ pub fn variable(name: &str) -> Option<String> {
 /// # Errors
 ///
 /// Fails if the password cannot be read.
-pub fn password_of(account: &str) -> Result<String, CliError> {
+pub fn password_of(account: &str) -> Result<String> {
     prompt(&format!("Password for {account}: "))
 }
 
@@ -147,7 +147,7 @@ pub fn password_of(account: &str) -> Result<String, CliError> {
 /// # Errors
 ///
 /// Fails if there is no terminal or the user presses Ctrl-C.
-pub fn prompt(question: &str) -> Result<String, CliError> {
+pub fn prompt(question: &str) -> Result<String> {
     let hint = "without a terminal, set D3B_PASSWORD or D3B_TOKEN";
     let failed = |error| Exit::Rejected.with_hint(format!("cannot prompt for a password: {error}"), hint);
     rpassword::prompt_password(question).map_err(|error| match error.kind() {

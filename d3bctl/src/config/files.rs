@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::NamedTempFile;
 
-use crate::error::{CliError, at};
+use crate::error::{Result, at};
 
 /// Returns the configuration directory. `name` is used only in the error.
-fn directory(name: &str) -> Result<PathBuf, CliError> {
+fn directory(name: &str) -> Result<PathBuf> {
     let missing = || at(name)(io::Error::other("no home directory"));
     Ok(ProjectDirs::from("", "", "d3b").ok_or_else(missing)?.config_dir().to_owned())
 }
@@ -22,7 +22,7 @@ fn directory(name: &str) -> Result<PathBuf, CliError> {
 /// # Errors
 ///
 /// Fails if the file is unreadable or malformed.
-pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T, CliError> {
+pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T> {
     let Ok(path) = directory(name).map(|directory| directory.join(name)) else { return Ok(T::default()) };
     let text = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(T::default()),
@@ -41,7 +41,7 @@ pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T, CliError> {
 /// # Errors
 ///
 /// Fails if there is no home directory or the file cannot be written.
-pub fn save(name: &str, content: &impl Serialize) -> Result<(), CliError> {
+pub fn save(name: &str, content: &impl Serialize) -> Result<()> {
     let directory = directory(name)?;
     let text = toml::to_string(content).expect("configuration serializes to TOML");
     let write = || {
@@ -61,10 +61,7 @@ pub fn save(name: &str, content: &impl Serialize) -> Result<(), CliError> {
 /// # Errors
 ///
 /// Fails like [`load`] and [`save`].
-pub fn update<T: DeserializeOwned + Serialize + Default, R>(
-    name: &str,
-    change: impl FnOnce(&mut T) -> R,
-) -> Result<R, CliError> {
+pub fn update<T: DeserializeOwned + Serialize + Default, R>(name: &str, change: impl FnOnce(&mut T) -> R) -> Result<R> {
     let directory = directory(name)?;
     let lock = std::fs::create_dir_all(&directory).and_then(|()| File::open(&directory)).map_err(at(&directory))?;
     // Some network file systems cannot lock a directory. There, the last writer wins.

@@ -5,7 +5,7 @@ use d3b::time;
 use serde::{Deserialize, Serialize};
 
 use crate::config::files;
-use crate::error::CliError;
+use crate::error::Result;
 
 const FILE: &str = "logins.toml";
 
@@ -50,14 +50,14 @@ impl Logins {
     /// # Errors
     ///
     /// Fails if the file cannot be read or parsed.
-    pub fn load() -> Result<Logins, CliError> {
+    pub fn load() -> Result<Logins> {
         files::load(FILE)
     }
 
     /// # Errors
     ///
     /// Fails if the file cannot be read, parsed or written.
-    pub fn update<R>(change: impl FnOnce(&mut Logins) -> R) -> Result<R, CliError> {
+    pub fn update<R>(change: impl FnOnce(&mut Logins) -> R) -> Result<R> {
         files::update(FILE, change)
     }
 

@@ -9,7 +9,7 @@ use d3b::tls::{ClientTls, IdentityFiles};
 
 use crate::cli::{Color, Format, Globals, LevelName, given};
 use crate::config::credentials::Credentials;
-use crate::error::{CliError, Exit, usage};
+use crate::error::{Exit, Result, usage};
 use crate::output::curl::quoted;
 
 /// The default for `--timeout`.
@@ -52,7 +52,7 @@ impl Settings {
     /// # Errors
     ///
     /// Fails like [`Settings::anonymous`], or if the credentials cannot be read.
-    pub fn new(globals: &Globals) -> Result<Settings, CliError> {
+    pub fn new(globals: &Globals) -> Result<Settings> {
         let settings = Settings::anonymous(globals)?;
         Ok(match Credentials::of(globals, &settings.endpoints)? {
             Some(credentials) => settings.with_credentials(credentials),
@@ -65,7 +65,7 @@ impl Settings {
     /// # Errors
     ///
     /// Returns a usage error for invalid or conflicting options, or unusable TLS files.
-    pub fn anonymous(globals: &Globals) -> Result<Settings, CliError> {
+    pub fn anonymous(globals: &Globals) -> Result<Settings> {
         let endpoints: Result<Vec<Endpoint>, _> =
             globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
         let mut endpoints = endpoints.map_err(usage)?;
@@ -120,7 +120,7 @@ impl Settings {
 }
 
 /// Loads the TLS files, and returns the equivalent curl options too.
-fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
+fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>)> {
     let ca = given(&globals.ca);
     let certificate = given(&globals.cert);
     let key = given(&globals.key);
@@ -152,6 +152,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
+    use crate::error::CliError;
 
     fn settings(line: &[&str]) -> Result<Settings, CliError> {
         let line = [&["d3bctl", "list"], line].concat();

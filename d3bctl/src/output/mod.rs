@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::cli::Format;
 use crate::config::settings::Settings;
-use crate::error::CliError;
+use crate::error::{CliError, Result};
 
 pub use sheet::{Sheet, escaped};
 
@@ -105,7 +105,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn raw(&mut self, bytes: &[u8]) -> Result<()> {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
 
@@ -114,7 +114,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn line(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn line(&mut self, bytes: &[u8]) -> Result<()> {
         self.raw(bytes)?;
         if bytes.ends_with(b"\n") { Ok(()) } else { self.raw(b"\n") }
     }
@@ -124,7 +124,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn flush(&mut self) -> Result<(), CliError> {
+    pub fn flush(&mut self) -> Result<()> {
         self.out.flush().map_err(CliError::Output)
     }
 
@@ -138,7 +138,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn row(&mut self, sheet: &mut Sheet, values: Vec<Value>) -> Result<(), CliError> {
+    pub fn row(&mut self, sheet: &mut Sheet, values: Vec<Value>) -> Result<()> {
         sheet.row(&mut self.out, values).map_err(CliError::Output)
     }
 
@@ -147,7 +147,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn flush_sheet(&mut self, sheet: &mut Sheet) -> Result<(), CliError> {
+    pub fn flush_sheet(&mut self, sheet: &mut Sheet) -> Result<()> {
         sheet.flush(&mut self.out).map_err(CliError::Output)?;
         self.flush()
     }
@@ -157,7 +157,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn end(&mut self, sheet: &mut Sheet) -> Result<(), CliError> {
+    pub fn end(&mut self, sheet: &mut Sheet) -> Result<()> {
         sheet.end(&mut self.out).map_err(CliError::Output)
     }
 
@@ -166,7 +166,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn object(&mut self, json: &[u8], fields: Vec<(&str, Value)>) -> Result<(), CliError> {
+    pub fn object(&mut self, json: &[u8], fields: Vec<(&str, Value)>) -> Result<()> {
         match self.format {
             Format::Json | Format::Ndjson => self.line(json),
             Format::Table => {
@@ -191,7 +191,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn change(&mut self, json: &[u8], message: &str, fields: Vec<(&str, Value)>) -> Result<(), CliError> {
+    pub fn change(&mut self, json: &[u8], message: &str, fields: Vec<(&str, Value)>) -> Result<()> {
         if self.format == Format::Table { self.line(message.as_bytes()) } else { self.object(json, fields) }
     }
 
@@ -200,7 +200,7 @@ impl Output {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn list<T: Serialize>(&mut self, json: &[u8], columns: &[Column<T>], items: &[T]) -> Result<(), CliError> {
+    pub fn list<T: Serialize>(&mut self, json: &[u8], columns: &[Column<T>], items: &[T]) -> Result<()> {
         if self.format == Format::Json {
             return self.line(json);
         }
@@ -232,7 +232,7 @@ impl<'o, T: Serialize> Listing<'o, T> {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn add(&mut self, item: &T) -> Result<(), CliError> {
+    pub fn add(&mut self, item: &T) -> Result<()> {
         self.items += 1;
         match (self.output.format, self.member) {
             (Format::Table | Format::Csv | Format::Line, _) => {
@@ -251,7 +251,7 @@ impl<'o, T: Serialize> Listing<'o, T> {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn flush(&mut self) -> Result<(), CliError> {
+    pub fn flush(&mut self) -> Result<()> {
         self.output.flush_sheet(&mut self.sheet)
     }
 
@@ -260,7 +260,7 @@ impl<'o, T: Serialize> Listing<'o, T> {
     /// # Errors
     ///
     /// Returns [`CliError::Output`] if writing fails.
-    pub fn end(mut self) -> Result<(), CliError> {
+    pub fn end(mut self) -> Result<()> {
         match self.member.filter(|_| self.output.format == Format::Json) {
             None => self.output.end(&mut self.sheet),
             Some(member) if self.items == 0 => self.output.line(format!("{{\"{member}\":[]}}").as_bytes()),

@@ -8,7 +8,7 @@ use d3b::{Value, ValueRef};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::error::{CliError, Exit, at, usage};
+use crate::error::{CliError, Exit, Result, at, usage};
 use crate::transfer::is_standard_stream;
 
 /// Returns a statement given inline, as `@FILE`, or as `-` for standard input.
@@ -16,7 +16,7 @@ use crate::transfer::is_standard_stream;
 /// # Errors
 ///
 /// Fails if the file or standard input cannot be read as UTF-8.
-pub fn statement(text: &str) -> Result<String, CliError> {
+pub fn statement(text: &str) -> Result<String> {
     match text.strip_prefix('@') {
         Some(file) => std::fs::read_to_string(file).map_err(at(file)),
         None if text == "-" => std::io::read_to_string(std::io::stdin()).map_err(CliError::Input),
@@ -29,7 +29,7 @@ pub fn statement(text: &str) -> Result<String, CliError> {
 /// # Errors
 ///
 /// Fails on I/O errors.
-pub fn contents(path: &Path) -> Result<Vec<u8>, CliError> {
+pub fn contents(path: &Path) -> Result<Vec<u8>> {
     if is_standard_stream(path) {
         let mut bytes = Vec::new();
         std::io::stdin().read_to_end(&mut bytes).map_err(CliError::Input)?;
@@ -43,7 +43,7 @@ pub fn contents(path: &Path) -> Result<Vec<u8>, CliError> {
 /// # Errors
 ///
 /// Fails for out-of-range numbers, invalid hex and unreadable files.
-pub fn value(argument: &str) -> Result<Value, CliError> {
+pub fn value(argument: &str) -> Result<Value> {
     const AS_TEXT: &str = "use text:TEXT to pass the argument as text";
     let invalid = |reason: &str| Exit::Usage.with_hint(format!("invalid argument {argument:?}: {reason}"), AS_TEXT);
     if let Some(text) = argument.strip_prefix("text:") {
@@ -78,7 +78,7 @@ fn is_number(text: &str) -> bool {
 /// # Errors
 ///
 /// Fails if an argument is invalid.
-pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>, CliError> {
+pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>> {
     if let Some(text) = json {
         let raw: &RawValue =
             serde_json::from_str(text.trim()).map_err(|error| usage(format!("--args-json: {error}")))?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::config::settings::TIMEOUT_DEFAULT;
-use crate::error::CliError;
+use crate::error::Result;
 use crate::session::Session;
 use crate::sql::arguments::body;
 
@@ -66,7 +66,7 @@ impl ResultReader {
     /// # Errors
     ///
     /// Fails if the first line of the response cannot be read or is not a valid column header.
-    pub fn new(response: Response) -> Result<ResultReader, CliError> {
+    pub fn new(response: Response) -> Result<ResultReader> {
         let mut result = ResultReader {
             reader: BufReader::with_capacity(64 << 10, response),
             line: String::new(),
@@ -84,7 +84,7 @@ impl ResultReader {
     /// # Errors
     ///
     /// Fails if the request fails or the header line is invalid.
-    pub fn select(session: &Session, db: &str, sql: &str) -> Result<ResultReader, CliError> {
+    pub fn select(session: &Session, db: &str, sql: &str) -> Result<ResultReader> {
         ResultReader::new(session.send(&request(db, sql, b"[]", session).header("accept", NDJSON))?)
     }
 
@@ -107,7 +107,7 @@ impl ResultReader {
     /// # Errors
     ///
     /// Fails if the result is truncated or malformed, or ends with an error.
-    pub fn next_json(&mut self) -> Result<Option<&str>, CliError> {
+    pub fn next_json(&mut self) -> Result<Option<&str>> {
         self.read_line()?;
         if self.line.starts_with('[') {
             self.rows += 1;
@@ -126,7 +126,7 @@ impl ResultReader {
     /// # Errors
     ///
     /// Fails like [`ResultReader::next_json`].
-    pub fn next(&mut self) -> Result<Option<Vec<Value>>, CliError> {
+    pub fn next(&mut self) -> Result<Option<Vec<Value>>> {
         Ok(self.next_json()?.map(values).transpose().map_err(|error| self.response().malformed(error))?)
     }
 
@@ -135,7 +135,7 @@ impl ResultReader {
     /// # Errors
     ///
     /// Fails like [`ResultReader::next_json`].
-    pub fn rest(mut self) -> Result<Vec<Vec<Value>>, CliError> {
+    pub fn rest(mut self) -> Result<Vec<Vec<Value>>> {
         std::iter::from_fn(|| self.next().transpose()).collect()
     }
 }
@@ -168,13 +168,14 @@ pub fn values(row: &str) -> Result<Vec<Value>, JsonError> {
 /// # Errors
 ///
 /// Fails if the request fails or the result is incomplete.
-pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>, CliError> {
+pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>> {
     ResultReader::select(session, db, sql)?.rest()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::CliError;
     use crate::tests::server::{chunked, response};
 
     const COLUMNS: &str = "{\"columns\":[\"id\"],\"types\":[\"INTEGER\"]}\n";

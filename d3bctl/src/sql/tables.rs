@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use d3b::Value;
 
-use crate::error::CliError;
+use crate::error::Result;
 use crate::session::Session;
 use crate::sql::results::select;
 
@@ -16,7 +16,7 @@ impl Tables {
     /// # Errors
     ///
     /// Fails if the schema query fails.
-    pub fn fetch(session: &Session, db: &str) -> Result<Tables, CliError> {
+    pub fn fetch(session: &Session, db: &str) -> Result<Tables> {
         const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type IN ('table', 'view') AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY s.name, c.cid";
         let mut tables: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -16,7 +16,7 @@ use d3b::client::{Body, Response};
 use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
-use crate::error::{CliError, DownloadCorruption, Exit, at};
+use crate::error::{CliError, DownloadCorruption, Exit, Result, at};
 use crate::output::progress::Indicator;
 use crate::signals::Unfinished;
 
@@ -33,7 +33,7 @@ pub fn is_standard_stream(path: &Path) -> bool {
 /// # Errors
 ///
 /// Fails if the path exists.
-pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
+pub fn default_target(path: PathBuf) -> Result<PathBuf> {
     let cause = format!("{} already exists", path.display());
     let hint = "to overwrite it, specify the file name explicitly";
     if path.exists() { Err(Exit::Conflict.with_hint(cause, hint)) } else { Ok(path) }
@@ -71,7 +71,7 @@ impl InputFile {
     /// # Errors
     ///
     /// Fails on I/O errors.
-    pub fn open(path: &Path) -> Result<InputFile, CliError> {
+    pub fn open(path: &Path) -> Result<InputFile> {
         if is_standard_stream(path) {
             return InputFile::copy_of(&mut io::stdin().lock(), CliError::Input);
         }
@@ -87,7 +87,7 @@ impl InputFile {
     /// # Errors
     ///
     /// Fails if the temporary file cannot be created or the copy fails.
-    pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
+    pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile> {
         let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
         let length = io::copy(reader, &mut file).map_err(error)?;
         Ok(InputFile { file, length })
@@ -153,7 +153,7 @@ impl Expected {
     /// # Errors
     ///
     /// Returns [`CliError::Corrupt`] if the size or digest differs from the expected value.
-    pub fn check(&self, hasher: Hasher) -> Result<(), CliError> {
+    pub fn check(&self, hasher: Hasher) -> Result<()> {
         let found = hasher.length();
         if let Some(expected) = self.size
             && expected != found
@@ -196,7 +196,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails if the destination cannot be opened or created.
-    pub fn create(path: &Path) -> Result<OutputFile, CliError> {
+    pub fn create(path: &Path) -> Result<OutputFile> {
         // Follow symbolic links, so that the target is replaced and not the link.
         let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let (file, kind) = if is_standard_stream(path) {
@@ -217,7 +217,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails on I/O errors.
-    pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile, CliError> {
+    pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile> {
         let path = with_suffix(target, ".part");
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
         let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
@@ -245,7 +245,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails on I/O errors.
-    pub fn restart(&mut self) -> Result<(), CliError> {
+    pub fn restart(&mut self) -> Result<()> {
         self.hasher = Hasher::new();
         self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(at(&self.path))
     }
@@ -255,7 +255,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails if the response is interrupted or writing fails.
-    pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<(), CliError> {
+    pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<()> {
         let mut buffer = vec![0; BUFFER_BYTES];
         while self.receive_piece(response, &mut buffer)? > 0 {
             progress.set(self.length());
@@ -268,7 +268,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails if the response is interrupted or writing fails.
-    pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize, CliError> {
+    pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize> {
         loop {
             match response.read(buffer) {
                 Ok(read) => return self.write(&buffer[..read]).map(|()| read),
@@ -281,7 +281,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails if the file or standard output cannot be written.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.hasher.update(bytes);
         let written = self.file.write_all(bytes);
         if is_standard_stream(&self.path) { written.map_err(CliError::Output) } else { written.map_err(at(&self.path)) }
@@ -292,7 +292,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails on I/O errors, or with [`CliError::Corrupt`] if verification fails. A corrupt download is deleted.
-    pub fn finish(self, expected: &Expected) -> Result<u64, CliError> {
+    pub fn finish(self, expected: &Expected) -> Result<u64> {
         let length = self.length();
         let checked = expected.check(self.hasher).map(|()| length);
         let OutputKind::Part { mut part, target, _unfinished } = self.kind else { return checked };

@@ -19,7 +19,7 @@ use crate::auth::access::Permission::{Account, Admin, Nothing};
 use crate::auth::access::{COOKIE_NAME, session_secret};
 use crate::auth::shape_token;
 use crate::server::error::bad_request;
-use crate::shapes;
+use crate::{Result, shapes};
 
 /// Lifetime of a browser session.
 const SESSION_SECONDS: u64 = 12 * 3_600;
@@ -59,7 +59,7 @@ pub(super) fn routes(api: &mut Router) {
         .returns::<AccessChanged>();
 }
 
-async fn list_accounts(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list_accounts(ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.handle().accounts().await?;
     let is_visible = |name: &AccountName| ctx.caller.is_admin() || ctx.caller.account() == Some(name);
     let visible = known.by_name.iter().filter(|(name, _)| is_visible(name));
@@ -68,7 +68,7 @@ async fn list_accounts(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     Ok(json(&AccountList { accounts }))
 }
 
-async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn create_account(ctx: &mut RequestContext) -> Result<Response> {
     let NewAccount { account: name, password, role, databases } = ctx.read_json().await?;
     let rights = Rights { role, databases };
     let password = ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?;
@@ -77,7 +77,7 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response, ApiError> 
     Ok(with_status(response, StatusCode::CREATED))
 }
 
-async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
     let AccountChanges { password, role, databases, keep_tokens } = ctx.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
         let known = ctx.handle().accounts().await?;
@@ -98,12 +98,12 @@ async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
     apply(ctx, AccessChange::ChangeAccount { name, password, keep_tokens, rights }, options).await
 }
 
-async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
     let options = options(ctx, &["delete", name.as_str()])?;
     apply(ctx, AccessChange::DeleteAccount { name }, options).await
 }
 
-async fn list_tokens(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list_tokens(ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.handle().accounts().await?;
     let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(ctx, token)).collect();
     visible.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
@@ -114,7 +114,7 @@ fn may_manage(ctx: &RequestContext, token: &Token) -> bool {
     ctx.caller.is_admin() || ctx.caller.account() == Some(&token.new.account)
 }
 
-async fn post_token(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn post_token(ctx: &mut RequestContext) -> Result<Response> {
     let TokenRequest { account, note, days, shapes, signing_key } = ctx.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("note must be a single line of at most {NOTE_MAX} characters")));
@@ -148,7 +148,7 @@ async fn post_token(ctx: &mut RequestContext) -> Result<Response, ApiError> {
 }
 
 /// Generates a token. Returns the record to store and the secret.
-fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String), ApiError> {
+fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String)> {
     let mut bytes = [0; 38];
     getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let (id, secret) = bytes.split_at(6);
@@ -158,7 +158,7 @@ fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Res
 }
 
 /// Stores a token. `author` is passed explicitly because a login request has no authenticated caller yet.
-async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Result<Slot, ApiError> {
+async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Result<Slot> {
     if ctx.idempotency_key()?.is_some() {
         return Err(bad_request("token creation does not support idempotency keys")
             .with_hint("each request generates a new secret; if a response was lost, delete that token"));
@@ -167,14 +167,14 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
     Ok(ctx.handle().change_access(AccessChange::CreateToken(new), options).await?.0)
 }
 
-async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
     remove(ctx, &known, token).await
 }
 
-async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<Response, ApiError> {
+async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<Response> {
     let NewToken { id, account, .. } = token.new.clone();
     let mut options = options(ctx, &["delete token", &id])?;
     // A logout request has no authenticated caller, so the cookie serves as proof of ownership.
@@ -191,13 +191,13 @@ fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: 
     Author { identity, address, proof, checked_at: known.changed }
 }
 
-async fn session(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn session(ctx: &mut RequestContext) -> Result<Response> {
     let account = ctx.caller.account().map(ToString::to_string);
     let access = ctx.caller.author().identity != Identity::Anyone;
     Ok(json(&SessionInfo { access, account, rights: ctx.caller.rights().clone() }))
 }
 
-async fn log_in(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     let Login { account, password } = ctx.read_json().await?;
     let known = ctx.handle().accounts().await?;
     if known.by_name.is_empty() {
@@ -218,7 +218,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-async fn log_out(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.handle().accounts().await?;
     if let Some(token) =
         session_secret(&ctx.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes())))
@@ -241,7 +241,7 @@ fn set_cookie(response: &mut Response, ctx: &RequestContext, secret: &str, secon
 
 /// Returns the write options for an access change. `request` must not include the password: its digest is stored and
 /// would enable offline guessing.
-fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions, ApiError> {
+fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions> {
     let parts: Vec<&[u8]> = std::iter::once(&b"access"[..]).chain(request.iter().map(|part| part.as_bytes())).collect();
     let options = ctx.write_options(&DatabaseName::catalogue(), &parts)?;
     // Authorization is checked when the change is applied.
@@ -249,7 +249,7 @@ fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions, ApiEr
 }
 
 /// Applies `change` and reports its slot and the number of tokens that it revoked.
-async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response, ApiError> {
+async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
     let (slot, tokens_ended) = ctx.handle().change_access(change, options).await?;
     Ok(with_slot(json(&AccessChanged { slot: slot.0, tokens_ended }), slot))
 }

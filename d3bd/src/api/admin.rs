@@ -1,7 +1,7 @@
 //! `/v1/admin`: maintenance operations.
 
+use d3b::Slot;
 use d3b::api::{ClusterInfo, Compacted, DebugInfo, Rebuild, Snapshotted, Verified};
-use d3b::{ApiError, Slot};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ use super::context::{RequestContext, json, with_status};
 use super::parameters::Flag;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
-use crate::logging;
+use crate::{Result, logging};
 
 pub(super) fn routes(api: &mut Router) {
     api.post(path!("admin" / "snapshot"), Admin, snapshot, "Sync this replica's databases to disk")
@@ -31,13 +31,13 @@ pub(super) fn routes(api: &mut Router) {
 }
 
 /// The response contains no secrets: settings only name the files that hold them.
-async fn debug(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn debug(ctx: &mut RequestContext) -> Result<Response> {
     let info = DebugInfo { settings: ctx.shared.settings.to_string(), log: logging::recent() };
     Ok(json(&info))
 }
 
 /// Makes all applied entries durable.
-async fn snapshot(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn snapshot(ctx: &mut RequestContext) -> Result<Response> {
     let slot = ctx.handle().admin().checkpoint(ctx.deadline()).await?;
     Ok(json(&Snapshotted { replica: ctx.handle().replica().0, slot: slot.0 }))
 }
@@ -49,7 +49,7 @@ struct CompactQuery {
 }
 
 /// Compacts the log as far as is safe, but not beyond `to_slot`.
-async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response> {
     let upto = query.to_slot.map_or(Slot(u64::MAX), Slot);
     let base = ctx.handle().admin().compact(upto, ctx.deadline()).await?;
     Ok(json(&Compacted { replica: ctx.handle().replica().0, base: base.0 }))
@@ -62,7 +62,7 @@ struct VerifyQuery {
     log: Flag,
 }
 
-async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response> {
     Ok(json(&ctx.handle().admin().verify(query.log.0).await?))
 }
 
@@ -72,7 +72,7 @@ struct VoidQuery {
     slot: u64,
 }
 
-async fn void(VoidQuery { slot }: VoidQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn void(VoidQuery { slot }: VoidQuery, ctx: &mut RequestContext) -> Result<Response> {
     Ok(json(&ctx.handle().members().void(Slot(slot), ctx.deadline()).await?))
 }
 
@@ -83,7 +83,7 @@ struct RebuildQuery {
     force: Flag,
 }
 
-async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response> {
     ctx.handle().admin().rebuild(query.force.0)?;
     Ok(with_status(json(&Rebuild { replica: ctx.handle().replica().0, begun: true }), StatusCode::ACCEPTED))
 }

@@ -18,6 +18,7 @@ use super::parameters::Flag;
 use super::results::with_write_headers;
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
+use crate::Result;
 use crate::auth::access::Permission::Admin;
 use crate::server::body::{check_digest, check_encoding};
 use crate::server::error::bad_request;
@@ -60,7 +61,7 @@ struct BackupQuery {
     whole: Flag,
 }
 
-async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response> {
     let backup = ctx.handle().backups().take(query.whole.0, ctx.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
     let name = format!("d3b-{slot}.d3b");
@@ -70,11 +71,11 @@ async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response
     Ok(with_slot(response, slot))
 }
 
-async fn check(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn check(ctx: &mut RequestContext) -> Result<Response> {
     Ok(json(&ctx.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
 }
 
-async fn list(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list(ctx: &mut RequestContext) -> Result<Response> {
     Ok(json(&ctx.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
 }
 
@@ -85,14 +86,14 @@ struct VerifyQuery {
     all: Flag,
 }
 
-async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response> {
     let all = query.all.0;
     let verified =
         ctx.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
     Ok(json(&verified.await?))
 }
 
-async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> {
     check_encoding(&ctx.headers)?;
     // A database may have outgrown the upload limit, so only free disk space limits the size.
     let mut body = ctx.take_body();
@@ -104,7 +105,7 @@ async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, 
     keep_file(digest, ctx).await
 }
 
-async fn keep_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn keep_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> {
     let staged = ctx.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
     staged
         .ok_or_else(|| ApiError::new(Code::NotFound, "file not found on this replica").with_hint("upload it with PUT"))
@@ -127,7 +128,7 @@ struct RestoreQuery {
     staged: Option<String>,
 }
 
-async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     check_encoding(&ctx.headers)?;
     let restore_point = match (query.slot, &query.time) {
@@ -177,7 +178,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
     Ok(with_write_headers(json(&body), &restored.write))
 }
 
-fn parse_time(time: &str) -> Result<u64, ApiError> {
+fn parse_time(time: &str) -> Result<u64> {
     d3b::time::parse(time)
         .ok_or_else(|| bad_request(format!("invalid time {time:?}: expected a timestamp such as 2026-11-24T08:15:00Z")))
 }

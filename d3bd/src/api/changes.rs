@@ -20,6 +20,7 @@ use super::parameters::IntegerFormat;
 use super::parameters::integers;
 use super::route::{EVENT_STREAM, NDJSON};
 use super::router::{DatabaseRouter, READ, WRITE, path};
+use crate::Result;
 use crate::auth::access::Caller;
 use crate::encode::size_bound;
 use crate::server::error::bad_request;
@@ -43,7 +44,7 @@ pub(super) fn routes(api: &mut DatabaseRouter) {
         .returns::<SlotResponse>();
 }
 
-async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let keep = ctx.method == Method::PUT;
     let options = write_options(&db, keep, ctx)?;
     if !keep && has_sinks(&db, ctx).await? {
@@ -58,11 +59,11 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
 }
 
 /// Returns the write options for enabling (`keep`) or disabling change data capture.
-pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext) -> Result<WriteOptions, ApiError> {
+pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext) -> Result<WriteOptions> {
     ctx.write_options(db, &[b"changes", db.as_str().as_bytes(), &[keep.into()]])
 }
 
-async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool, ApiError> {
+async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool> {
     let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
     Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
@@ -79,7 +80,7 @@ struct FollowQuery {
     ints: Option<IntegerFormat>,
 }
 
-async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
     let FollowQuery { from, to, table, ints } = query;
     let to = to.map(Slot);
     let integers = integers(ints);
@@ -128,7 +129,7 @@ struct Unsent {
 }
 
 impl Lines for Feed {
-    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes> {
         let mut lines = Vec::new();
         let mut memory = Memory::new(&self.memory, caller.client());
         while lines.is_empty() && self.next <= applied && !self.is_complete() {
@@ -179,12 +180,7 @@ impl Lines for Feed {
 
 impl Feed {
     /// Writes about [`CHUNK_BYTES`] of lines. Returns the next line's slot, or `None` at the end of the page.
-    fn write_chunk(
-        &self,
-        out: &mut Vec<u8>,
-        unsent: &mut Unsent,
-        memory: &mut Memory,
-    ) -> Result<Option<Slot>, ApiError> {
+    fn write_chunk(&self, out: &mut Vec<u8>, unsent: &mut Unsent, memory: &mut Memory) -> Result<Option<Slot>> {
         let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
         while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
             let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });

@@ -11,6 +11,7 @@ use super::context::{RequestContext, json};
 use super::parameters::Timestamp;
 use super::router::{Router, path};
 use super::sinks;
+use crate::Result;
 use crate::auth::access::Permission::{Account, Admin};
 
 /// Maximum number of databases listed with integrity check warnings.
@@ -41,7 +42,7 @@ pub(super) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
     ClusterInfo { sinks: sinks::summary(&ctx.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
 }
 
-async fn cluster(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
     let mut cluster = cluster_with_sinks(ctx);
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| ctx.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
@@ -67,33 +68,33 @@ struct HistoryQuery {
 }
 
 /// Any account may read the history: it names no databases and reveals no more than `/metrics`.
-async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response> {
     let since_ms = query.since.map_or(0, |since| since.0);
     Ok(json(&ctx.handle().admin().history(since_ms)))
 }
 
-async fn requests(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn requests(ctx: &mut RequestContext) -> Result<Response> {
     let requests = ctx.handle().admin().requests(|identity| ctx.caller.may_see_requests_of(identity));
     Ok(json(&requests))
 }
 
-async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
     ctx.handle().admin().cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
     Ok(json(&Cancelled { cancelled: id }))
 }
 
-async fn add(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn add(ctx: &mut RequestContext) -> Result<Response> {
     let request: AddReplica = ctx.read_json().await?;
     Ok(json(&ctx.handle().members().add_replica(request, ctx.deadline()).await?))
 }
 
-async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
     let id = id.parse().map(ReplicaId).map_err(invalid)?;
     Ok(json(&ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
 }
 
-async fn transfer(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn transfer(ctx: &mut RequestContext) -> Result<Response> {
     let TransferRequest { to } = ctx.read_json().await?;
     Ok(json(&ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
 }

@@ -13,6 +13,7 @@ use super::openapi::Binary;
 use super::range;
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
+use crate::Result;
 use crate::auth::access::Permission::Nothing;
 
 /// Content Security Policy: same-origin resources only. `blob:` is needed for images stored in a database.
@@ -64,7 +65,7 @@ impl ConsoleFile {
 }
 
 /// Serves the console to browsers. Other clients use this path for the original API, which does not support GET.
-async fn page(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn page(ctx: &mut RequestContext) -> Result<Response> {
     if !ctx.accepted().any(|media_type| media_type == "text/html") {
         return Err(ApiError::new(
             Code::MethodNotAllowed,
@@ -77,7 +78,7 @@ async fn page(ctx: &mut RequestContext) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-async fn file(name: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn file(name: String, ctx: &mut RequestContext) -> Result<Response> {
     let file = FILES.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "console asset not found"))?;
     let is_cached = ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));

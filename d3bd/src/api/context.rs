@@ -15,6 +15,7 @@ use warp::reply::Response;
 
 use super::parameters::{ConsistencyQuery, Options, QuerySpec};
 use super::statement;
+use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
 use crate::server::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, UNAUTHENTICATED_BYTES_MAX, utf8};
@@ -141,7 +142,7 @@ impl RequestContext {
     }
 
     /// Buffers a JSON or protobuf body, charging it to the shared body memory budget.
-    pub(crate) async fn json_body(&mut self) -> Result<Bytes, ApiError> {
+    pub(crate) async fn json_body(&mut self) -> Result<Bytes> {
         let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
         // Keep the first body; later calls read an empty one.
         let _ = self.head.json.set(body.clone());
@@ -149,7 +150,7 @@ impl RequestContext {
     }
 
     /// Parses the body as a JSON object. An empty body is treated as `{}`.
-    pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+    pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T> {
         let body = self.json_body().await?;
         statement::read(&if body.is_empty() { "{}".into() } else { utf8(&body)? })
     }
@@ -166,17 +167,17 @@ impl RequestContext {
     }
 
     /// Returns a header's value as a string.
-    pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, ApiError> {
+    pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>> {
         self.headers.get(name).map(|value| header_text(name, value)).transpose()
     }
 
-    pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, ApiError> {
+    pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>> {
         Ok(self.header(&IDEMPOTENCY_KEY)?.map(IdempotencyKey::new).transpose()?)
     }
 
     /// Returns the options for a write whose request digest covers `parts`. The timeout starts now, so read the body
     /// first.
-    pub(crate) fn write_options(&self, db: &DatabaseName, parts: &[&[u8]]) -> Result<WriteOptions, ApiError> {
+    pub(crate) fn write_options(&self, db: &DatabaseName, parts: &[&[u8]]) -> Result<WriteOptions> {
         let request = request_digest(parts);
         Ok(WriteOptions { request, ..self.make_write_options(db, move || request)?() })
     }
@@ -187,7 +188,7 @@ impl RequestContext {
         &self,
         db: &DatabaseName,
         request: F,
-    ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, ApiError> {
+    ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>> {
         let key = self.idempotency_key()?;
         let author = self.caller.author_for(db);
         let deadline = self.options.timeout.deadline();
@@ -234,7 +235,7 @@ impl RequestContext {
 
     /// Rejects precondition headers on a route that does not support them. Ignoring them would be unsafe, because the
     /// client relies on them.
-    pub(crate) fn reject_preconditions(&self) -> Result<(), ApiError> {
+    pub(crate) fn reject_preconditions(&self) -> Result<()> {
         let sent = [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| self.headers.contains_key(name));
         let Some(name) = sent else { return Ok(()) };
         let error = ApiError::new(

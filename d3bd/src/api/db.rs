@@ -18,9 +18,9 @@ use super::results::with_write_headers;
 use super::route::OCTET_STREAM;
 use super::router::{DatabaseRouter, READ, Router, path};
 use crate::auth::access::Permission::{Account, Owner};
-use crate::encode;
 use crate::server::error::bad_request;
 use crate::server::streams;
+use crate::{Result, encode};
 use d3b_replica::{DatabasePage, Level, ReadOptions, StoredRequest, WriteResponse};
 
 /// Default timeout for exporting a database.
@@ -63,7 +63,7 @@ struct ListQuery {
     limit: Option<u32>,
 }
 
-async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let after = query.after.unwrap_or_default();
     let find = query.find.unwrap_or_default();
     let limit = page_size(query.limit, PAGE_MAX)?;
@@ -77,12 +77,12 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, Ap
     Ok(ctx.read_response(&list))
 }
 
-async fn info(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn info(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let info = ctx.handle().databases().full_info(db, ctx.read_options()).await?;
     Ok(ctx.read_response(&info))
 }
 
-async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     let options = ctx.write_options(&db, &[b"drop", db.as_str().as_bytes()])?;
     let write = ctx.handle().databases().delete(db, options).await?;
@@ -93,12 +93,12 @@ fn changed(write: &WriteResponse) -> Response {
     with_write_headers(respond("application/json", encode::operation_result(&write.result, write.slot)), write)
 }
 
-async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let schema = ctx.handle().databases().schema(db, ctx.read_options()).await?;
     Ok(ctx.read_response(&schema))
 }
 
-async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
     let StoredRequest { key, slot, time, outcome } =
         ctx.handle().databases().request_outcome(db, key, ctx.read_options()).await?;
     let (outcome, answer) = match outcome {
@@ -112,14 +112,14 @@ async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext
     Ok(ctx.read_response(&found))
 }
 
-async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     // Wait for the consistency level under the normal timeout. The export may take longer and does not need a leader.
     ctx.handle().databases().info(db.clone(), ctx.read_options()).await?;
     send_copy(ctx, db).await
 }
 
 /// Responds with a copy of the database as currently applied on this replica.
-pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<Response, ApiError> {
+pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<Response> {
     let deadline = ctx.options.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(ctx.newest_slot()), deadline, result_bytes_max: None };
     let exported = ctx.handle().databases().export(db.clone(), options).await?;
@@ -154,7 +154,7 @@ struct UploadQuery {
     owner: Option<String>,
 }
 
-async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) -> Result<Response> {
     let owner = query.owner.unwrap_or_default();
     if owner.chars().count() > OWNER_MAX || owner.contains('\0') {
         return Err(bad_request(format!("owner must be at most {OWNER_MAX} characters long and must not contain NUL")));
@@ -184,7 +184,7 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     Ok(response)
 }
 
-fn insert_mode(ctx: &RequestContext) -> Result<InsertMode, ApiError> {
+fn insert_mode(ctx: &RequestContext) -> Result<InsertMode> {
     if ctx.headers.contains_key(IF_MATCH) {
         return Err(ApiError::new(Code::Precondition, "If-Match is not supported: databases have no entity tags"));
     }
@@ -197,7 +197,7 @@ fn insert_mode(ctx: &RequestContext) -> Result<InsertMode, ApiError> {
 
 /// Fails a create-only upload early if the database already exists. Requests with an idempotency key skip this check:
 /// they may be retries of a successful upload, which must return the original result.
-async fn reject_existing(ctx: &RequestContext, db: &DatabaseName, mode: InsertMode) -> Result<(), ApiError> {
+async fn reject_existing(ctx: &RequestContext, db: &DatabaseName, mode: InsertMode) -> Result<()> {
     if mode == InsertMode::Replace || ctx.idempotency_key()?.is_some() {
         return Ok(());
     }

@@ -14,6 +14,7 @@ use super::context::{RequestContext, Shared, json, json_line, set_header};
 use super::parameters::{Flag, Timestamp, page_size};
 use super::route::NDJSON;
 use super::router::{Router, path};
+use crate::Result;
 use crate::auth::access::Caller;
 use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
@@ -56,7 +57,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn new(query: FilterQuery) -> Result<Filter, ApiError> {
+    fn new(query: FilterQuery) -> Result<Filter> {
         Ok(Filter {
             db: query.db.map(DatabaseName::new).transpose()?,
             account: query.account,
@@ -102,7 +103,7 @@ struct ListQuery {
     filter: FilterQuery,
 }
 
-async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
     let since_ms = query.since.map_or(0, |since| since.0);
     let filter = Filter::new(query.filter)?;
@@ -120,7 +121,7 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response, Ap
     Ok(json(&ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
 }
 
-async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response> {
     let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
     let mut entry = ctx.handle().log().entry(slot).await?;
     ctx.caller.redact(&mut entry);
@@ -135,7 +136,7 @@ struct FollowQuery {
     filter: FilterQuery,
 }
 
-async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
     let filter = Filter::new(query.filter)?;
     let next = query.from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
     // Read once before streaming starts, so that a compacted first slot results in an error status.
@@ -155,7 +156,7 @@ struct LogSubscription {
 }
 
 impl Lines for LogSubscription {
-    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);

@@ -19,6 +19,7 @@ use super::route::OCTET_STREAM;
 use super::router::{DatabaseRouter, READ, WRITE, path};
 use super::statement;
 use super::statement::SqlValue;
+use crate::Result;
 use crate::encode::{self, Form};
 use crate::server::body::media_type;
 use crate::server::error::{self, bad_request};
@@ -59,7 +60,7 @@ struct ListQuery {
     limit: Option<u32>,
 }
 
-async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
     let list = ctx.handle().media().list(db, query.after, limit, ctx.read_options()).await?;
     Ok(ctx.read_response(&list))
@@ -73,12 +74,7 @@ struct GetQuery {
 }
 
 /// Without `level`, the file is served from local state.
-async fn get(
-    db: DatabaseName,
-    file_id: FileId,
-    query: GetQuery,
-    ctx: &mut RequestContext,
-) -> Result<Response, ApiError> {
+async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut RequestContext) -> Result<Response> {
     let media = match ctx.options.level {
         Some(_) => ctx.handle().media().info(db, file_id, ctx.read_options()).await?,
         None => ctx.handle().media().open(db, file_id).await?,
@@ -87,7 +83,7 @@ async fn get(
 }
 
 /// Responds with a file's content, honoring `Range`, conditional headers and `HEAD`.
-pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: bool) -> Result<Response, ApiError> {
+pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: bool) -> Result<Response> {
     let tag = entity_tag(&media.digest);
     let size = media.info.size;
     if ctx.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
@@ -156,7 +152,7 @@ fn is_inline(media_type: &str) -> bool {
     }
 }
 
-async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     if multipart::is_form(ctx) {
         return Err(ApiError::new(
@@ -182,7 +178,7 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
 
 /// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
 /// uploading.
-async fn existed(ctx: &RequestContext, db: &DatabaseName, file_id: &FileId) -> Result<bool, ApiError> {
+async fn existed(ctx: &RequestContext, db: &DatabaseName, file_id: &FileId) -> Result<bool> {
     match ctx.handle().media().open(db.clone(), file_id.clone()).await {
         Ok(_) => Ok(true),
         Err(error) if error.code == Code::DatabaseNotFound => {
@@ -214,7 +210,7 @@ struct MediaForm {
     file: Binary,
 }
 
-async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     if !multipart::is_form(ctx) {
         return Err(ApiError::new(Code::UnsupportedMediaType, "Content-Type must be multipart/form-data").with_hint(
             "send the parts \"json\" and \"file\"; to upload a file without SQL, use PUT .../media/FILE_ID",
@@ -232,7 +228,7 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, Ap
     Ok(with_status(stored.respond(respond("application/json", body), &write), StatusCode::CREATED))
 }
 
-fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
+fn read_post(text: &str) -> Result<(FileId, Vec<Statement>)> {
     let body: MediaStatement<'_> = statement::read(text)?;
     let statements = match body.sql {
         Some(sql) => vec![statement::statement(sql, body.args)?],
@@ -242,7 +238,7 @@ fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
     Ok((body.file_id, statements))
 }
 
-async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });

@@ -8,7 +8,7 @@
 //!     .read_options()
 //!     .returns_as::<Binary>(OCTET_STREAM);
 //!
-//! async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut RequestContext) -> Result<Response, ApiError>
+//! async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut RequestContext) -> Result<Response>
 //! ```
 //!
 //! Authorization, query validation, metric labels and the OpenAPI document all derive from that declaration.

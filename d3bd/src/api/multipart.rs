@@ -13,6 +13,7 @@ use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
 
 use super::context::{RequestContext, essence};
+use crate::Result;
 use crate::server::body::{self, BodyError, JSON_BYTES_MAX, announced_digest, check_digest, media_type, read_error};
 use crate::server::error::bad_request;
 
@@ -39,10 +40,7 @@ pub(crate) fn is_form(ctx: &RequestContext) -> bool {
 
 /// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a
 /// subsequent file is uploaded.
-pub(crate) async fn receive<T>(
-    ctx: &mut RequestContext,
-    read: impl Fn(&str) -> Result<T, ApiError>,
-) -> Result<Received<T>, ApiError> {
+pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> Result<T>) -> Result<Received<T>> {
     body::check_encoding(&ctx.headers)?;
     if announced_digest(&ctx.headers)?.is_some() {
         return Err(bad_request("in a multipart request, Repr-Digest must be set on the \"file\" part"));

@@ -18,6 +18,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use warp::{Filter, Rejection};
 
+use crate::Result;
 use crate::encode::Rows;
 use crate::server::error::bad_request;
 
@@ -46,14 +47,14 @@ pub(crate) fn segment<T: FromStr<Err: Display> + Send + 'static>()
     warp::path::param().map(|Segment(parsed)| parsed)
 }
 
-fn parse_segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, ApiError> {
+fn parse_segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T> {
     let decoded = percent_decode_str(segment).decode_utf8();
     let decoded = decoded.map_err(|_| bad_request(format!("path segment {segment:?} is not percent-encoded UTF-8")))?;
     decoded.parse().map_err(|error: T::Err| bad_request(error.to_string()))
 }
 
 /// Parses the database name in a path that starts with `/v1/db/NAME`.
-pub(crate) fn database(path: &str) -> Result<DatabaseName, ApiError> {
+pub(crate) fn database(path: &str) -> Result<DatabaseName> {
     parse_segment(path.split('/').nth(3).unwrap_or_default())
 }
 
@@ -72,7 +73,7 @@ pub(crate) fn query<Q: QueryArgument>(
 /// A handler's query argument: `(T,)` for a struct, or `()` if it takes none.
 pub(crate) trait QueryArgument: Sized + Send + 'static {
     fn spec() -> QuerySpec;
-    fn parse(spec: &QuerySpec, query: &str) -> Result<Self, ApiError>;
+    fn parse(spec: &QuerySpec, query: &str) -> Result<Self>;
 }
 
 impl QueryArgument for () {
@@ -80,7 +81,7 @@ impl QueryArgument for () {
         QuerySpec::default()
     }
 
-    fn parse(_: &QuerySpec, _: &str) -> Result<(), ApiError> {
+    fn parse(_: &QuerySpec, _: &str) -> Result<()> {
         Ok(())
     }
 }
@@ -92,7 +93,7 @@ impl<T: DeserializeOwned + JsonSchema + Send + 'static> QueryArgument for (T,) {
         spec
     }
 
-    fn parse(spec: &QuerySpec, query: &str) -> Result<(T,), ApiError> {
+    fn parse(spec: &QuerySpec, query: &str) -> Result<(T,)> {
         Ok((spec.parse(query)?,))
     }
 }
@@ -145,7 +146,7 @@ impl QuerySpec {
     }
 
     /// Checks the encoding and the parameter names, and parses the shared options.
-    fn validate(&self, query: &str) -> Result<Options, ApiError> {
+    fn validate(&self, query: &str) -> Result<Options> {
         let mut options = Options::default();
         if query.is_empty() || (self.is_lenient && self.parameters.is_empty()) {
             return Ok(options);
@@ -180,7 +181,7 @@ impl QuerySpec {
     }
 
     /// Deserializes the parameters that `T` has fields for, and ignores the others.
-    pub(crate) fn parse<T: DeserializeOwned>(&self, query: &str) -> Result<T, ApiError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self, query: &str) -> Result<T> {
         let parse = |query: &str| serde_urlencoded::from_str::<T>(query);
         parse(query).map_err(|error| self.explain(query, &error, &|pair| parse(pair).err().as_ref() == Some(&error)))
     }
@@ -229,7 +230,7 @@ pub(crate) struct TimeoutQuery {
 }
 
 impl TimeoutQuery {
-    fn validate(self) -> Result<Timeout, ApiError> {
+    fn validate(self) -> Result<Timeout> {
         let timeout = self.timeout.map(|timeout| timeout.0);
         if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
             return Err(bad_request(format!("timeout must be positive and at most {}s", TIMEOUT_MAX.as_secs())));
@@ -257,7 +258,7 @@ enum LevelName {
 }
 
 impl ConsistencyQuery {
-    pub(crate) fn level(self) -> Result<Option<Level>, ApiError> {
+    pub(crate) fn level(self) -> Result<Option<Level>> {
         match (self.level, self.slot, self.max_staleness.map(|staleness| staleness.0)) {
             (None, None, None) => Ok(None),
             (Some(LevelName::Linearizable), None, None) => Ok(Some(Level::Linearizable)),
@@ -344,7 +345,7 @@ fn timestamp_schema(generator: &mut SchemaGenerator) -> Schema {
 }
 
 /// Validates the `limit` parameter of a paginated list.
-pub(crate) fn page_size(limit: Option<u32>, max: u32) -> Result<Option<u32>, ApiError> {
+pub(crate) fn page_size(limit: Option<u32>, max: u32) -> Result<Option<u32>> {
     match limit {
         Some(limit) if !(1..=max).contains(&limit) => {
             Err(bad_request(format!("limit must be between 1 and {max}, not {limit}")))

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{ApiError, Counters, DatabaseName, Digest, Operation, OperationResult};
+use d3b::{Counters, DatabaseName, Digest, Operation, OperationResult};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -14,9 +14,9 @@ use super::route::NDJSON;
 use super::router::{DatabaseRouter, READ, WRITE, path};
 use super::statement;
 use super::transactions;
-use crate::encode;
 use crate::server::body::{check_length, utf8};
 use crate::server::error::bad_request;
+use crate::{Result, encode};
 
 pub(super) fn routes(api: &mut DatabaseRouter) {
     // Readers may use POST too. A statement that turns out to write is rejected when its write options are built.
@@ -53,7 +53,7 @@ struct GetQuery {
     args: Option<String>,
 }
 
-async fn get(db: DatabaseName, query: GetQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn get(db: DatabaseName, query: GetQuery, ctx: &mut RequestContext) -> Result<Response> {
     let statement = statement::read_query_string(query.sql, query.args.as_deref())?;
     Run { db, statement, options: ctx.options, write: None, form: ctx.form() }.run(ctx).await
 }
@@ -64,7 +64,7 @@ struct PostQuery {
     transaction: Option<String>,
 }
 
-async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response> {
     let form = ctx.form();
     let body = ctx.json_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;
@@ -84,7 +84,7 @@ struct BatchQuery {
     read_only: Flag,
 }
 
-async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response> {
     let body = ctx.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
     if query.read_only.0 {
@@ -114,7 +114,7 @@ struct ScriptQuery {
     changes: Option<i64>,
 }
 
-async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) -> Result<Response> {
     let counters = Counters {
         last_insert_rowid: query.last_insert_rowid.unwrap_or(0),
         changes: query.changes.unwrap_or(0),

@@ -16,6 +16,7 @@ use super::results::{MakeWriteOptions, Run, write_response};
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use super::statement;
+use crate::Result;
 use crate::auth::access::Permission::Account;
 use crate::encode::Form;
 use crate::hrana::{self, legacy};
@@ -61,7 +62,7 @@ enum MediaRequest {
     Get(FileId),
 }
 
-async fn post(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn post(ctx: &mut RequestContext) -> Result<Response> {
     if multipart::is_form(ctx) {
         return Box::pin(upload(ctx)).await;
     }
@@ -89,7 +90,7 @@ async fn with_media(
     media: MediaRequest,
     body: &[u8],
     ctx: &RequestContext,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     match media {
         MediaRequest::Get(file_id) if table.is_catalogue() => {
             let db = find_database(ctx, &file_id).await?;
@@ -116,13 +117,13 @@ async fn with_media(
 }
 
 /// Handles older libsql clients, which post statements to the same path.
-async fn run_libsql(body: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
+async fn run_libsql(body: &str, ctx: &RequestContext) -> Result<Response> {
     let db = ctx.default_database.clone().ok_or_else(no_database)?;
     ctx.caller.check(Role::Reader, &db)?;
     legacy::run_plain(db, body, ctx).await
 }
 
-async fn upload(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn upload(ctx: &mut RequestContext) -> Result<Response> {
     let caller = ctx.caller.clone();
     let received = multipart::receive(ctx, |text| {
         let request = read_request(text)?;
@@ -153,7 +154,7 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response, ApiError> {
 
 /// Finds the database that was uploaded under `file_id`, using local state. The original API treats databases as media
 /// files of the catalogue.
-async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<DatabaseName, ApiError> {
+async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<DatabaseName> {
     let statement = Statement {
         sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
@@ -196,7 +197,7 @@ fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange)
     Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media) }
 }
 
-fn read_request(text: &str) -> Result<RawRequest, ApiError> {
+fn read_request(text: &str) -> Result<RawRequest> {
     let body: RawBody<'_> = statement::read(text)?;
     let missing = |name: &str| bad_request(format!("{name:?} is missing"));
     let table = body.table.ok_or_else(|| missing("table"))?;

@@ -14,6 +14,7 @@ use warp::reply::Response;
 
 use super::context::{RequestContext, respond, set_header, with_slot};
 use super::parameters::{Options, RESULT_BYTES_MAX};
+use crate::Result;
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use crate::server::memory::Memory;
 use crate::server::streams;
@@ -37,11 +38,11 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) async fn run(self, ctx: &RequestContext) -> Result<Response, ApiError> {
+    pub(crate) async fn run(self, ctx: &RequestContext) -> Result<Response> {
         if self.form.is_streamed() { Box::pin(self.run_streamed(ctx)).await } else { self.run_buffered(ctx).await }
     }
 
-    async fn run_buffered(self, ctx: &RequestContext) -> Result<Response, ApiError> {
+    async fn run_buffered(self, ctx: &RequestContext) -> Result<Response> {
         let form = self.form;
         let handle = ctx.handle();
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize");
@@ -60,7 +61,7 @@ impl Run {
     }
 
     /// Starts a statement whose result is streamed in chunks.
-    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, ApiError> {
+    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult> {
         // Wait for the consistency level under the normal timeout. The long stream timeout applies only to the rows.
         let level = handle.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
         let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
@@ -71,7 +72,7 @@ impl Run {
         Ok(StreamedResult { receiver, work, form })
     }
 
-    async fn run_streamed(self, ctx: &RequestContext) -> Result<Response, ApiError> {
+    async fn run_streamed(self, ctx: &RequestContext) -> Result<Response> {
         let form = self.form;
         let request_id = ctx.request_id.clone();
         let mut result = self.begin(ctx.handle().clone(), ctx.result_memory()).await?;
@@ -96,7 +97,7 @@ impl Run {
         handle: &Handle,
         options: ReadOptions,
         sink: S,
-    ) -> Result<Executed<S>, ApiError> {
+    ) -> Result<Executed<S>> {
         let Some(write) = self.write else {
             let (sink, slot) = handle.read(self.db, self.statement, options, sink).await?;
             return Ok(Executed::Read { sink, slot });
@@ -105,7 +106,7 @@ impl Run {
     }
 }
 
-type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>, ApiError>> + Send>>;
+type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>>> + Send>>;
 
 /// A streamed response body. It is dropped when the client disconnects, which closes the channel and ends the read.
 pub(crate) struct StreamedResult {
@@ -116,7 +117,7 @@ pub(crate) struct StreamedResult {
 
 impl StreamedResult {
     /// Returns the next full chunk, or the statement's outcome.
-    pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>> {
         let result = tokio::select! {
             biased;
             Some(chunk) = self.receiver.recv() => return Ok(Continue(chunk)),

@@ -17,6 +17,7 @@ use warp::{Filter, Rejection};
 use super::context::RequestContext;
 use super::parameters::{self, Parsed, QueryArgument, QuerySpec};
 use super::route::Route;
+use crate::Result;
 use crate::auth::access::Permission;
 use crate::server::error;
 
@@ -65,7 +66,7 @@ pub(crate) fn no_parameter(
     filter.map(|| Ok(()))
 }
 
-type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;
+type HandlerFuture<'a> = BoxFuture<'a, Result<Response>>;
 
 /// An async function that takes the parameter of the path prefix (`P`), the path parameter (`A`), the query struct (`Q`) and
 /// the request context, in that order. Each of the first three is `(T,)`, or `()` if absent.
@@ -78,7 +79,7 @@ macro_rules! impl_handler {
         impl<'a, F, R, $($P,)? $($A,)? $($Q)?> Handler<'a, ($($P,)?), ($($A,)?), ($($Q,)?)> for F
         where
             F: Fn($($P,)? $($A,)? $($Q,)? &'a mut RequestContext) -> R + Copy + Send + Sync + 'static,
-            R: Future<Output = Result<Response, ApiError>> + Send + 'a,
+            R: Future<Output = Result<Response>> + Send + 'a,
         {
             fn invoke(
                 self, ($($p,)?): ($($P,)?), ($($a,)?): ($($A,)?), ($($q,)?): ($($Q,)?), ctx: &'a mut RequestContext,

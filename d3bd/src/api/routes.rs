@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use d3b::{ApiError, DatabaseName};
+use d3b::DatabaseName;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -14,6 +14,7 @@ use super::{
     accounts, admin, backup, changes, cluster, console, db, libsql, log, media, query, raw, shape, sinks, status,
     transactions,
 };
+use crate::Result;
 use crate::auth::access::Permission;
 
 pub(crate) struct Api {
@@ -53,7 +54,7 @@ fn declare(root: &mut Router) {
     root.get(path!("openapi.json"), Permission::Nothing, document, "Get this OpenAPI document").returns::<AnyObject>();
 }
 
-async fn document(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn document(_ctx: &mut RequestContext) -> Result<Response> {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(API.routes).to_string());
     Ok(respond(JSON, DOCUMENT.as_str()))
 }

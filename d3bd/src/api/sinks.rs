@@ -1,8 +1,8 @@
 //! `/v1/sinks`: manages the sinks that deliver changes to webhooks.
 
+use d3b::DatabaseName;
 use d3b::api::sinks::{SinkChanged, SinkInfo, SinkList, SinkPause, SinkSummary};
 use d3b::sink::{SinkChange, SinkTarget, StoredSink};
-use d3b::{ApiError, DatabaseName};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,6 +10,7 @@ use warp::reply::Response;
 
 use super::context::{RequestContext, json, with_slot, with_status};
 use super::router::{DatabaseRouter, Router, path};
+use crate::Result;
 use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
 use crate::webhooks::{Webhook, redact_url};
@@ -31,7 +32,7 @@ pub(super) fn routes(api: &mut Router) {
     api.delete(path!("sinks" / { id: String }), Admin, remove, "Remove a sink").timeout().returns::<SinkChanged>();
 }
 
-async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let target: SinkTarget = ctx.read_json().await?;
     Webhook::new(&target)?;
     // The request digest is stored, so it must not depend on secrets, which it would help to guess.
@@ -40,13 +41,13 @@ async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, Api
     Ok(with_status(response, StatusCode::CREATED))
 }
 
-async fn pause(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn pause(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let id = parse_id(&id)?;
     let SinkPause { paused } = ctx.read_json().await?;
     change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), ctx).await
 }
 
-async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let id = parse_id(&id)?;
     change(SinkChange::Remove { id }, &format!("remove {id}"), ctx).await
 }
@@ -57,7 +58,7 @@ struct ListQuery {
     db: Option<String>,
 }
 
-async fn list(ListQuery { db }: ListQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn list(ListQuery { db }: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
     Ok(json(&SinkList { sinks: sinks.map(info).collect() }))
@@ -102,14 +103,14 @@ fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> S
     }
 }
 
-fn parse_id(id: &str) -> Result<u64, ApiError> {
+fn parse_id(id: &str) -> Result<u64> {
     id.parse().map_err(|_| {
         bad_request(format!("invalid sink ID {id:?}: expected a number"))
             .with_hint("run d3bctl sink list to see the IDs")
     })
 }
 
-async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
+async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Result<Response> {
     let options = ctx.write_options(&DatabaseName::catalogue(), &[b"sink", request.as_bytes()])?;
     let changed = ctx.handle().sinks().change(change, options).await?;
     Ok(with_slot(json(&changed), d3b::Slot(changed.slot)))

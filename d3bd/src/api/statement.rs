@@ -8,6 +8,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use crate::Result;
 use crate::server::error::bad_request;
 
 /// Maximum size of a statement, including its arguments.
@@ -85,7 +86,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
 }
 
 /// Parses a JSON object.
-pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
+pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     match serde_json::from_str(text) {
         Ok(Object(body)) => Ok(body),
         Err(error) => Err(bad_request(format!("invalid request body: {error}"))),
@@ -98,7 +99,7 @@ pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError>
 pub(crate) struct SqlValue;
 
 /// Builds a statement from SQL text and JSON arguments.
-pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement, ApiError> {
+pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement> {
     let arguments = parse_arguments(args).map_err(|error| bad_request(error.to_string()))?;
     let statement = Statement { sql, arguments, expect: None };
     check_size(&statement)?;
@@ -106,7 +107,7 @@ pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statemen
 }
 
 /// Rejects a statement that is too large for the log.
-pub(crate) fn check_size(statement: &Statement) -> Result<(), ApiError> {
+pub(crate) fn check_size(statement: &Statement) -> Result<()> {
     let size = statement.size();
     if size <= STATEMENT_BYTES_MAX {
         return Ok(());
@@ -117,18 +118,18 @@ pub(crate) fn check_size(statement: &Statement) -> Result<(), ApiError> {
 }
 
 /// Parses a query request body.
-pub(crate) fn read_query(text: &str) -> Result<Statement, ApiError> {
+pub(crate) fn read_query(text: &str) -> Result<Statement> {
     let body: QueryBody<'_> = read(text)?;
     statement(body.sql, body.args)
 }
 
 /// Builds a statement from the `sql` and `args` query parameters.
-pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement, ApiError> {
+pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement> {
     let args = args.map(serde_json::from_str).transpose();
     statement(sql, args.map_err(|error| bad_request(format!("args must be a JSON array or object: {error}")))?)
 }
 
-pub(crate) fn read_batch(text: &str) -> Result<Batch, ApiError> {
+pub(crate) fn read_batch(text: &str) -> Result<Batch> {
     let body: BatchBody<'_> = read(text)?;
     if body.statements.is_empty() {
         return Err(bad_request("the batch has no statements"));
@@ -143,7 +144,7 @@ pub(crate) fn read_batch(text: &str) -> Result<Batch, ApiError> {
     Ok(Batch { statements: statements.collect::<Result<_, _>>()?, deferred_foreign_keys: body.deferred_foreign_keys })
 }
 
-fn batch_statement(body: BatchStatement<'_>) -> Result<Statement, ApiError> {
+fn batch_statement(body: BatchStatement<'_>) -> Result<Statement> {
     let expect = match body.expect.map(|Object(expect)| expect) {
         None => None,
         Some(ExpectBody { rows_affected: Some(rows), rows_returned: None }) => Some(Expectation::RowsAffected(rows)),

@@ -1,6 +1,5 @@
 //! Health checks and monitoring: `/livez`, `/readyz`, `/metrics` and `/version`.
 
-use d3b::ApiError;
 use d3b::api::{ClusterInfo, Version};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,6 +9,7 @@ use super::cluster::cluster_with_sinks;
 use super::context::{RequestContext, json, respond, with_slot};
 use super::parameters::Flag;
 use super::router::{Router, path};
+use crate::Result;
 use crate::auth::access::Permission::{Account, Nothing};
 use crate::server::metrics::text;
 
@@ -21,15 +21,15 @@ pub(super) fn routes(api: &mut Router) {
     api.get(path!("version"), Nothing, version, "Get the d3bd and SQLite versions").returns::<Version>();
 }
 
-async fn version(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn version(ctx: &mut RequestContext) -> Result<Response> {
     Ok(json(&ctx.handle().admin().version()))
 }
 
-async fn livez(_ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn livez(_ctx: &mut RequestContext) -> Result<Response> {
     Ok(respond("text/plain", "ok\n"))
 }
 
-async fn metrics(ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn metrics(ctx: &mut RequestContext) -> Result<Response> {
     let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests);
     Ok(respond("text/plain; version=0.0.4; charset=utf-8", text))
 }
@@ -41,7 +41,7 @@ struct ReadyQuery {
     verbose: Flag,
 }
 
-async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response> {
     let slot = ctx.handle().ready().await?;
     if !query.verbose.0 {
         return Ok(with_slot(respond("text/plain", "ok\n"), slot));

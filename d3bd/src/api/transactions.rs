@@ -14,6 +14,7 @@ use warp::reply::{Reply, Response};
 use super::context::{RequestContext, json, respond, set_header, with_slot, with_status};
 use super::results::end_line;
 use super::router::{DatabaseRouter, READ, path};
+use crate::Result;
 use crate::encode::{self, Form};
 use crate::server::error::bad_request;
 
@@ -52,7 +53,7 @@ enum BeginMode {
     Immediate,
 }
 
-async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = ctx.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
     let client = ctx.caller.client();
@@ -69,12 +70,12 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, A
     Ok(response)
 }
 
-async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     ctx.handle().transactions().roll_back(db, &id.parse()?, ctx.deadline()).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author_for(&db);
     let slot = ctx.handle().transactions().commit(db, &id.parse()?, author, ctx.deadline()).await?;
     Ok(with_slot(json(&SlotResponse { slot: slot.0 }), slot))
@@ -87,7 +88,7 @@ pub(crate) async fn query(
     statement: Statement,
     form: Form,
     ctx: &RequestContext,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     if ctx.idempotency_key()?.is_some() {
         return Err(bad_request("idempotency keys are not supported inside a transaction")
             .with_hint("committing a transaction is already idempotent"));

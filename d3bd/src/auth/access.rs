@@ -21,6 +21,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::passwords::Passwords;
 use super::shape_token::{self, ShapeAccess};
+use crate::Result;
 use crate::api::parameters::{self, QuerySpec};
 use crate::server::error::bad_request;
 use crate::server::proxies::{self, Proxies};
@@ -154,7 +155,7 @@ impl Caller {
     }
 
     /// Checks that the caller has `role` on `db`.
-    pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<()> {
         if self.rights.include(role, db) {
             return Ok(());
         }
@@ -168,7 +169,7 @@ impl Caller {
 
     /// Returns the caller's row and column restrictions for a table, or `None` if it is unrestricted. Assumes that read
     /// access to the database has been checked.
-    pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, ApiError> {
+    pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>> {
         let Some(ShapeAccess { grants, .. }) = &self.grants else { return Ok(None) };
         let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
         let forbidden = || {
@@ -200,7 +201,7 @@ impl Caller {
     }
 
     /// Checks that the caller may make `owner` the owner of a database.
-    pub(crate) fn check_owner(&self, owner: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_owner(&self, owner: &str) -> Result<()> {
         let is_own = self.account().is_some_and(|name| name.as_str() == owner);
         if owner.is_empty() || is_own || self.is_admin() {
             return Ok(());
@@ -252,7 +253,7 @@ impl Authenticator {
     }
 
     /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
-    pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
+    pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>> {
         self.handle.members().check_member()?;
         self.handle.accounts().await
     }
@@ -264,7 +265,7 @@ impl Authenticator {
         need: Permission,
         uri: &Uri,
         headers: &HeaderMap,
-    ) -> Result<Caller, ApiError> {
+    ) -> Result<Caller> {
         let address = sender.address;
         if need == Permission::Nothing {
             let author = Author::anyone(address);
@@ -300,7 +301,7 @@ impl Authenticator {
         headers: &HeaderMap,
         url_token: Option<String>,
         accounts: &Arc<Accounts>,
-    ) -> Result<Caller, ApiError> {
+    ) -> Result<Caller> {
         let caller = |identity, proof, rights, grants| {
             let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed };
             Caller { author, rights, sender, grants }
@@ -344,7 +345,7 @@ impl Authenticator {
 }
 
 /// Reads the `token` query parameter. URLs end up in logs, so only shape tokens are accepted.
-fn token_from_query(uri: &Uri) -> Result<Option<String>, ApiError> {
+fn token_from_query(uri: &Uri) -> Result<Option<String>> {
     #[derive(Deserialize)]
     struct TokenQuery {
         token: Option<String>,
@@ -374,7 +375,7 @@ enum Credentials {
 
 impl Credentials {
     /// Reads the `Authorization` header, falling back to the session cookie.
-    fn read(headers: &HeaderMap) -> Result<Option<Credentials>, ApiError> {
+    fn read(headers: &HeaderMap) -> Result<Option<Credentials>> {
         let Some(value) = headers.get(AUTHORIZATION) else {
             return Ok(session_secret(headers).map(|secret| Credentials::Token(secret.to_owned())));
         };

@@ -13,6 +13,8 @@ use d3b::fair_share::network;
 use d3b::{AccountName, ApiError, Client, Code, Digest, Identity, lock};
 use d3b_replica::{PermitPool, blocking};
 
+use crate::Result;
+
 /// Minimum password length, in characters.
 const LENGTH_MIN: usize = 8;
 /// Maximum password length, in bytes.
@@ -60,7 +62,7 @@ impl Passwords {
         name: &AccountName,
         password: &str,
         address: Option<IpAddr>,
-    ) -> Result<Proof, ApiError> {
+    ) -> Result<Proof> {
         let hash = accounts.by_name.get(name).map(|account| account.password.clone());
         let proven = Proof::Password(hash.as_ref().map_or(0, PasswordHash::id));
         let proof = hash.as_ref().map(|hash| Digest::of(format!("{}\0{password}", hash.0).as_bytes()));
@@ -94,7 +96,7 @@ impl Passwords {
     /// # Errors
     ///
     /// Fails if the password is too short or too long, or if no random salt can be generated.
-    pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash, ApiError> {
+    pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash> {
         if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
             let detail =
                 format!("password must be at least {LENGTH_MIN} characters and at most {LENGTH_MAX} bytes long");
@@ -125,7 +127,7 @@ fn is_correct(hash: Option<&PasswordHash>, password: &str) -> bool {
 }
 
 /// Records a failed attempt, or returns `overloaded` if the address has exceeded its limit.
-fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<(), ApiError> {
+fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<()> {
     if attempts.len() >= ADDRESSES_MAX && !attempts.contains_key(&network) {
         attempts.retain(|_, expiry| *expiry > now);
         if attempts.len() >= ADDRESSES_MAX {

@@ -20,6 +20,8 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, signature};
 use serde::{Deserialize, Serialize};
 
+use crate::Result;
+
 /// Prefix of signing key IDs. The stored digests of other tokens are never accepted as keys.
 const KEY_PREFIX: &str = "key-";
 
@@ -92,7 +94,7 @@ pub(crate) fn is_shape_token(token: &str) -> bool {
 
 /// Converts a new token into a signing key and returns the key. The stored value is random rather than the digest of a
 /// secret, so the key cannot be used as a bearer token.
-pub(crate) fn make_key(new: &mut NewToken) -> Result<String, ApiError> {
+pub(crate) fn make_key(new: &mut NewToken) -> Result<String> {
     new.id.insert_str(0, KEY_PREFIX);
     getrandom::fill(&mut new.secret.0).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     Ok(new.secret.to_string())
@@ -113,7 +115,7 @@ pub(crate) fn verify<'a>(
     token: &str,
     accounts: &'a Accounts,
     now_ms: u64,
-) -> Result<(&'a NewToken, Proof, ShapeAccess), ApiError> {
+) -> Result<(&'a NewToken, Proof, ShapeAccess)> {
     let unauthorized = |cause: &str| ApiError::new(Code::Unauthorized, format!("invalid shape token: {cause}"));
     // An unknown key and a bad signature must be indistinguishable.
     let bad_signature = || unauthorized("the signature is wrong or the signing key was deleted");

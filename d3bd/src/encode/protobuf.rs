@@ -1,9 +1,9 @@
 //! Field-by-field protobuf encoding and decoding. Derived message types would not allow streaming rows, or checking
 //! request limits before allocating.
 
-use d3b::ApiError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
+use crate::Result;
 use crate::server::error::bad_request;
 
 /// Writes the output of `write` with a length prefix.
@@ -46,7 +46,7 @@ pub(crate) enum WireValue<'a> {
 }
 
 impl<'a> WireMessage<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Result<WireMessage<'a>, ApiError> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Result<WireMessage<'a>> {
         let mut rest = bytes;
         while !rest.is_empty() {
             take_field(&mut rest).ok_or_else(|| bad_request("invalid or truncated protobuf message"))?;
@@ -74,7 +74,7 @@ impl<'a> WireMessage<'a> {
         self.repeated(tag).last()
     }
 
-    pub(crate) fn text(self, tag: u32) -> Result<Option<String>, ApiError> {
+    pub(crate) fn text(self, tag: u32) -> Result<Option<String>> {
         let text = self.bytes(tag).map(|bytes| String::from_utf8(bytes.to_vec()));
         text.transpose().map_err(|_| bad_request("protobuf string is not valid UTF-8"))
     }

@@ -8,11 +8,12 @@
 use std::fmt::Write as _;
 
 use d3b::json::{write, write_string};
-use d3b::{ApiError, Slot, Value};
+use d3b::{Slot, Value};
 use d3b_replica::{ShapeChange, ShapeColumn, ShapePlan, ShapeRow};
 use serde_json::json;
 
 use super::size_bound;
+use crate::Result;
 use crate::server::memory::Memory;
 
 /// The largest integer that JavaScript represents exactly. Larger ones are sent as strings.
@@ -50,7 +51,7 @@ pub(crate) fn write_messages(
     values: MessageValues,
     frame: MessageFrame,
     memory: &mut Memory,
-) -> Result<Vec<(Slot, usize)>, ApiError> {
+) -> Result<Vec<(Slot, usize)>> {
     let (before, after) = if frame == MessageFrame::Event { ("data: ", "\n\n") } else { ("", ",") };
     let of_slot = |changes: &[ShapeChange]| {
         let start = (changes[0].slot, out.len());

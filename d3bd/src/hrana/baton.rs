@@ -11,6 +11,7 @@ use d3b::{ApiError, Code, Counters, DatabaseName};
 use d3b_replica::TransactionId;
 use serde::{Deserialize, Serialize};
 
+use crate::Result;
 use crate::server::error::bad_request;
 
 /// The format version, stored in the first byte.
@@ -57,7 +58,7 @@ impl Baton {
     /// # Errors
     ///
     /// Fails if the baton is malformed or belongs to another database.
-    pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton, ApiError> {
+    pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton> {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok();
         let body = bytes.as_deref().and_then(|bytes| bytes.strip_prefix(&[VERSION]));
         let state = body.and_then(|body| postcard::take_from_bytes::<Baton>(body).ok());
@@ -80,7 +81,7 @@ impl Baton {
     /// # Errors
     ///
     /// Returns [`Code::TooLarge`] if the limit would be exceeded.
-    pub fn check_capacity(&self, text: &str) -> Result<(), ApiError> {
+    pub fn check_capacity(&self, text: &str) -> Result<()> {
         let savepoints = self.transaction.iter().flat_map(|transaction| transaction.savepoints.iter().flatten());
         let used = self.stored.values().chain(savepoints).map(String::len).sum::<usize>();
         if used + text.len() <= TEXT_BYTES_MAX {

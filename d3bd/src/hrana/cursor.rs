@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
-use d3b::{ApiError, DatabaseName, StatementResult};
+use d3b::{DatabaseName, StatementResult};
 use d3b_replica::Executed;
 use futures_util::StreamExt as _;
 use warp::reply::Response;
@@ -11,6 +11,7 @@ use warp::reply::Response;
 use super::decode;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
+use crate::Result;
 use crate::api::context::{RequestContext, json_line, set_header};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
@@ -24,7 +25,7 @@ use crate::server::streams;
 ///
 /// The baton is sent first, so every step that can change the stream state runs before the response starts. Any reads
 /// after the last such step are streamed, with no limit on the number of rows.
-pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let (body, dialect) = decode::body(ctx, decode::cursor).await?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
     let steps = steps::from_batch(&mut stream, body.batch)?;
@@ -93,7 +94,7 @@ impl CursorReads {
     }
 
     /// Returns the next chunk of the current step.
-    async fn read(&mut self) -> Result<Bytes, ApiError> {
+    async fn read(&mut self) -> Result<Bytes> {
         let Step { statement, shown, .. } = &self.steps[self.outcomes.len()];
         let form = Encoding::Entries(self.dialect).form(self.outcomes.len(), *shown);
         let mut result = match self.running.take() {

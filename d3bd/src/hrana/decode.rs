@@ -1,7 +1,7 @@
 //! Request decoding from JSON and protobuf. The numeric literals are field numbers from the Hrana 3 specification.
 
 use bytes::Bytes;
-use d3b::{ApiError, Value};
+use d3b::Value;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -9,6 +9,7 @@ use super::protocol::{
     Argument, BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count,
     missing, request_types,
 };
+use crate::Result;
 use crate::api::context::RequestContext;
 use crate::encode::dialect::Dialect;
 use crate::encode::protobuf::{WireMessage, WireValue};
@@ -21,8 +22,8 @@ const DEPTH_MAX: usize = 64;
 /// Decodes a request body in the encoding that the path selects. The response uses the same encoding.
 pub(super) async fn body<T: DeserializeOwned>(
     ctx: &mut RequestContext,
-    protobuf: fn(&[u8]) -> Result<T, ApiError>,
-) -> Result<(T, Dialect), ApiError> {
+    protobuf: fn(&[u8]) -> Result<T>,
+) -> Result<(T, Dialect)> {
     let body: Bytes = ctx.json_body().await?;
     if ctx.uri.path().split('/').nth(4) == Some("v3-protobuf") {
         return Ok((protobuf(&body)?, Dialect::Protobuf));
@@ -30,22 +31,22 @@ pub(super) async fn body<T: DeserializeOwned>(
     Ok((json(&utf8(&body)?)?, Dialect::json_for(&ctx.headers)))
 }
 
-pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
+pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     serde_json::from_str(text).map_err(|error| bad_request(format!("invalid Hrana request: {error}")))
 }
 
-pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline, ApiError> {
+pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline> {
     let message = WireMessage::new(bytes)?;
     check_count("requests", message.repeated(2).count())?;
     Ok(Pipeline { baton: message.text(1)?, requests: message.repeated(2).map(request).collect::<Result<_, _>>()? })
 }
 
-pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody, ApiError> {
+pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     let message = WireMessage::new(bytes)?;
     Ok(CursorBody { baton: message.text(1)?, batch: batch(message.bytes(2).unwrap_or_default())? })
 }
 
-pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, ApiError> {
+pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest> {
     let message = WireMessage::new(bytes)?;
     let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, message.bytes(tag)?))).unwrap_or_default();
     let message = WireMessage::new(bytes)?;
@@ -63,7 +64,7 @@ pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, ApiError> {
     Ok(request)
 }
 
-pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, ApiError> {
+pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch> {
     let message = WireMessage::new(bytes)?;
     check_count("steps", message.repeated(1).count())?;
     let steps = message.repeated(1).map(|bytes| {
@@ -72,15 +73,15 @@ pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, ApiError> {
         let bytes = step.bytes(2).filter(|bytes| !bytes.is_empty()).ok_or_else(|| missing("a step", "stmt"))?;
         Ok(BatchStep { condition, stmt: stmt(bytes)? })
     });
-    Ok(HranaBatch { steps: steps.collect::<Result<_, ApiError>>()? })
+    Ok(HranaBatch { steps: steps.collect::<Result<_>>()? })
 }
 
-fn condition(bytes: &[u8], depth: usize) -> Result<Condition, ApiError> {
+fn condition(bytes: &[u8], depth: usize) -> Result<Condition> {
     if depth > DEPTH_MAX {
         return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} levels deep")));
     }
     let step = |number| usize::try_from(number).unwrap_or(usize::MAX);
-    let list = |bytes| -> Result<Vec<Condition>, ApiError> {
+    let list = |bytes| -> Result<Vec<Condition>> {
         WireMessage::new(bytes)?.repeated(1).map(|bytes| condition(bytes, depth + 1)).collect()
     };
     Ok(match WireMessage::new(bytes)?.one_of(1..=6) {
@@ -94,7 +95,7 @@ fn condition(bytes: &[u8], depth: usize) -> Result<Condition, ApiError> {
     })
 }
 
-fn stmt(bytes: &[u8]) -> Result<Stmt, ApiError> {
+fn stmt(bytes: &[u8]) -> Result<Stmt> {
     let message = WireMessage::new(bytes)?;
     let named = message.repeated(4).map(|bytes| {
         let named = WireMessage::new(bytes)?;
@@ -107,12 +108,12 @@ fn stmt(bytes: &[u8]) -> Result<Stmt, ApiError> {
         sql: message.text(1)?,
         sql_id: message.int32(2),
         args: Some(message.repeated(3).map(argument).collect::<Result<_, _>>()?),
-        named_args: Some(named.collect::<Result<_, ApiError>>()?),
+        named_args: Some(named.collect::<Result<_>>()?),
         want_rows: message.int32(5).map(|flag| flag != 0),
     })
 }
 
-fn argument(bytes: &[u8]) -> Result<Argument, ApiError> {
+fn argument(bytes: &[u8]) -> Result<Argument> {
     let message = WireMessage::new(bytes)?;
     Ok(Argument(match message.one_of(1..=5) {
         Some((1, _)) => Value::Null,

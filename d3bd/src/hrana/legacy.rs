@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use d3b::json::{self, ObjectMembers, parse_value, write_list};
-use d3b::{ApiError, Code, DatabaseName, Value};
+use d3b::{Code, DatabaseName, Value};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -14,6 +14,7 @@ use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, Name
 use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
+use crate::Result;
 use crate::api::context::{self, RequestContext};
 use crate::api::statement::read;
 use crate::encode::dialect::Dialect;
@@ -23,7 +24,7 @@ use crate::server::error::bad_request;
 use crate::server::streams;
 
 /// `POST /v1/db/{db}/v1/execute`.
-pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let ExecuteBody { stmt } = decode::json(&utf8(&ctx.json_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
     let steps = [steps::from_stmt(&mut stream, None, stmt)];
@@ -38,7 +39,7 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
 }
 
 /// `POST /v1/db/{db}/v1/batch`.
-pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let CursorBody { batch, .. } = decode::json(&utf8(&ctx.json_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
     let steps = steps::from_batch(&mut stream, batch)?;
@@ -85,13 +86,13 @@ pub(crate) fn is_plain(body: &str) -> bool {
 }
 
 /// `POST /v1/db/{db}`.
-pub(crate) async fn plain(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn plain(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let body = ctx.json_body().await?;
     run_plain(db, &utf8(&body)?, ctx).await
 }
 
 /// Runs statements until one fails. As in libsql-server, they only form a transaction between BEGIN and COMMIT.
-pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext) -> Result<Response> {
     let PlainBody { statements } = read(body)?;
     check_count("statements", statements.len())?;
     let mut stream = Stream::open(ctx, db, None)?;
@@ -116,7 +117,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
     Ok(streams::whole("application/json", out, stream.into_memory()))
 }
 
-fn stmt(text: &str) -> Result<Stmt, ApiError> {
+fn stmt(text: &str) -> Result<Stmt> {
     let PlainStatement { q, params } =
         if text.starts_with('"') { PlainStatement { q: decode::json(text)?, params: None } } else { read(text)? };
     let mut stmt = Stmt { sql: Some(q), ..Stmt::default() };
@@ -132,7 +133,7 @@ fn stmt(text: &str) -> Result<Stmt, ApiError> {
     Ok(stmt)
 }
 
-fn argument(value: &RawValue) -> Result<Argument, ApiError> {
+fn argument(value: &RawValue) -> Result<Argument> {
     if !value.get().starts_with('{') {
         return parse_value(value).map(Argument).map_err(|error| bad_request(error.to_string()));
     }

@@ -20,7 +20,7 @@ mod stream;
 
 use std::iter::Peekable;
 
-use d3b::{ApiError, DatabaseName, ResultParts, sql};
+use d3b::{DatabaseName, ResultParts, sql};
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
@@ -28,17 +28,18 @@ use self::protocol::{Condition, HranaRequest, STEPS_MAX, check_count, missing};
 use self::response::{HranaResponse, PipelineResponse};
 use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
+use crate::Result;
 use crate::api::context::RequestContext;
 use crate::server::error::bad_request;
 use crate::server::streams;
 
 /// `GET /v1/db/{db}/v3` and similar paths, which clients use to probe for version support.
-pub(crate) async fn version(_db: DatabaseName, _ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn version(_db: DatabaseName, _ctx: &mut RequestContext) -> Result<Response> {
     Ok(StatusCode::OK.into_response())
 }
 
 /// `POST /v1/db/{db}/v3/pipeline` and its `v2` and `v3-protobuf` variants.
-pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let (body, dialect) = decode::body(ctx, decode::pipeline).await?;
     check_count("requests", body.requests.len())?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
@@ -82,7 +83,7 @@ fn executes(
 }
 
 /// Handles any request other than `execute` and `close`.
-async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding) -> Result<HranaResponse, ApiError> {
+async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding) -> Result<HranaResponse> {
     let HranaRequest { r#type: name, batch, sql, sql_id, .. } = request;
     let id = || sql_id.ok_or_else(|| missing(&name, "sql_id"));
     match name.as_str() {
@@ -107,7 +108,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
 }
 
 /// Runs the statements in `text`, stopping at the first failure.
-async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<(), ApiError> {
+async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<()> {
     let texts: Vec<&str> = sql::statements(text).take(STEPS_MAX + 1).collect();
     check_count("statements", texts.len())?;
     let steps = texts.into_iter().enumerate().map(|(at, text)| {

@@ -7,6 +7,8 @@ use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use d3b::{ApiError, Code, Value};
 use serde::Deserialize;
 
+use crate::Result;
+
 /// Maximum number of steps in a batch, or of requests in a pipeline.
 pub(super) const STEPS_MAX: usize = 10_000;
 
@@ -19,7 +21,7 @@ pub(super) fn tag_of(request_type: &str) -> Option<u32> {
     request_types().find(|(_, name)| *name == request_type).map(|(tag, _)| tag)
 }
 
-pub(super) fn check_count(what: &str, count: usize) -> Result<(), ApiError> {
+pub(super) fn check_count(what: &str, count: usize) -> Result<()> {
     if count <= STEPS_MAX {
         return Ok(());
     }

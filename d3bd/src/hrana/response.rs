@@ -1,12 +1,12 @@
 //! Response encoding in JSON and protobuf. The numeric literals are field numbers from the Hrana 3 specification.
 
-use d3b::ApiError;
 use d3b::json::{self, write_list};
 use d3b_replica::Inspection;
 use serde_json::json;
 
 use super::protocol::tag_of;
 use super::steps::HranaOutcome;
+use crate::Result;
 use crate::encode::INITIAL_CAPACITY;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::{Error, encode_error};
@@ -104,7 +104,7 @@ impl PipelineResponse {
     }
 
     /// Appends the result of a request of type `name`.
-    pub fn push(&mut self, name: &str, result: Result<HranaResponse, ApiError>) {
+    pub fn push(&mut self, name: &str, result: Result<HranaResponse>) {
         let out = &mut self.out;
         let dialect = self.dialect;
         match (result, dialect.is_protobuf()) {

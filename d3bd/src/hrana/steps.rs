@@ -10,19 +10,20 @@ use super::control::Control;
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
 use super::stream::{Encoding, Stream};
+use crate::Result;
 
 /// A statement with its condition.
 #[derive(Debug)]
 pub(super) struct Step {
     pub condition: Option<Condition>,
     /// An error if the statement cannot be run at all, for example because arguments are missing.
-    pub statement: Result<Statement, ApiError>,
+    pub statement: Result<Statement>,
     pub control: Option<Control>,
     pub shown: ResultParts,
 }
 
 impl Step {
-    pub fn new(condition: Option<Condition>, statement: Result<Statement, ApiError>, shown: ResultParts) -> Step {
+    pub fn new(condition: Option<Condition>, statement: Result<Statement>, shown: ResultParts) -> Step {
         let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
         Step { condition, statement, control, shown }
     }
@@ -38,7 +39,7 @@ impl Step {
     }
 }
 
-pub(super) fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, ApiError> {
+pub(super) fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>> {
     check_count("steps", batch.steps.len())?;
     Ok(batch.steps.into_iter().map(|step| from_stmt(stream, step.condition, step.stmt)).collect())
 }
@@ -63,7 +64,7 @@ impl HranaOutcome {
     /// # Errors
     ///
     /// Fails if the step failed or was skipped.
-    pub fn into_result(self) -> Result<Vec<u8>, ApiError> {
+    pub fn into_result(self) -> Result<Vec<u8>> {
         match self {
             HranaOutcome::Done(result) => Ok(result),
             HranaOutcome::Failed(error) => Err(error),
@@ -181,7 +182,7 @@ async fn run_as_one_operation(
     let form = |at: usize| encoding.form(at, steps[at].shown);
     let empty =
         |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
-    let results: Result<Vec<Vec<u8>>, ApiError> = match statements.len() {
+    let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
         // A single statement may be a read, which needs no log entry.
         1 => {

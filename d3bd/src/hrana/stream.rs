@@ -16,6 +16,7 @@ use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
+use crate::Result;
 use crate::api::context::{RequestContext, Shared, request_digest};
 use crate::api::parameters::{Options, RESULT_BYTES_MAX};
 use crate::api::results::{Run, StreamedResult};
@@ -74,7 +75,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if `baton` is not valid for this database.
-    pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
+    pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream> {
         let shared = Arc::clone(&ctx.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         let memory = ctx.result_memory();
@@ -136,7 +137,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if `id` is already in use or the stream's stored SQL limit would be exceeded.
-    pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), ApiError> {
+    pub fn store_sql(&mut self, id: i32, text: String) -> Result<()> {
         self.state.check_capacity(&text)?;
         if self.state.stored.contains_key(&id) {
             return Err(bad_request(format!("stored SQL ID {id} is already in use")));
@@ -155,7 +156,7 @@ impl Stream {
     ///
     /// Fails unless exactly one of `sql` and `id` is given. Also fails if `id` is unknown or the memory limit is
     /// exceeded.
-    pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, ApiError> {
+    pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String> {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => {
@@ -173,7 +174,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the SQL cannot be resolved, the named arguments are invalid, or the statement is too large.
-    pub fn statement(&mut self, stmt: Stmt) -> Result<Statement, ApiError> {
+    pub fn statement(&mut self, stmt: Stmt) -> Result<Statement> {
         let sql = self.text(stmt.sql, stmt.sql_id)?;
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
         let named = stmt.named_args.unwrap_or_default();
@@ -188,7 +189,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
-    pub async fn describe(&self, sql: String) -> Result<Inspection, ApiError> {
+    pub async fn describe(&self, sql: String) -> Result<Inspection> {
         let is_readonly = Control::of(&sql).is_some();
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
@@ -214,7 +215,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement fails before streaming starts.
-    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, ApiError> {
+    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult> {
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, options: self.options, write: Some(Box::new(move || options)), form };
@@ -226,12 +227,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
-    pub async fn run(
-        &mut self,
-        statement: Statement,
-        control: Option<&Control>,
-        form: Form,
-    ) -> Result<Vec<u8>, ApiError> {
+    pub async fn run(&mut self, statement: Statement, control: Option<&Control>, form: Form) -> Result<Vec<u8>> {
         self.check_results()?;
         if control != Some(&Control::Commit) && control != Some(&Control::Rollback) && self.is_autocommit() {
             // The client has moved on without retrying a COMMIT whose outcome was unknown.
@@ -282,12 +278,12 @@ impl Stream {
     }
 
     /// Fails if earlier results have used up the request's size limit.
-    fn check_results(&self) -> Result<(), ApiError> {
+    fn check_results(&self) -> Result<()> {
         if self.result_bytes as u64 >= RESULT_BYTES_MAX { Err(too_large()) } else { Ok(()) }
     }
 
     /// Runs a statement in autocommit mode.
-    async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>, ApiError> {
+    async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>> {
         let bytes_max =
             usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
@@ -313,7 +309,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the write fails, or if earlier results already exceed their limit.
-    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, ApiError> {
+    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>> {
         self.check_results()?;
         self.state.transaction = None;
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
@@ -337,7 +333,7 @@ impl Stream {
         results
     }
 
-    async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult, ApiError> {
+    async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult> {
         let is_open = !self.is_autocommit();
         match control {
             Control::Begin { .. } if is_open => {
@@ -377,7 +373,7 @@ impl Stream {
         Ok(StatementResult::default())
     }
 
-    async fn begin(&mut self, immediate: bool, savepoints: Option<Vec<String>>) -> Result<(), ApiError> {
+    async fn begin(&mut self, immediate: bool, savepoints: Option<Vec<String>>) -> Result<()> {
         let options = BeginOptions {
             immediate,
             foreign_keys: self.state.foreign_keys,
@@ -402,7 +398,7 @@ impl Stream {
         Ok(())
     }
 
-    async fn commit(&mut self) -> Result<(), ApiError> {
+    async fn commit(&mut self) -> Result<()> {
         let db = self.db.clone();
         let author = self.author.clone();
         let deadline = self.deadline();
@@ -419,7 +415,7 @@ impl Stream {
         result.map(drop)
     }
 
-    async fn roll_back(&mut self) -> Result<(), ApiError> {
+    async fn roll_back(&mut self) -> Result<()> {
         let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
             return Err(state_error("cannot rollback - no transaction is active"));
         };
@@ -444,11 +440,7 @@ impl Stream {
 
     /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
     /// ends it. Otherwise they would be autocommitted one by one.
-    async fn run_in_transaction(
-        &mut self,
-        statement: Statement,
-        shown: ResultParts,
-    ) -> Result<StatementResult, ApiError> {
+    async fn run_in_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
         let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
             return Err(state_error("no transaction is active"));
         };
@@ -466,11 +458,7 @@ impl Stream {
 
     /// Runs a statement in its own transaction, because the stream's PRAGMAs only apply inside transactions. The result
     /// is returned after the commit, so the statement can be retried on conflict.
-    async fn run_with_pragmas(
-        &mut self,
-        statement: Statement,
-        shown: ResultParts,
-    ) -> Result<StatementResult, ApiError> {
+    async fn run_with_pragmas(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
         let counters = self.state.counters;
         let mut conflicts = 0;
         loop {
@@ -491,7 +479,7 @@ impl Stream {
     }
 
     /// Outside a transaction, SAVEPOINT starts one.
-    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
+    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<()> {
         self.state.check_capacity(name)?;
         if self.is_autocommit() {
             self.begin(false, Some(Vec::new())).await?;
@@ -507,7 +495,7 @@ impl Stream {
     }
 
     /// Releasing the savepoint that started the transaction commits it.
-    async fn release(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
+    async fn release(&mut self, name: &str, statement: Statement) -> Result<()> {
         if let Some((_, 0)) = self.savepoint_named(name) {
             return self.commit().await;
         }
@@ -558,7 +546,7 @@ fn only_reads(sql: &str) -> bool {
 
 /// Resolves all arguments to positional ones. A name may omit its prefix character (`:`, `@`, `$` or `?`). Named
 /// arguments override positional ones.
-fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>, ApiError> {
+fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>> {
     let parameters = sql::parameters(sql);
     let mut values: Vec<Option<Value>> = positional.into_iter().map(Some).collect();
     if values.len() > parameters.len() {

@@ -4,6 +4,8 @@ use d3b::{ApiError, Code, DatabaseName};
 use hyper::header::{HOST, SEC_WEBSOCKET_KEY};
 use hyper::{HeaderMap, Method, Uri};
 
+use crate::Result;
+
 /// Maps URLs without a database path to a database.
 #[derive(Debug, Clone, Default)]
 pub struct Addressing {
@@ -20,7 +22,7 @@ impl Addressing {
     /// # Errors
     ///
     /// Fails if the request does not identify a database, or uses a libsql-server route that d3b does not implement.
-    pub(crate) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, ApiError> {
+    pub(crate) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>> {
         // libsql paths have at most five segments.
         let mut first = [""; 6];
         let segments = uri.path().split('/').filter(|segment| !segment.is_empty());

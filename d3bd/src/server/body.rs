@@ -19,6 +19,7 @@ use tokio::time::{Instant, Sleep};
 use super::error::{bad_request, header_text};
 use super::io::LINGER;
 use super::memory::Memory;
+use crate::Result;
 use d3b_replica::{BlobUpload, Handle};
 
 /// Maximum JSON body size.
@@ -139,7 +140,7 @@ impl RequestBody {
     /// # Errors
     ///
     /// Returns `request-timeout` if the client is too slow, or `bad-request` if the body is truncated.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         self.chunks().try_next().await
     }
 
@@ -149,12 +150,7 @@ impl RequestBody {
     }
 
     /// Buffers the whole body, up to `bytes_max` bytes.
-    pub(crate) async fn collect(
-        mut self,
-        headers: &HeaderMap,
-        bytes_max: u64,
-        memory: &mut Memory,
-    ) -> Result<Bytes, ApiError> {
+    pub(crate) async fn collect(mut self, headers: &HeaderMap, bytes_max: u64, memory: &mut Memory) -> Result<Bytes> {
         check_encoding(headers)?;
         let announced = check_length(headers, bytes_max)?;
         let buffer = buffer_chunks(self.chunks(), announced, bytes_max, memory).await?;
@@ -172,7 +168,7 @@ impl RequestBody {
         handle: &Handle,
         bytes_max: u64,
         keep_empty: bool,
-    ) -> Result<Option<BlobReference>, ApiError> {
+    ) -> Result<Option<BlobReference>> {
         check_encoding(headers)?;
         // `curl -C` resumes an interrupted upload, and the partial body would replace the whole file.
         if headers.contains_key(CONTENT_RANGE) {
@@ -197,9 +193,9 @@ impl RequestBody {
 }
 
 /// The chunks of a body or of a form part.
-pub(crate) trait BodyChunks: Stream<Item = Result<Bytes, ApiError>> + Unpin {}
+pub(crate) trait BodyChunks: Stream<Item = Result<Bytes>> + Unpin {}
 
-impl<S: Stream<Item = Result<Bytes, ApiError>> + Unpin> BodyChunks for S {}
+impl<S: Stream<Item = Result<Bytes>> + Unpin> BodyChunks for S {}
 
 /// Buffers up to `bytes_max` bytes. `announced` is the declared length, if any.
 pub(crate) async fn buffer_chunks(
@@ -207,7 +203,7 @@ pub(crate) async fn buffer_chunks(
     announced: Option<u64>,
     bytes_max: u64,
     memory: &mut Memory,
-) -> Result<Bytes, ApiError> {
+) -> Result<Bytes> {
     let mut buffer = BytesMut::new();
     while let Some(chunk) = chunks.try_next().await? {
         if (buffer.len() + chunk.len()) as u64 > bytes_max {
@@ -223,11 +219,7 @@ pub(crate) async fn buffer_chunks(
 }
 
 /// Streams up to `bytes_max` bytes into the blob store, without making them durable.
-pub(crate) async fn upload(
-    mut chunks: impl BodyChunks,
-    handle: &Handle,
-    bytes_max: u64,
-) -> Result<BlobUpload, ApiError> {
+pub(crate) async fn upload(mut chunks: impl BodyChunks, handle: &Handle, bytes_max: u64) -> Result<BlobUpload> {
     let mut upload = handle.begin_blob(bytes_max).await?;
     let mut length = 0;
     while let Some(chunk) = chunks.try_next().await? {
@@ -255,7 +247,7 @@ pub(crate) fn read_error(error: &(dyn std::error::Error + 'static)) -> ApiError 
 }
 
 /// Returns the declared `Content-Length`, if any. Fails if it exceeds `bytes_max`.
-pub(crate) fn check_length(headers: &HeaderMap, bytes_max: u64) -> Result<Option<u64>, ApiError> {
+pub(crate) fn check_length(headers: &HeaderMap, bytes_max: u64) -> Result<Option<u64>> {
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length.is_some_and(|length| length > bytes_max) { Err(too_large(bytes_max)) } else { Ok(length) }
 }
@@ -265,7 +257,7 @@ pub(crate) fn too_large(bytes_max: u64) -> ApiError {
 }
 
 /// Rejects compressed bodies, which would otherwise be stored compressed.
-pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<()> {
     match headers.get(CONTENT_ENCODING) {
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
             let detail = format!("Content-Encoding {encoding:?} is not supported; send the body uncompressed");
@@ -277,7 +269,7 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Returns the SHA-256 declared in `Repr-Digest` or `Content-Digest` ([RFC
 /// 9530](https://www.rfc-editor.org/rfc/rfc9530)).
-pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, ApiError> {
+pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>> {
     static NAMES: [HeaderName; 2] = [HeaderName::from_static("repr-digest"), HeaderName::from_static("content-digest")];
     for name in &NAMES {
         for value in headers.get_all(name) {
@@ -290,7 +282,7 @@ pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, Ap
 }
 
 /// Verifies the received body's digest against the declared one.
-pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(), ApiError> {
+pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<()> {
     match announced {
         Some(announced) if announced != found => {
             let detail = format!("digest mismatch: the body's SHA-256 is {found}, but the header declares {announced}");
@@ -302,7 +294,7 @@ pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(
 }
 
 /// Decodes a JSON body as UTF-8. Fails if it is empty.
-pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, ApiError> {
+pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>> {
     if body.is_empty() {
         return Err(bad_request("request body is empty; expected a JSON object"));
     }
@@ -312,7 +304,7 @@ pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, ApiError> {
 }
 
 /// Returns the media type of a body or form part. The stored file is later served with this type.
-pub(crate) fn media_type(headers: &HeaderMap) -> Result<String, ApiError> {
+pub(crate) fn media_type(headers: &HeaderMap) -> Result<String> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
         return Ok("application/octet-stream".to_owned());
     };

@@ -16,6 +16,7 @@ use warp::{Filter, Rejection};
 use super::addressing::subdomain;
 use super::error::{self, header_text};
 use super::inbound::{self, Inbound, Source};
+use crate::Result;
 
 /// The outcome of the CORS and Host checks.
 #[derive(Default)]
@@ -69,7 +70,7 @@ impl CorsPolicy {
     /// Rejects requests that a third-party site makes through a user's browser. Such a request carries that site's
     /// `Origin` or, with DNS rebinding, its `Host`. The `Host` check is skipped over TLS, where the client has verified
     /// the name against the certificate.
-    pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<()> {
         let header = |name: HeaderName| headers.get(&name).map(|value| header_text(&name, value)).transpose();
         let host = header(HOST)?;
         for authority in [host, uri.authority().map(|authority| authority.as_str())].into_iter().flatten() {

@@ -6,6 +6,8 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use warp::reply::{Reply, Response};
 
+use crate::Result;
+
 /// Returns a placeholder response that carries `error` until [`write_out`].
 pub(crate) fn response(error: ApiError) -> Response {
     let mut response = StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -49,7 +51,7 @@ pub(crate) fn bad_request(detail: impl Into<String>) -> ApiError {
 }
 
 /// Returns a header value as a string, or a bad request error if it is not printable ASCII.
-pub(crate) fn header_text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, ApiError> {
+pub(crate) fn header_text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str> {
     value.to_str().map_err(|_| bad_request(format!("the {name} header contains non-ASCII or control characters")))
 }
 

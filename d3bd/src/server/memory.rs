@@ -3,8 +3,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use d3b::{ApiError, Client};
+use d3b::Client;
 use d3b_replica::{Permit, PermitPool};
+
+use crate::Result;
 
 /// Reservation granularity, in KiB.
 const STEP_KIB: u64 = 64;
@@ -33,7 +35,7 @@ impl Memory {
     /// # Errors
     ///
     /// Returns `overloaded` if the deadline passes.
-    pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory, ApiError> {
+    pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory> {
         let permit = self.pool.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
         Ok(Memory { pool: self.pool.clone(), client: self.client.clone(), held: Some(permit) })
     }
@@ -43,7 +45,7 @@ impl Memory {
     /// # Errors
     ///
     /// Returns `overloaded` if that exceeds the client's fair-share limit.
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
         if bytes <= SMALL {
             return Ok(());
         }

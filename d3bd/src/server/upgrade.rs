@@ -1,6 +1,6 @@
 //! The WebSocket opening handshake ([RFC 6455](https://www.rfc-editor.org/rfc/rfc6455#section-4)).
 
-use d3b::{ApiError, DatabaseName};
+use d3b::DatabaseName;
 use hyper::header::{
     AUTHORIZATION, ORIGIN, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, USER_AGENT,
 };
@@ -9,6 +9,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use warp::reply::{Reply as _, Response};
 
 use super::error::bad_request;
+use crate::Result;
 use crate::api::context::{Head, set_header};
 use crate::api::parameters;
 use crate::auth::access::Sender;
@@ -28,7 +29,7 @@ pub(crate) struct Upgrade {
 }
 
 /// Accepts a handshake on a database URL. The client authenticates in its first message.
-pub(crate) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Response, ApiError> {
+pub(crate) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Response> {
     let db = parameters::database(head.uri.path())?;
     let is_supported =
         version == Version::HTTP_11 && head.headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|sent| sent == "13");

@@ -15,6 +15,7 @@ use d3b::{ApiError, Client, DatabaseName, Slot, lock};
 use d3b_replica::{Handle, Level, Permit, PermitPool, ReadOptions, ShapePage, ShapePlan, client};
 use tokio::sync::watch;
 
+use crate::Result;
 use crate::encode::shape::{MessageFrame, MessageValues, write_messages};
 use crate::server::memory::{Memory, held};
 
@@ -114,7 +115,7 @@ impl Feeds {
         key: &FeedKey,
         plan: &Arc<ShapePlan>,
         after: Slot,
-    ) -> Result<watch::Receiver<RecentChanges>, ApiError> {
+    ) -> Result<watch::Receiver<RecentChanges>> {
         let mut running = lock(&self.running);
         if let Some(feed) = running.get(key) {
             return Ok(feed.subscribe());
@@ -212,7 +213,7 @@ impl FeedTask {
 
     /// Waits for `newest` to be applied, reads the next changes, then pauses. Returns the slot up to which all entries
     /// have been read.
-    async fn read(&self, newest: Slot) -> Result<Slot, ApiError> {
+    async fn read(&self, newest: Slot) -> Result<Slot> {
         let options = options(Level::AtLeast(newest));
         self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
         let plan = Arc::clone(&self.recent.borrow().plan);

@@ -9,6 +9,7 @@ use d3b_replica::Permit;
 use tokio::sync::watch;
 use warp::reply::Response;
 
+use crate::Result;
 use crate::api::context::{Head, RequestContext, draining};
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::server::streams;
@@ -22,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(crate) trait Lines: Send + 'static {
     /// Returns the lines added since the last call, or an empty buffer. The caller's permissions may have changed since
     /// then.
-    fn read(&mut self, caller: &Caller, applied: Slot) -> impl Future<Output = Result<Bytes, ApiError>> + Send;
+    fn read(&mut self, caller: &Caller, applied: Slot) -> impl Future<Output = Result<Bytes>> + Send;
 
     /// Whether the client has received everything it requested.
     fn is_complete(&self) -> bool {
@@ -42,7 +43,7 @@ pub(crate) trait Lines: Send + 'static {
 /// # Errors
 ///
 /// Returns `overloaded` if the client has too many subscriptions.
-pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines) -> Result<Response, ApiError> {
+pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines) -> Result<Response> {
     let subscription = Subscription {
         _permit: ctx.shared.subscribers.take(&ctx.caller.client(), 1)?,
         lines,
@@ -70,7 +71,7 @@ struct Subscription<L> {
 
 impl<L: Lines> Subscription<L> {
     /// Waits for more lines. Returns `None` if the stream is complete or the daemon is shutting down.
-    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+    async fn next(&mut self) -> Result<Option<Bytes>> {
         let mut is_idle = false;
         loop {
             let applied = *self.progress.borrow_and_update();
@@ -115,7 +116,7 @@ impl AuthGuard {
     /// # Errors
     ///
     /// Fails if the accounts cannot be read or the caller is no longer authorized.
-    pub async fn caller(&mut self) -> Result<&Caller, ApiError> {
+    pub async fn caller(&mut self) -> Result<&Caller> {
         if !self.caller.is_current_for(&*self.authenticator.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;
             self.caller = self.authenticator.admit(self.caller.sender(), self.need, uri, headers).await?;

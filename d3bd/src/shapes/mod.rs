@@ -19,6 +19,7 @@ use hyper::header::IF_NONE_MATCH;
 use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
+use crate::Result;
 use crate::api::changes;
 use crate::api::context::{RequestContext, respond, set_header, with_status};
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
@@ -38,7 +39,7 @@ const LIVE: &str = "max-age=5, stale-while-revalidate=5";
 const CACHE_CURRENT: &str = "no-cache";
 
 /// `GET /v1/db/{db}/shape`, or `POST` with a subset in the body.
-pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestContext) -> Result<Response, ApiError> {
+pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestContext) -> Result<Response> {
     let request = ShapeRequest::read(db, query, ctx).await?;
     let result = serve(&request, ctx).await;
     match (result, &request.handle) {
@@ -68,7 +69,7 @@ fn must_refetch(error: &ApiError) -> String {
     json!([{ "headers": { "control": "must-refetch", "reason": error.detail } }]).to_string()
 }
 
-async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response, ApiError> {
+async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response> {
     let ShapeRequest { db, shape, offset, values, .. } = request;
     let cluster = ctx.handle().members().cluster();
     let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
@@ -124,7 +125,7 @@ async fn read(
     ctx: &RequestContext,
     plan: Arc<ShapePlan>,
     cluster: ClusterId,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let is_subset = request.shape.subset.is_some();
     let offset = if is_subset { ShapeOffset::Start } else { request.offset.clone() };
     let is_copy = matches!(offset, ShapeOffset::Start | ShapeOffset::Copying { .. });
@@ -191,12 +192,12 @@ async fn read(
 
 /// Runs a read. The first read of a snapshot enables change data capture on the database if the caller has write
 /// access.
-async fn read_with_capture<T, F: Future<Output = Result<T, ApiError>>>(
+async fn read_with_capture<T, F: Future<Output = Result<T>>>(
     ctx: &RequestContext,
     db: &DatabaseName,
     is_first: bool,
     read: impl Fn() -> F,
-) -> Result<T, ApiError> {
+) -> Result<T> {
     match read().await {
         Err(error) if error.code == Code::Precondition && is_first && ctx.caller.check(Role::Writer, db).is_ok() => {}
         result => return result,
@@ -208,11 +209,7 @@ async fn read_with_capture<T, F: Future<Output = Result<T, ApiError>>>(
 }
 
 /// Validates the shapes for a new shape token and enables change data capture on their databases.
-pub(crate) async fn prepare(
-    ctx: &RequestContext,
-    account: &AccountName,
-    grants: &[ShapeGrant],
-) -> Result<(), ApiError> {
+pub(crate) async fn prepare(ctx: &RequestContext, account: &AccountName, grants: &[ShapeGrant]) -> Result<()> {
     let accounts = ctx.handle().accounts().await?;
     let databases = ctx.handle().databases();
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {

@@ -6,11 +6,12 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
-use d3b::{ApiError, ClusterId, DatabaseName, Slot};
+use d3b::{ClusterId, DatabaseName, Slot};
 use hyper::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::Result;
 use crate::api::context::RequestContext;
 use crate::api::parameters::Flag;
 use crate::auth::shape_token::{HistoryBound, ShapeAccess};
@@ -97,11 +98,7 @@ impl ShapeRequest {
     /// # Errors
     ///
     /// Fails if a parameter or the body is invalid, or if the caller may not read the table.
-    pub async fn read(
-        db: DatabaseName,
-        mut query: ShapeQuery,
-        ctx: &mut RequestContext,
-    ) -> Result<ShapeRequest, ApiError> {
+    pub async fn read(db: DatabaseName, mut query: ShapeQuery, ctx: &mut RequestContext) -> Result<ShapeRequest> {
         let subset =
             if ctx.method == Method::POST { Some(ctx.read_json().await?) } else { subset_in(&mut query.other)? };
         let table = table_name(query.table);
@@ -169,7 +166,7 @@ impl SubsetBody {
     }
 }
 
-fn subset_in(parameters: &mut BTreeMap<String, String>) -> Result<Option<SubsetBody>, ApiError> {
+fn subset_in(parameters: &mut BTreeMap<String, String>) -> Result<Option<SubsetBody>> {
     let mut body = serde_json::Map::new();
     for name in ["where", "order_by", "params", "limit", "offset"] {
         let Some(text) = parameters.remove(&format!("subset__{name}")) else { continue };

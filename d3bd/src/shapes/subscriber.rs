@@ -17,6 +17,7 @@ use warp::reply::Response;
 use super::LIVE;
 use super::feeds::{FeedKey, RecentChanges, options};
 use super::follow::AuthGuard;
+use crate::Result;
 use crate::api::context::{RequestContext, Shared, draining, set_header};
 use crate::auth::access::Permission;
 use crate::encode::shape::{MessageFrame, up_to_date, write_messages};
@@ -56,7 +57,7 @@ impl ShapeSubscriber {
     /// # Errors
     ///
     /// Fails if the shape's next changes cannot be read.
-    pub async fn respond(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, ApiError> {
+    pub async fn respond(mut self, frame: MessageFrame, cursor: u64) -> Result<Response> {
         // An error status can only be sent before the first event, so an event stream starts immediately with whatever
         // is available.
         let timeout = if frame == MessageFrame::Event { Duration::ZERO } else { POLL_TIMEOUT };
@@ -102,7 +103,7 @@ impl ShapeSubscriber {
     }
 
     /// Waits for the next messages. Returns none on timeout or shutdown.
-    async fn next(&mut self, frame: MessageFrame, timeout: Duration) -> Result<Vec<Bytes>, ApiError> {
+    async fn next(&mut self, frame: MessageFrame, timeout: Duration) -> Result<Vec<Bytes>> {
         let deadline = Instant::now() + timeout;
         let chunks = loop {
             let chunks = match self.take(frame) {
@@ -136,7 +137,7 @@ impl ShapeSubscriber {
     }
 
     /// Reads changes directly for this client, and joins the feed once it has caught up.
-    async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>, ApiError> {
+    async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>> {
         let values = self.key.values;
         let client = self.auth.caller().await?.client();
         let mut memory = Memory::new(&self.shared.result_memory, client.clone());

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
-use d3b::{ApiError, Code, Slot};
+use d3b::{Code, Slot};
 use d3b_replica::{Handle, SinkPage, SinkSlots};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::batches::{BODY_BYTES_MAX, Batch, LinePosition, pack, pack_dropped};
 use super::webhook::{SendFailure, Webhook};
+use crate::Result;
 
 /// Bytes of batches to prepare ahead while deliveries are succeeding. Otherwise only one batch is prepared.
 const PREPARED_BYTES_MAX: usize = 1 << 20;
@@ -141,7 +142,7 @@ impl Delivery {
     }
 
     /// Prepares the next batches. Also returns whether the read reached slot `written`.
-    async fn read(&self, state: &DeliveryState, written: Slot) -> Result<(VecDeque<Batch>, bool), ApiError> {
+    async fn read(&self, state: &DeliveryState, written: Slot) -> Result<(VecDeque<Batch>, bool)> {
         let sink = Arc::clone(&self.sink);
         let from = state.position;
         let id = match sink.source {

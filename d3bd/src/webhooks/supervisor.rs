@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
-use d3b::{ApiError, Author, Counters, DatabaseName, Digest, Identity, Slot};
+use d3b::{Author, Counters, DatabaseName, Digest, Identity, Slot};
 use d3b_replica::{Handle, Level, ReadOptions, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::delivery::{Delivery, SinkOutbox};
+use crate::Result;
 use crate::api::context::draining;
 
 /// Progress is written to the log at most this often. After a failover, about this much is redelivered.
@@ -77,7 +78,7 @@ impl SinkSupervisor {
     }
 
     /// Reads the sinks as of at least `slot`, and starts or stops deliveries to match.
-    async fn read(&mut self, slot: Slot, is_leader: bool) -> Result<(), ApiError> {
+    async fn read(&mut self, slot: Slot, is_leader: bool) -> Result<()> {
         let sinks = self.outbox.handle.sinks();
         let options = |level| ReadOptions { level, deadline: Instant::now() + TIMEOUT, result_bytes_max: None };
         let mut stored = sinks.list(options(Level::AtLeast(slot))).await?;
@@ -136,7 +137,7 @@ impl SinkSupervisor {
         self.known.borrow().iter().filter_map(changed).collect()
     }
 
-    async fn report(&self, updates: BTreeMap<u64, SinkProgress>) -> Result<(), ApiError> {
+    async fn report(&self, updates: BTreeMap<u64, SinkProgress>) -> Result<()> {
         if updates.is_empty() {
             return Ok(());
         }

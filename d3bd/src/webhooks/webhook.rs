@@ -29,6 +29,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::sync::DropGuard;
 
+use crate::Result;
 use crate::server::error::bad_request;
 
 /// Timeout for connecting and receiving the response headers.
@@ -128,7 +129,7 @@ impl Webhook {
     /// # Errors
     ///
     /// Returns `bad-request` if the target is invalid. The message never includes secrets.
-    pub(crate) fn new(target: &SinkTarget) -> Result<Webhook, ApiError> {
+    pub(crate) fn new(target: &SinkTarget) -> Result<Webhook> {
         let SinkTarget { url, format, table, headers, secret, ca } = target;
         let texts =
             [table, secret, ca].into_iter().flatten().chain([url]).chain(headers.keys()).chain(headers.values());
@@ -242,7 +243,7 @@ pub(crate) fn redact_url(url: &str) -> String {
     format!("{scheme}://{authority}{}{}", segments.collect::<Vec<_>>().join("/"), url.query().map_or("", |_| "?***"))
 }
 
-fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), ApiError> {
+fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
     let name: HeaderName = name.parse().map_err(|_| bad_request("invalid header name"))?;
     if RESERVED.contains(&name.as_str()) || ["webhook-", "d3b-"].iter().any(|own| name.as_str().starts_with(own)) {
         return Err(bad_request(format!("header {name} is reserved and cannot be set on a sink")));
@@ -251,7 +252,7 @@ fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), ApiError
     Ok((name, value))
 }
 
-fn signer(secret: &str) -> Result<Hmac<Sha256>, ApiError> {
+fn signer(secret: &str) -> Result<Hmac<Sha256>> {
     let key = secret.strip_prefix("whsec_").and_then(|key| BASE64.decode(key.as_bytes()).ok());
     let signer = key.filter(|key| (24..=64).contains(&key.len())).and_then(|key| Hmac::new_from_slice(&key).ok());
     signer.ok_or_else(|| {
@@ -265,7 +266,7 @@ fn sign(signer: &Hmac<Sha256>, head: &str, body: &[u8]) -> String {
 }
 
 /// Builds a TLS configuration that trusts only the CAs in `pem`.
-fn tls_config(pem: &str) -> Result<Arc<ClientConfig>, ApiError> {
+fn tls_config(pem: &str) -> Result<Arc<ClientConfig>> {
     let invalid = || bad_request("the CA must be one or more PEM-encoded certificates");
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {

@@ -20,7 +20,7 @@ use d3b_backup::store::{self, StoreSettings};
 use serde::de::DeserializeOwned;
 
 use crate::cli::{BackupCommand, RestoreArguments, StoreOptions, TIMEOUT_MAX};
-use crate::error::{CliError, Exit, at, usage};
+use crate::error::{CliError, Exit, Result, at, usage};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, fields, json};
 use crate::session::{CATALOGUE, Session, print_error};
@@ -53,7 +53,7 @@ fn store_settings(url: &str, options: &StoreOptions) -> StoreSettings {
 }
 
 /// Returns a repository for each cluster with backups at `url`. Fails if there is none.
-fn repositories(url: &str, options: &StoreOptions) -> Result<Vec<Repository>, CliError> {
+fn repositories(url: &str, options: &StoreOptions) -> Result<Vec<Repository>> {
     let store = store::open(&store_settings(url, options))?;
     let cipher = options.key_file.as_deref().map(Cipher::read).transpose()?.map(Arc::new);
     let mut clusters = store.list("")?.folders;
@@ -68,7 +68,7 @@ fn repositories(url: &str, options: &StoreOptions) -> Result<Vec<Repository>, Cl
     Ok(clusters.into_iter().map(repository).collect())
 }
 
-fn only_one(mut repositories: Vec<Repository>) -> Result<Repository, CliError> {
+fn only_one(mut repositories: Vec<Repository>) -> Result<Repository> {
     if repositories.len() == 1 {
         return Ok(repositories.remove(0));
     }
@@ -77,7 +77,7 @@ fn only_one(mut repositories: Vec<Repository>) -> Result<Repository, CliError> {
     Err(Exit::Usage.with_hint(format!("found backups of several clusters: {}", ids.join(", ")), hint))
 }
 
-fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Result<T, CliError> {
+fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Result<T> {
     let _progress = Indicator::waiting(&session.settings, "waiting for the cluster to read its store");
     let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
     Ok(session.send(&request)?.json()?)
@@ -86,7 +86,7 @@ fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Re
 const CHECK_COLUMNS: &[Column<StoreCheck>] = columns![tried, ok, result];
 const SPAN_COLUMNS: &[Column<BackupSpan>] = columns![cluster, first_time, last_time, first_slot, last_slot, snapshots];
 
-pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Output) -> Result<()> {
     let (BackupCommand::Check(location)
     | BackupCommand::List(location)
     | BackupCommand::Verify { store: location, .. }) = command;
@@ -147,7 +147,7 @@ pub(super) fn stage(
     url: &str,
     arguments: &RestoreArguments,
     session: &Session,
-) -> Result<Option<(HttpClient, Request)>, CliError> {
+) -> Result<Option<(HttpClient, Request)>> {
     let RestoreArguments { to_slot, to_time, db, name, options, .. } = arguments;
     let time = |text| {
         d3b::time::parse(text).ok_or_else(|| usage("invalid --to-time; expected a time such as 2026-11-24T08:15:00Z"))
@@ -215,7 +215,7 @@ pub(super) fn stage(
 }
 
 /// Returns true if the log shows that the cluster has never had a database.
-fn is_new(session: &Session) -> Result<bool, CliError> {
+fn is_new(session: &Session) -> Result<bool> {
     let request = session.local(&["v1", "log"]).parameter("from", 1).parameter("limit", 1_000);
     let LogPage { entries, base, next, .. } = session.send(&request)?.json()?;
     let creates_database =
@@ -224,7 +224,7 @@ fn is_new(session: &Session) -> Result<bool, CliError> {
 }
 
 /// Fails early if the cluster would reject the restore after the download.
-fn check_target_is_free(session: &Session, name: Option<&String>) -> Result<(), CliError> {
+fn check_target_is_free(session: &Session, name: Option<&String>) -> Result<()> {
     let Some(name) = name else {
         let list: d3b::api::DatabaseList = session.send(&session.read(&["v1", "db"]).parameter("limit", 1))?.json()?;
         let hint = "restore into a new cluster, or one database with --db NAME --as NEW";
@@ -253,7 +253,7 @@ struct Stager<'a> {
 
 impl Stager<'_> {
     /// Returns the digest of the [`StagedRestore`].
-    fn send(&self, plan: &RestorePlan) -> Result<Digest, CliError> {
+    fn send(&self, plan: &RestorePlan) -> Result<Digest> {
         let mut header = plan.snapshot.header.clone();
         let progress = Indicator::items(&self.session.settings, "copying the log", plan.slot - header.from);
         let mut log = Vec::new();
@@ -293,13 +293,13 @@ impl Stager<'_> {
         self.put_bytes(json(&StagedRestore { header, log, voided: plan.voided.clone() }))
     }
 
-    fn put_bytes(&self, bytes: Vec<u8>) -> Result<Digest, CliError> {
+    fn put_bytes(&self, bytes: Vec<u8>) -> Result<Digest> {
         let digest = Digest::of(&bytes);
         self.put(digest, || Ok(Body::bytes(bytes))).map(|_| digest)
     }
 
     /// Returns false if the replica already has the file.
-    fn put(&self, digest: Digest, content: impl FnOnce() -> Result<Body, CliError>) -> Result<bool, CliError> {
+    fn put(&self, digest: Digest, content: impl FnOnce() -> Result<Body>) -> Result<bool> {
         let request = |method| {
             let request = Request::new(method, &["v1", "restore", "files", &digest.to_string()]);
             request.waiting(self.session.settings.wait().max(std::time::Duration::from_secs(120)), false)
@@ -322,7 +322,7 @@ pub(super) fn report_corrupt_copies(header: &archive::Header) {
     }
 }
 
-pub(super) fn report_left_out(databases: &[CorruptDatabase]) -> Result<(), CliError> {
+pub(super) fn report_left_out(databases: &[CorruptDatabase]) -> Result<()> {
     for CorruptDatabase { name, problem, .. } in databases {
         print_error(&format!("database {name} was omitted: {problem}"));
     }

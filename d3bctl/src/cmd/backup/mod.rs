@@ -12,7 +12,7 @@ use d3b::client::{Request, Response};
 use d3b_backup::archive::{self, ArchiveError, Header};
 
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
-use crate::error::{CliError, Exit, at};
+use crate::error::{Exit, Result, at};
 use crate::output::progress::Indicator;
 use crate::output::{Output, columns, fields};
 use crate::session::{CATALOGUE, Session, print_error};
@@ -23,7 +23,7 @@ use bucket::{report_corrupt_copies, report_left_out};
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
 const RESTORE_BYTES_PER_SECOND: u64 = 1 << 20;
 
-pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output) -> Result<()> {
     if let Some(command) = &arguments.command {
         return bucket::run(command, session, output);
     }
@@ -63,7 +63,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
 
 /// Rejects arguments that were meant for the continuous backup. Otherwise `backup status` would write a full backup to
 /// a file named "status".
-fn check_is_file(file: &Path) -> Result<(), CliError> {
+fn check_is_file(file: &Path) -> Result<()> {
     let (cause, hint) = match file.to_str().unwrap_or_default() {
         word @ ("status" | "info" | "show" | "ls") => (
             format!("unknown command backup {word}; to use a file with that name, write ./{word}"),
@@ -79,7 +79,7 @@ fn check_is_file(file: &Path) -> Result<(), CliError> {
 }
 
 /// Reports the corrupt databases in a backup.
-fn report_corruption(header: &Header) -> Result<(), CliError> {
+fn report_corruption(header: &Header) -> Result<()> {
     report_corrupt_copies(header);
     report_left_out(&header.left_out)
 }
@@ -89,7 +89,7 @@ fn summary(header: &Header) -> String {
     format!("slot {}, {databases} databases, {} files", header.slot, header.blobs.len())
 }
 
-fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
+fn verify(file: &Path, session: &Session) -> Result<()> {
     let from: &mut dyn Read =
         if is_standard_stream(file) { &mut io::stdin() } else { &mut std::fs::File::open(file).map_err(at(file))? };
     let header = read_archive(from, "verifying", file, session)?;
@@ -101,7 +101,7 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
 }
 
 /// Verifies an archive and shows progress. The total size is known once the header has been read.
-fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header, CliError> {
+fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header> {
     let mut progress = None;
     let mut show = |header: &Header, bytes: u64| {
         let new = || Indicator::bytes(&session.settings, message, Some(header.bytes()));
@@ -116,7 +116,7 @@ fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Sessi
     })
 }
 
-/// Copies a response to a file as it is read. Its I/O errors wrap a [`CliError`].
+/// Copies a response to a file as it is read. Its I/O errors wrap a [`CliError`](crate::error::CliError).
 struct Tee<'a> {
     response: &'a mut Response,
     target: &'a mut OutputFile,
@@ -128,7 +128,7 @@ impl Read for Tee<'_> {
     }
 }
 
-fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>, CliError> {
+fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>> {
     let RestoreArguments { file, to_slot, to_time, log, db, name, .. } = arguments;
     let mut body = InputFile::open(file)?.into_body();
     for later in log {
@@ -146,7 +146,7 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
     session.upload(request, format!("restoring {}", file.display()), wait, &curl)
 }
 
-pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<()> {
     // A full restore also restores accounts.
     let session = &if arguments.db.is_none() { super::accounts::reauthenticate(session)? } else { session.clone() };
     let sent = match arguments.file.to_str().filter(|text| text.contains("://")) {
@@ -190,7 +190,7 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     check_no_corrupt_copies(restored.unverified.len())
 }
 
-fn check_no_corrupt_copies(count: usize) -> Result<(), CliError> {
+fn check_no_corrupt_copies(count: usize) -> Result<()> {
     if count == 0 {
         return Ok(());
     }

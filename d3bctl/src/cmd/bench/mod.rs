@@ -23,7 +23,7 @@ use crate::bench::load::{LoadPlan, clients_per_thread, run as load};
 use crate::bench::mix::{Mix, OperationKind};
 use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
 use crate::cli::{Bench, BenchTarget};
-use crate::error::{CliError, Exit, rejected, usage};
+use crate::error::{CliError, Exit, Result, rejected, usage};
 use crate::output::Output;
 use crate::output::progress::Indicator;
 use crate::session::{CATALOGUE, Session, print_error};
@@ -44,7 +44,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Minimum timeout for setup and verification requests. `--timeout` is meant for the load itself.
 const STEP_WAIT: Duration = Duration::from_secs(60);
 
-pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<()> {
     let (spec, run) = spec(arguments, session);
     if session.settings.flags.dry_run {
         let databases = spec.databases.len();
@@ -74,7 +74,7 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
     check(&outcome, &verification)
 }
 
-fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<(), CliError> {
+fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<()> {
     if !verification.problems.is_empty() {
         let hint = "this indicates a bug in d3b or a faulty disk; preserve the replicas' data and logs";
         return Err(Exit::Integrity.with_hint("replica contents do not match the acknowledged writes", hint));
@@ -121,7 +121,7 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
 }
 
 /// Returns the servers in failover order.
-fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>, CliError> {
+fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>> {
     let mut endpoints = session.client.endpoints().to_vec();
     if target == BenchTarget::Leader {
         let cluster = session.cluster()?;
@@ -135,7 +135,7 @@ fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>, Cl
 }
 
 /// Resolves an endpoint to the first address that accepts a connection, falling back to its first address.
-fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError> {
+fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget> {
     let host = endpoint.authority();
     let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(cannot_run)?.collect();
     let listening = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_MAX).is_ok();
@@ -155,13 +155,13 @@ fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError>
 }
 
 /// Sends a setup or cleanup write.
-fn change(request: Request, db: &str, session: &Session) -> Result<(), CliError> {
+fn change(request: Request, db: &str, session: &Session) -> Result<()> {
     let request = session.change(request, db).waiting(session.settings.wait().max(STEP_WAIT), true);
     session.write(&request).map(|_| ())
 }
 
 /// Creates the databases and preloads their rows and files. Increments `created` for each database.
-fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), CliError> {
+fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
     let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
     let text = "x".repeat(spec.size);
     for db in &spec.databases {
@@ -190,7 +190,7 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), Cl
 
 /// Waits until every replica has applied the setup writes, which stale reads depend on. Unreachable replicas are
 /// skipped here and reported by the run.
-fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<(), CliError> {
+fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<()> {
     let progress = Indicator::waiting(&session.settings, "waiting for the replicas");
     let slot = current_slot(&spec.databases[0], session)?;
     for target in targets {
@@ -212,7 +212,7 @@ fn measure(
     targets: &[LoadTarget],
     stop: &std::sync::atomic::AtomicBool,
     session: &Session,
-) -> Result<(LoadOutcome, Vec<Ledger>), CliError> {
+) -> Result<(LoadOutcome, Vec<Ledger>)> {
     let clients = arguments.clients as usize;
     let threads = arguments.threads.min(arguments.clients) as usize;
     raise_file_limit(clients);
@@ -269,7 +269,7 @@ fn raise_file_limit(clients: usize) {
 }
 
 /// Drops the databases, continuing after errors.
-fn drop_databases(databases: &[String], session: &Session) -> Result<(), CliError> {
+fn drop_databases(databases: &[String], session: &Session) -> Result<()> {
     let progress = Indicator::items(&session.settings, "dropping databases", databases.len() as u64);
     let mut result = Ok(());
     for db in databases {

@@ -10,7 +10,7 @@ use super::verify::Verification;
 use crate::bench::d3b::Spec;
 use crate::bench::measure::{Latency, LoadOutcome, TimelinePoint};
 use crate::cli::{Bench, BenchTarget, Format};
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::{Column, Output, columns, json, text};
 use crate::session::Session;
 
@@ -155,7 +155,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    pub(super) fn write(&self, timeline: bool, output: &mut Output) -> Result<(), CliError> {
+    pub(super) fn write(&self, timeline: bool, output: &mut Output) -> Result<()> {
         match output.format() {
             Format::Json | Format::Ndjson => return output.line(&json(self)),
             Format::Csv | Format::Line => return output.list(&[], KIND_COLUMNS, &self.rows()),

@@ -11,7 +11,7 @@ use crate::bench::d3b::{Spec, content};
 use crate::bench::ledger::Number;
 use crate::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
 use crate::bench::{Ledger, Tally};
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::progress::Indicator;
 use crate::session::Session;
 
@@ -57,7 +57,7 @@ impl Verification {
     }
 }
 
-pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Result<Verification, CliError> {
+pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Result<Verification> {
     let progress = Indicator::waiting(&session.settings, "verifying");
     let slot = current_slot(&spec.databases[0], session)?;
     let mut problems: Vec<String> = Vec::new();
@@ -104,7 +104,7 @@ fn query(db: &str, sql: &str) -> Request {
 }
 
 /// Returns the slot of a linearizable read, which is at or after every acknowledged write.
-pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64, CliError> {
+pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64> {
     let wait = session.settings.wait().max(STEP_WAIT);
     let response = session.send(&query(db, "SELECT 1").waiting(wait, true))?;
     Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("missing D3b-Slot header"))?)
@@ -119,19 +119,19 @@ pub(super) struct ReplicaAt<'a> {
 }
 
 impl ReplicaAt<'_> {
-    fn send(&self, request: Request) -> Result<Response, CliError> {
+    fn send(&self, request: Request) -> Result<Response> {
         let wait = self.session.settings.wait().max(STEP_WAIT);
         let request = request.parameter("level", "at-least").parameter("slot", self.slot);
         self.session.send_with(&self.client, &request.waiting(wait, true).once())
     }
 
     /// Waits until the replica has applied the slot.
-    pub(super) fn catch_up(&self, db: &str) -> Result<(), CliError> {
+    pub(super) fn catch_up(&self, db: &str) -> Result<()> {
         self.send(query(db, "SELECT 1")).map(|_| ())
     }
 
     /// Returns the database fingerprints and any mismatches.
-    fn verify(&self, spec: &Spec, ledgers: &[Ledger]) -> Result<(Vec<String>, Vec<String>), CliError> {
+    fn verify(&self, spec: &Spec, ledgers: &[Ledger]) -> Result<(Vec<String>, Vec<String>)> {
         let given = InitialContents { rows: spec.rows, files: spec.files, media_size: spec.media_size };
         let mut fingerprints = Vec::new();
         let mut problems = Vec::new();
@@ -145,7 +145,7 @@ impl ReplicaAt<'_> {
         Ok((fingerprints, problems))
     }
 
-    fn found(&self, db: &str, ledger: &Ledger) -> Result<FoundContents, CliError> {
+    fn found(&self, db: &str, ledger: &Ledger) -> Result<FoundContents> {
         let mut found = FoundContents::default();
         for [client, count, sum, squares] in self.rows(db, ENTRIES)? {
             found.inserted.insert(client, Tally { count, sum, squares });
@@ -167,7 +167,7 @@ impl ReplicaAt<'_> {
     }
 
     /// Runs a query that returns only integers.
-    fn rows<const N: usize>(&self, db: &str, sql: &str) -> Result<Vec<[u64; N]>, CliError>
+    fn rows<const N: usize>(&self, db: &str, sql: &str) -> Result<Vec<[u64; N]>>
     where
         [u64; N]: DeserializeOwned,
     {
@@ -177,7 +177,7 @@ impl ReplicaAt<'_> {
     }
 
     /// Lists all media files.
-    fn media(&self, db: &str) -> Result<Vec<MediaInfo>, CliError> {
+    fn media(&self, db: &str) -> Result<Vec<MediaInfo>> {
         let mut files = Vec::new();
         let mut after: Option<String> = None;
         loop {
@@ -190,7 +190,7 @@ impl ReplicaAt<'_> {
     }
 
     /// Downloads a sample of the files and reports each one with wrong content.
-    fn compare_contents(&self, db: &str, files: &[MediaInfo], size: usize) -> Result<Vec<String>, CliError> {
+    fn compare_contents(&self, db: &str, files: &[MediaInfo], size: usize) -> Result<Vec<String>> {
         let mut problems = Vec::new();
         let step = files.len().div_ceil(FETCHED_MAX).max(1);
         for file in files.iter().step_by(step) {

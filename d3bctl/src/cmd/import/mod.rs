@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use super::query::{BatchResponse, send_batch};
 use crate::cli::{Import, ImportFormat};
-use crate::error::{CliError, ErrorLocation, at, rejected, usage};
+use crate::error::{CliError, ErrorLocation, Result, at, rejected, usage};
 use crate::output::progress::Indicator;
 use crate::output::{Output, columns, fields, json};
 use crate::session::{Session, print_error};
@@ -46,11 +46,7 @@ struct ImportFile<'a> {
 }
 
 impl<'a> ImportFile<'a> {
-    fn open(
-        source: &'a InputFile,
-        path: &Path,
-        progress: &'a Indicator,
-    ) -> Result<BufReader<ImportFile<'a>>, CliError> {
+    fn open(source: &'a InputFile, path: &Path, progress: &'a Indicator) -> Result<BufReader<ImportFile<'a>>> {
         let file = source.rewound().map_err(at(path))?;
         Ok(BufReader::new(ImportFile { file, hasher: Hasher::new(), progress }))
     }
@@ -65,7 +61,7 @@ impl Read for ImportFile<'_> {
     }
 }
 
-pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<()> {
     let format = import.format.unwrap_or_else(|| format_of(&import.file));
     let source = InputFile::open(&import.file)?;
     let name = import.file.display().to_string();
@@ -180,7 +176,7 @@ impl ImportPlan {
     }
 
     /// Matches the file's columns to an existing table.
-    fn match_columns(&mut self, import: &Import, session: &Session) -> Result<(), CliError> {
+    fn match_columns(&mut self, import: &Import, session: &Session) -> Result<()> {
         let Import { db, table, .. } = import;
         let tables = Tables::fetch(session, db)?;
         let Some(columns) = tables.columns_of(table) else {
@@ -287,7 +283,7 @@ struct BatchSender<'a> {
 
 impl BatchSender<'_> {
     /// Sends a batch. `is_last` is true for the final one.
-    fn send(&mut self, mut batch: ImportBatch, is_last: bool) -> Result<(), CliError> {
+    fn send(&mut self, mut batch: ImportBatch, is_last: bool) -> Result<()> {
         let mut rows = batch.lines.iter().filter(|line| **line > 0).count() as u64;
         let next = if self.batches == 0 && is_last { NextBatch::Send(self.session.key()) } else { self.next()? };
         let slot = match next {
@@ -319,7 +315,7 @@ impl BatchSender<'_> {
 
     /// Checks whether an earlier run imported the next batch. Keys are stable across runs with the same file, table and
     /// options. Reusing a rejected batch's key would return the old error, so each attempt has its own.
-    fn next(&self) -> Result<NextBatch, CliError> {
+    fn next(&self) -> Result<NextBatch> {
         let Import { db, table, create, no_header, format, .. } = self.import;
         let own = self.session.settings.key.as_ref().map(IdempotencyKey::as_str);
         let what = format!("{} {table:?} {create} {no_header} {format:?} {own:?}", self.digest);
@@ -358,7 +354,7 @@ impl BatchSender<'_> {
         }
     }
 
-    fn report(self, output: &mut Output) -> Result<(), CliError> {
+    fn report(self, output: &mut Output) -> Result<()> {
         let Imported { rows, earlier, skipped, .. } = self.imported;
         if earlier > 0 && earlier == rows {
             print_error(

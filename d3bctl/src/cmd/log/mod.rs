@@ -9,7 +9,7 @@ use super::follow::{self, LineFollower};
 use super::watch;
 use super::{confirm, in_parallel};
 use crate::cli::{Format, LogFilter, LogList, LogTail};
-use crate::error::CliError;
+use crate::error::Result;
 use crate::output::{Column, Listing, Output, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
@@ -83,7 +83,7 @@ fn with_commas(number: u64) -> String {
     if number < 1_000 { number.to_string() } else { format!("{},{:03}", with_commas(number / 1_000), number % 1_000) }
 }
 
-pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) -> Result<()> {
     let LogList { from, before, limit, since, filter } = arguments;
     let groups = !filter.full && filter.grep.is_none();
     let has_filter = filter.db.is_some() || filter.account.is_some() || since.is_some();
@@ -133,7 +133,7 @@ fn select(mut request: Request, filter: &LogFilter) -> Request {
     request.optional("args", args.then_some("true")).optional("full", full.then_some("true"))
 }
 
-pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<()> {
     let path = ["v1", "log", &slot.to_string()];
     let entry: LogEntryInfo = session.send(&session.local(&path))?.json()?;
     // Fetch the entry's state on each replica, skipping those that do not respond.
@@ -180,7 +180,7 @@ fn steps(steps: Option<&EntrySteps>) -> String {
     if steps.is_empty() { steps } else { format!(": {steps}") }
 }
 
-pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) -> Result<()> {
     let LogTail { follow, limit, filter } = arguments;
     // Request at least one entry, because the page also gives the commit slot to follow from.
     let request = select(session.local(&["v1", "log"]), filter).parameter("limit", limit.max(&1));
@@ -207,7 +207,7 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
 }
 
 /// Voids an entry after the user confirms the risk.
-pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
     let client = session.client.only(response.endpoint());
     let cluster: ClusterInfo = response.json()?;
@@ -245,7 +245,7 @@ struct LogStatus {
     leader: Option<u32>,
 }
 
-pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let request = session.local(&["v1", "log"]).parameter("limit", "1");
     let response = session.send(&request)?;
     // Both responses must come from the same replica.

@@ -8,7 +8,7 @@ use d3b::client::{HttpClient, Request};
 use serde::Serialize;
 
 use crate::cmd::{all_serve, in_parallel};
-use crate::error::{CliError, Exit};
+use crate::error::{Exit, Result};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, json};
 use crate::session::Session;
@@ -42,7 +42,7 @@ struct ReplicaLog {
 
 const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage, problem,];
 
-pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let cluster = session.cluster()?;
     let progress = Indicator::waiting(&session.settings, "reading the logs");
     let mut logs = in_parallel(&cluster.replicas, |replica| read(replica, session));
@@ -60,7 +60,7 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
 
 /// Asks a replica to verify the checksum of every log record.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
-    let ask = || -> Result<(HttpClient, Verified), CliError> {
+    let ask = || -> Result<(HttpClient, Verified)> {
         let client = session.client_of(replica)?;
         let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
         let wait = session.settings.timeout.unwrap_or(READ_MAX);
@@ -83,7 +83,7 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
 }
 
 /// Compares the entries that are present in all readable logs.
-fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<(), CliError> {
+fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<()> {
     let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
     let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);
@@ -127,7 +127,7 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> 
 }
 
 /// Fetches a page from one replica. If `from` has been compacted, returns an empty page with the new base.
-fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage, CliError> {
+fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
     match session.send_with(client, &page(PAGE).parameter("from", from).parameter("full", "true")) {
         Err(error) if error.is(Code::SlotCompacted) => {

@@ -14,7 +14,7 @@ use d3b::client::{ClientError, Endpoint, HttpClient, Response};
 use super::{from_headers, head};
 use crate::cli::MediaGet;
 use crate::cmd::in_parallel;
-use crate::error::{CliError, DownloadCorruption, at, usage};
+use crate::error::{CliError, DownloadCorruption, Result, at, usage};
 use crate::output::progress::Indicator;
 use crate::session::{Session, print_error};
 use crate::sql::arguments::statement;
@@ -27,7 +27,7 @@ const PARALLEL: usize = 4;
 /// Default timeout per file. The replica may first have to fetch it from a peer.
 const GET_WAIT: Duration = Duration::from_secs(30);
 
-pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliError> {
+pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<()> {
     if let Some(sql) = &get.all {
         let directory = get.dir.as_ref().ok_or(usage("--all requires --dir"))?;
         return fetch_all(get, &statement(sql)?, directory, session);
@@ -70,7 +70,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliEr
 }
 
 /// Returns the size and digest from a HEAD response, which must include both.
-fn announced(id: &str, response: &Response) -> Result<Expected, CliError> {
+fn announced(id: &str, response: &Response) -> Result<Expected> {
     from_headers(id, response).map(|_| Expected::of(response))
 }
 
@@ -94,7 +94,7 @@ struct FetchedFile<'a> {
 
 impl FetchedFile<'_> {
     /// Downloads the file and returns its length.
-    fn fetch(&self, client: &HttpClient, session: &Session, progress: &Indicator) -> Result<u64, CliError> {
+    fn fetch(&self, client: &HttpClient, session: &Session, progress: &Indicator) -> Result<u64> {
         if let Some(expected) = self.expected.filter(|_| self.resume)
             && self.is_complete(&expected, progress)?
         {
@@ -134,7 +134,7 @@ impl FetchedFile<'_> {
     }
 
     /// Returns true if an earlier download already completed the file.
-    fn is_complete(&self, expected: &Expected, progress: &Indicator) -> Result<bool, CliError> {
+    fn is_complete(&self, expected: &Expected, progress: &Indicator) -> Result<bool> {
         let length = std::fs::metadata(self.path).ok().filter(std::fs::Metadata::is_file).map(|file| file.len());
         if length.is_none() || length != expected.size {
             return Ok(false);
@@ -146,7 +146,7 @@ impl FetchedFile<'_> {
 }
 
 /// Downloads every file whose ID the query returns.
-fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> Result<(), CliError> {
+fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> Result<()> {
     let (ids, endpoint) = ids_of(&get.db, sql, session)?;
     std::fs::create_dir_all(directory).map_err(at(directory))?;
     let client = session.client.only(&endpoint);
@@ -181,7 +181,7 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
 }
 
 /// Returns the distinct IDs in a query's first column, and the endpoint that responded.
-fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoint), CliError> {
+fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoint)> {
     let mut result = ResultReader::select(session, db, sql)?;
     let mut seen = BTreeSet::new();
     let mut ids = Vec::new();

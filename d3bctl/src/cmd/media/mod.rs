@@ -9,7 +9,7 @@ use d3b::client::{Request, Response};
 use super::confirm;
 use crate::cli;
 use crate::config::settings::ReadLevel;
-use crate::error::CliError;
+use crate::error::{CliError, Result};
 use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
 use crate::session::Session;
 
@@ -18,7 +18,7 @@ const PAGE: &str = "1000";
 
 const COLUMNS: &[Column<MediaInfo>] = columns![file_id, size, "type" = |info| text(&info.r#type), slot, sha256,];
 
-pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let mut listing = Listing::new(output, Some("media"), COLUMNS);
     let mut after: Option<String> = None;
     loop {
@@ -42,7 +42,7 @@ fn head(db: &str, file_id: &str, session: &Session) -> Request {
 }
 
 /// Builds a file's metadata from response headers.
-fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliError> {
+fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo> {
     let missing = |name: &str| CliError::from(response.malformed(format!("missing {name} header")));
     Ok(MediaInfo {
         file_id: file_id.to_owned(),
@@ -53,14 +53,14 @@ fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliErro
     })
 }
 
-pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&head(&arguments.db, &arguments.id, session))?;
     let info = from_headers(&arguments.id, &response)?;
     output.object(&json(&info), fields(&info, COLUMNS))
 }
 
 /// Deletes files one at a time, stopping at the first failure.
-pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<()> {
     let cli::MediaDelete { db, ids } = arguments;
     if ids.len() > 1 {
         session.reject_key()?;

@@ -6,13 +6,13 @@ use d3b::client::{Body, Method, Request};
 use super::super::database::prepare_upload;
 use super::COLUMNS;
 use crate::cli::MediaPut;
-use crate::error::{CliError, usage};
+use crate::error::{Result, usage};
 use crate::output::{Output, fields};
 use crate::session::Session;
 use crate::sql::arguments::{arguments, body, statement};
 use crate::transfer::{InputFile, is_standard_stream};
 
-pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output) -> Result<()> {
     let id = file_id(put)?;
     let guess = || mime_guess::from_path(&put.file).first_or_octet_stream().to_string();
     let media_type = put.media_type.clone().unwrap_or_else(guess);
@@ -51,7 +51,7 @@ pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output
 }
 
 /// Returns the value of `--id`, or the file name.
-fn file_id(put: &MediaPut) -> Result<String, CliError> {
+fn file_id(put: &MediaPut) -> Result<String> {
     if let Some(id) = &put.id {
         return Ok(id.clone());
     }

@@ -10,7 +10,7 @@ use super::words::{on_or_off, path, words};
 use super::{Shell, describe, names};
 use crate::cli::{self, ImportFormat, LogFilter, LogList};
 use crate::cmd::{accounts, database, dump, import, log};
-use crate::error::{CliError, Exit, at, rejected};
+use crate::error::{Exit, Result, at, rejected};
 use crate::output::{Output, cell, text};
 use crate::session::Session;
 use crate::signals;
@@ -28,7 +28,7 @@ const INTRODUCTION: &str = "\
 
 impl Shell {
     /// Runs a shell command.
-    pub(super) fn command(&mut self, line: &str) -> Result<(), CliError> {
+    pub(super) fn command(&mut self, line: &str) -> Result<()> {
         let (name, arguments) = names::split(line);
         let words = words(arguments);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -126,16 +126,16 @@ impl Shell {
     }
 
     /// Runs a d3bctl command with the shell's output settings.
-    fn show(&mut self, command: impl FnOnce(&Session, &mut Output) -> Result<(), CliError>) -> Result<(), CliError> {
+    fn show(&mut self, command: impl FnOnce(&Session, &mut Output) -> Result<()>) -> Result<()> {
         let mut output = self.screen.output();
         command(&self.session, &mut output).and(output.flush())
     }
 
-    fn print(&mut self, text: &str) -> Result<(), CliError> {
+    fn print(&mut self, text: &str) -> Result<()> {
         self.show(|_, output| output.line(text.as_bytes()))
     }
 
-    fn show_settings(&mut self) -> Result<(), CliError> {
+    fn show_settings(&mut self) -> Result<()> {
         let screen = &self.screen;
         let style = &self.screen.style;
         let endpoints: Vec<&str> = self.session.client.endpoints().iter().map(|it| it.as_str()).collect();

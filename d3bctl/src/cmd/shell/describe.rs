@@ -4,7 +4,7 @@ use d3b::Value;
 use d3b::sql::{self, SqlToken, TokenKind, quoted_text};
 
 use super::Shell;
-use crate::error::{CliError, Exit};
+use crate::error::{CliError, Exit, Result};
 use crate::output::{Output, escaped};
 use crate::sql::location::suggest;
 use crate::sql::results::{self, ResultReader};
@@ -13,7 +13,7 @@ use crate::sql::results::{self, ResultReader};
 const USER_OBJECTS: &str = r"name NOT LIKE 'sqlite\_%' ESCAPE '\'";
 
 /// Lists table and view names. `types` is an SQL list.
-pub(super) fn tables(shell: &mut Shell, types: &str, pattern: Option<&str>) -> Result<(), CliError> {
+pub(super) fn tables(shell: &mut Shell, types: &str, pattern: Option<&str>) -> Result<()> {
     let like = like(pattern);
     let sql = format!(
         "SELECT name FROM sqlite_schema WHERE type IN ({types}) AND {USER_OBJECTS} AND name {like} ORDER BY name"
@@ -27,7 +27,7 @@ pub(super) fn tables(shell: &mut Shell, types: &str, pattern: Option<&str>) -> R
     output.flush()
 }
 
-pub(super) fn indexes(shell: &mut Shell, pattern: Option<&str>) -> Result<(), CliError> {
+pub(super) fn indexes(shell: &mut Shell, pattern: Option<&str>) -> Result<()> {
     let like = like(pattern);
     shell.query(&format!(
         "SELECT name, tbl_name AS \"table\" FROM sqlite_schema WHERE type = 'index' AND (tbl_name {like} OR name {like}) \
@@ -36,7 +36,7 @@ pub(super) fn indexes(shell: &mut Shell, pattern: Option<&str>) -> Result<(), Cl
 }
 
 /// Prints the SQL of the objects whose name or table matches a pattern.
-pub(super) fn schema(shell: &mut Shell, pattern: Option<&str>) -> Result<(), CliError> {
+pub(super) fn schema(shell: &mut Shell, pattern: Option<&str>) -> Result<()> {
     let like = like(pattern);
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE {USER_OBJECTS} AND (tbl_name {like} OR name {like}) ORDER BY rowid"
@@ -64,7 +64,7 @@ fn like(pattern: Option<&str>) -> String {
 }
 
 /// Describes a table or view. Given an index or trigger, describes its table.
-pub(super) fn table(shell: &mut Shell, name: &str) -> Result<(), CliError> {
+pub(super) fn table(shell: &mut Shell, name: &str) -> Result<()> {
     let sql = format!(
         "SELECT type, name, sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name COLLATE NOCASE = \
          (SELECT tbl_name FROM sqlite_schema WHERE name = {} COLLATE NOCASE ORDER BY type = 'trigger')",
@@ -99,14 +99,14 @@ pub(super) fn table(shell: &mut Shell, name: &str) -> Result<(), CliError> {
     output.flush()
 }
 
-fn section(output: &mut Output, title: &str, lines: &[String]) -> Result<(), CliError> {
+fn section(output: &mut Output, title: &str, lines: &[String]) -> Result<()> {
     if !lines.is_empty() {
         output.line(format!("{title}:").as_bytes())?;
     }
     lines.iter().try_for_each(|line| output.line(format!("  {}", escaped(line, false)).as_bytes()))
 }
 
-fn index_lines(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> {
+fn index_lines(shell: &mut Shell, table: &str) -> Result<Vec<String>> {
     let sql = format!(
         "SELECT i.name, CASE WHEN i.origin = 'pk' THEN 'PRIMARY KEY ' WHEN i.\"unique\" THEN 'UNIQUE ' END, \
          (SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = i.name), \
@@ -122,7 +122,7 @@ fn index_lines(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> 
 }
 
 /// Returns a table's outgoing and incoming foreign keys.
-fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<String>), CliError> {
+fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<String>)> {
     // A key without parent columns references the primary key.
     let sql = format!(
         "SELECT s.name, group_concat(k.\"from\", ', ' ORDER BY k.seq), k.\"table\", group_concat(coalesce(k.\"to\", \
@@ -143,7 +143,7 @@ fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<Stri
 }
 
 /// Returns each trigger's name and firing condition.
-fn triggers(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> {
+fn triggers(shell: &mut Shell, table: &str) -> Result<Vec<String>> {
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = {table} COLLATE NOCASE ORDER BY name"
     );
@@ -177,7 +177,7 @@ fn one_line<'s>(tokens: impl Iterator<Item = SqlToken<'s>>) -> String {
 }
 
 /// Runs a query that returns strings. NULL becomes an empty string.
-fn string_rows<const N: usize>(shell: &mut Shell, sql: &str) -> Result<Vec<[String; N]>, CliError> {
+fn string_rows<const N: usize>(shell: &mut Shell, sql: &str) -> Result<Vec<[String; N]>> {
     let rows = if shell.transaction.is_none() {
         results::select(&shell.session, shell.db()?, sql)?
     } else {

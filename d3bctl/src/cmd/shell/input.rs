@@ -17,7 +17,7 @@ use super::Shell;
 use super::names::{self, is_command};
 use super::pending::{GROUP_BYTES, InputStatement, Spool, committed};
 use crate::cmd::{query, script};
-use crate::error::{CliError, ErrorLocation, at, rejected};
+use crate::error::{CliError, ErrorLocation, Result, at, rejected};
 use crate::session::{CATALOGUE, print_error};
 
 /// Up to this many statements are sent individually, so that each appears in the log.
@@ -45,26 +45,26 @@ impl<R: Read + AsRawFd> Read for Pausing<R> {
 impl Shell {
     /// Runs an input, including any files it reads. `source` labels line numbers in errors, and is `None` for
     /// interactive input.
-    pub(super) fn run_input(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
+    pub(super) fn run_input(&mut self, input: impl BufRead, source: Option<&str>) -> Result<()> {
         let read = self.read(input, source);
         self.end_input(read)
     }
 
     /// Runs an interactive command, including any files it reads.
-    pub(super) fn run_command(&mut self, line: &str) -> Result<(), CliError> {
+    pub(super) fn run_command(&mut self, line: &str) -> Result<()> {
         let done = self.command(line);
         self.end_input(done)
     }
 
     /// Sends any remaining statements. `read` is the result of reading the input.
-    fn end_input(&mut self, read: Result<(), CliError>) -> Result<(), CliError> {
+    fn end_input(&mut self, read: Result<()>) -> Result<()> {
         let sent = self.send_committed();
         let is_open = std::mem::take(&mut self.pending).nesting.is_open();
         sent.and(read)?;
         if is_open { Err(rejected(super::UNTERMINATED_TRANSACTION)) } else { Ok(()) }
     }
 
-    pub(super) fn read(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
+    pub(super) fn read(&mut self, input: impl BufRead, source: Option<&str>) -> Result<()> {
         let name = source.unwrap_or("line");
         let source = source.map(Rc::<str>::from);
         for statement in ScriptReader::new(input) {
@@ -92,7 +92,7 @@ impl Shell {
     }
 
     /// Runs a statement or adds it to the pending batch.
-    fn take(&mut self, mut input: InputStatement) -> Result<(), CliError> {
+    fn take(&mut self, mut input: InputStatement) -> Result<()> {
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
         if !was_open && (!takes_scripts || input.source.is_none() || input.is_query()) {
@@ -134,13 +134,13 @@ impl Shell {
     }
 
     /// Converts the pending transaction into an interactive one.
-    fn begin_pending(&mut self) -> Result<(), CliError> {
+    fn begin_pending(&mut self) -> Result<()> {
         self.send_committed()?;
         std::mem::take(&mut self.pending).statements.into_iter().try_for_each(|input| self.run_single(input))
     }
 
     /// Runs the pending statements whose effects or results could be observed.
-    fn catch_up(&mut self) -> Result<(), CliError> {
+    fn catch_up(&mut self) -> Result<()> {
         let is_awaited = |open: &[InputStatement]| {
             open.len() <= INTERACTIVE_MAX && open.iter().any(InputStatement::has_rows) && !open.iter().any(needs_script)
         };
@@ -148,7 +148,7 @@ impl Shell {
     }
 
     /// Sends the statements that precede the open transaction.
-    pub(super) fn send_committed(&mut self) -> Result<(), CliError> {
+    pub(super) fn send_committed(&mut self) -> Result<()> {
         let inputs = self.pending.take_committed();
         if inputs.len() <= SINGLES_MAX && inputs.iter().all(|input| input.is_committed && !needs_script(input)) {
             return inputs.into_iter().try_for_each(|input| self.run_single(input));
@@ -157,7 +157,7 @@ impl Shell {
     }
 
     /// Sends complete transactions and standalone statements.
-    fn send_group(&mut self, mut inputs: &[InputStatement]) -> Result<(), CliError> {
+    fn send_group(&mut self, mut inputs: &[InputStatement]) -> Result<()> {
         while !inputs.is_empty() {
             let text: String = inputs.iter().flat_map(|input| [&input.statement.sql, ";\n"]).collect();
             let Err(error) = self.send_script(Body::bytes(text)) else {
@@ -183,7 +183,7 @@ impl Shell {
         Ok(())
     }
 
-    fn send_spool(&mut self, mut spool: Spool) -> Result<(), CliError> {
+    fn send_spool(&mut self, mut spool: Spool) -> Result<()> {
         let body = spool.body().map_err(temporary)?;
         self.timed(|shell| shell.send_script(body)).map_err(|error| {
             let Some((statement, source)) = spool.find(self.failed(&error).unwrap_or(0)) else { return error };
@@ -194,7 +194,7 @@ impl Shell {
     }
 
     /// Sends a script and prints its results.
-    fn send_script(&mut self, text: Body) -> Result<(), CliError> {
+    fn send_script(&mut self, text: Body) -> Result<()> {
         let text = Body::bytes(self.settings.statements().concat()).then(text);
         let request = script::request(self.db()?, text, &self.session);
         let request = request.parameter("last_insert_rowid", self.last_insert_rowid).parameter("changes", self.changes);
@@ -212,7 +212,7 @@ impl Shell {
     }
 
     /// Runs a statement on its own, or in the interactive transaction.
-    fn run_single(&mut self, mut input: InputStatement) -> Result<(), CliError> {
+    fn run_single(&mut self, mut input: InputStatement) -> Result<()> {
         let sql = input.statement.sql.trim_end();
         let is_alone = self.transaction.is_none();
         let has_state = !self.settings.statements().is_empty() || needs_script(&input);

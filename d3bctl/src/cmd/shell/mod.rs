@@ -20,7 +20,7 @@ use d3b::sql;
 
 use super::query;
 use crate::cli;
-use crate::error::{CliError, rejected};
+use crate::error::{Result, rejected};
 use crate::session::{Session, print_error};
 use crate::sql::location::suggest_database;
 use crate::sql::results;
@@ -54,7 +54,7 @@ struct Shell {
     quit: bool,
 }
 
-pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<(), CliError> {
+pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<()> {
     session.reject_key()?;
     let mut shell = Shell {
         session: session.clone(),
@@ -84,11 +84,11 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
 }
 
 impl Shell {
-    fn db(&self) -> Result<&str, CliError> {
+    fn db(&self) -> Result<&str> {
         self.db.as_deref().ok_or_else(|| rejected("no database is open; use .open DB"))
     }
 
-    fn open(&mut self, db: &str) -> Result<(), CliError> {
+    fn open(&mut self, db: &str) -> Result<()> {
         if self.transaction.is_some() || self.pending.nesting.is_open() {
             return Err(rejected("a transaction is open; COMMIT or ROLLBACK first"));
         }
@@ -101,7 +101,7 @@ impl Shell {
     }
 
     /// Runs a statement in its own transaction, because only a transaction carries the connection's counters.
-    fn query_with_counters(&mut self, sql: &str) -> Result<(), CliError> {
+    fn query_with_counters(&mut self, sql: &str) -> Result<()> {
         self.begin(true)?;
         let result = self.query(sql);
         let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
@@ -110,7 +110,7 @@ impl Shell {
     }
 
     /// Sends a statement. Returns `None` in a dry run.
-    fn send_query(&mut self, sql: &str) -> Result<Option<Response>, CliError> {
+    fn send_query(&mut self, sql: &str) -> Result<Option<Response>> {
         let db = self.db()?.to_owned();
         let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
@@ -125,7 +125,7 @@ impl Shell {
     }
 
     /// Sends a statement and prints its result.
-    fn query(&mut self, sql: &str) -> Result<(), CliError> {
+    fn query(&mut self, sql: &str) -> Result<()> {
         let Some(response) = self.send_query(sql)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);

@@ -16,7 +16,7 @@ use super::screen::Redirection;
 use super::words::path;
 use super::{Shell, names};
 use crate::config::credentials::variable;
-use crate::error::{CliError, EXIT_PIPE, Exit, at, rejected};
+use crate::error::{CliError, EXIT_PIPE, Exit, Result, at, rejected};
 use crate::output::report::report;
 use crate::output::{Records, escaped};
 use crate::session::print_error;
@@ -43,7 +43,7 @@ impl Repl {
     /// # Errors
     ///
     /// Fails if the line editor cannot be initialized.
-    pub fn new(shell: Shell) -> Result<Repl, CliError> {
+    pub fn new(shell: Shell) -> Result<Repl> {
         let editor = LineEditor::new(shell.session.settings.color).map_err(input_error)?;
         Ok(Repl {
             shell,
@@ -60,7 +60,7 @@ impl Repl {
     /// # Errors
     ///
     /// Fails if reading from the terminal fails.
-    pub fn run(mut self) -> Result<(), CliError> {
+    pub fn run(mut self) -> Result<()> {
         self.shell.session.note("End statements with ; and type .help for a list of commands.");
         if self.shell.db.is_none() {
             self.shell.session.note("Use .databases to list databases and .open DB to open one.");
@@ -156,7 +156,7 @@ impl Repl {
     }
 
     /// Runs statements and adds them to the history, along with the command that terminated them.
-    fn run_sql(&mut self, sql: String, command: &str) -> Result<(), CliError> {
+    fn run_sql(&mut self, sql: String, command: &str) -> Result<()> {
         if sql::is_blank(&sql) {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl Repl {
     }
 
     /// Runs a command that operates on the pending statement, or on the last one if there is none.
-    fn draft_command(&mut self, line: &str) -> Result<(), CliError> {
+    fn draft_command(&mut self, line: &str) -> Result<()> {
         let draft = self.draft.take();
         let sql = if draft.is_empty() { self.last.clone() } else { draft.clone() };
         let keep = |own: &mut Draft| own.text.extend((!draft.is_empty()).then(|| format!("{draft}\n")));
@@ -218,7 +218,7 @@ impl Repl {
 }
 
 /// Opens a file, or else the statement, in the user's editor. Returns the text if it was saved.
-fn edit(sql: &str, file: &str) -> Result<Option<String>, CliError> {
+fn edit(sql: &str, file: &str) -> Result<Option<String>> {
     if !file.is_empty() {
         return edit_file(&path(file));
     }
@@ -232,7 +232,7 @@ fn edit(sql: &str, file: &str) -> Result<Option<String>, CliError> {
     edit_file(write().map_err(at(std::env::temp_dir()))?.path())
 }
 
-fn edit_file(path: &Path) -> Result<Option<String>, CliError> {
+fn edit_file(path: &Path) -> Result<Option<String>> {
     let modified = || path.metadata().and_then(|metadata| metadata.modified()).ok();
     let before = modified();
     let editor = variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".to_owned());

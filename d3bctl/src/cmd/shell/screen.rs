@@ -12,7 +12,7 @@ use super::pager::Pager;
 use super::words::{on_or_off, path};
 use crate::cli::Format;
 use crate::config::settings::Settings;
-use crate::error::{CliError, at, rejected};
+use crate::error::{Result, at, rejected};
 use crate::output::{Output, Records, SheetStyle, TableLayout};
 use crate::signals;
 
@@ -79,7 +79,7 @@ impl ShellScreen {
     /// # Errors
     ///
     /// Fails if `mode` is not a known output mode.
-    pub fn set_mode(&mut self, mode: &str) -> Result<(), CliError> {
+    pub fn set_mode(&mut self, mode: &str) -> Result<()> {
         if let Some((_, layout)) = LAYOUTS.iter().find(|(name, _)| name.eq_ignore_ascii_case(mode)) {
             self.format = Format::Table;
             self.style.layout = *layout;
@@ -105,7 +105,7 @@ impl ShellScreen {
     /// # Errors
     ///
     /// Fails if `word` is neither a boolean nor `auto`.
-    pub fn set_records(&mut self, word: Option<&str>) -> Result<(), CliError> {
+    pub fn set_records(&mut self, word: Option<&str>) -> Result<()> {
         let on = |word| on_or_off(word).map_err(|_| rejected(format!("expected on, off or auto, not {word}")));
         self.style.records = match word {
             Some(word) if word.eq_ignore_ascii_case("auto") => Records::IfTooWide,
@@ -119,7 +119,7 @@ impl ShellScreen {
     /// # Errors
     ///
     /// Fails if a width is not an integer, or its absolute value exceeds `WIDTH_MAX`.
-    pub fn set_widths(&mut self, words: &[&str]) -> Result<(), CliError> {
+    pub fn set_widths(&mut self, words: &[&str]) -> Result<()> {
         let width = |word: &&str| {
             let width = word.parse().ok().filter(|width: &isize| width.unsigned_abs() <= WIDTH_MAX);
             width.ok_or_else(|| rejected(format!("width must be between -{WIDTH_MAX} and {WIDTH_MAX}, not {word}")))
@@ -155,7 +155,7 @@ impl Redirection {
     /// # Errors
     ///
     /// Fails if the file cannot be created or the program cannot be started.
-    pub fn open(target: &str) -> Result<Redirection, CliError> {
+    pub fn open(target: &str) -> Result<Redirection> {
         let (file, program) = match target.strip_prefix('|') {
             Some(line) => {
                 let mut child = signals::program(line).stdin(Stdio::piped()).spawn().map_err(at("sh"))?;

@@ -6,7 +6,7 @@ use d3b::script::{ScriptSetting, cascade_query, cascade_rejection};
 use d3b::{Code, Rejection};
 
 use super::Shell;
-use crate::error::{CliError, Exit, rejected};
+use crate::error::{CliError, Exit, Result, rejected};
 use crate::session::print_error;
 use crate::sql::results::ResultReader;
 
@@ -20,7 +20,7 @@ pub(super) struct ShellTransaction {
 }
 
 impl Shell {
-    pub(super) fn begin(&mut self, immediate: bool) -> Result<(), CliError> {
+    pub(super) fn begin(&mut self, immediate: bool) -> Result<()> {
         if self.transaction.is_some() {
             return Err(rejected("a transaction is already open"));
         }
@@ -42,7 +42,7 @@ impl Shell {
         self.settings.statements().iter().try_for_each(|pragma| self.query(pragma))
     }
 
-    pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &str) -> Result<(), CliError> {
+    pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &str) -> Result<()> {
         match setting {
             ScriptSetting::ForeignKeys if on != self.settings.has_foreign_keys() => {
                 print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
@@ -55,7 +55,7 @@ impl Shell {
     }
 
     /// Rejects a cascading DROP TABLE from a file in an interactive transaction, as a script would.
-    pub(super) fn check_drop(&mut self, sql: &str) -> Result<(), CliError> {
+    pub(super) fn check_drop(&mut self, sql: &str) -> Result<()> {
         let is_unwanted = self.transaction.as_ref().is_some_and(|transaction| transaction.has_unwanted_keys);
         let Some(query) = cascade_query(sql).filter(|_| is_unwanted) else { return Ok(()) };
         let Some(response) = self.send_query(&query)? else { return Ok(()) };
@@ -66,12 +66,12 @@ impl Shell {
         Err(Exit::Rejected.with_hint(detail, &hint.unwrap_or_default()))
     }
 
-    fn take_transaction(&mut self) -> Result<ShellTransaction, CliError> {
+    fn take_transaction(&mut self) -> Result<ShellTransaction> {
         self.transaction.take().ok_or_else(|| rejected("no transaction is open"))
     }
 
     /// Commits the transaction. If the outcome is unknown, the transaction stays open so that COMMIT can be retried.
-    pub(super) fn commit(&mut self) -> Result<(), CliError> {
+    pub(super) fn commit(&mut self) -> Result<()> {
         let transaction = self.take_transaction()?;
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
@@ -84,7 +84,7 @@ impl Shell {
         Ok(())
     }
 
-    pub(super) fn roll_back(&mut self) -> Result<(), CliError> {
+    pub(super) fn roll_back(&mut self) -> Result<()> {
         let transaction = self.take_transaction()?;
         let request = Request::new(Method::DELETE, &["v1", "db", self.db()?, "transactions", &transaction.id]);
         match self.session.write(&request.waiting(self.session.settings.wait(), true)) {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::error::{CliError, rejected};
+use crate::error::{Result, rejected};
 
 /// Splits a command line into words, honoring quotes.
 pub(super) fn words(line: &str) -> Vec<String> {
@@ -19,7 +19,7 @@ pub(super) fn words(line: &str) -> Vec<String> {
     words
 }
 
-pub(super) fn on_or_off(word: &str) -> Result<bool, CliError> {
+pub(super) fn on_or_off(word: &str) -> Result<bool> {
     match word.to_lowercase().as_str() {
         "on" | "1" | "yes" | "true" => Ok(true),
         "off" | "0" | "no" | "false" => Ok(false),

@@ -19,6 +19,7 @@ use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
 use super::message::SocketRequest;
+use crate::Result;
 use crate::auth::access::Permission;
 use crate::server::service::HttpService;
 use crate::server::upgrade::Upgrade;
@@ -62,7 +63,7 @@ impl SocketLink {
     /// # Errors
     ///
     /// Fails if authentication fails or the caller may not read the database.
-    pub async fn admit(&self, headers: HeaderMap) -> Result<Hello, ApiError> {
+    pub async fn admit(&self, headers: HeaderMap) -> Result<Hello> {
         let need = Permission::Database(Role::Reader);
         let uri = self.path().parse().expect("the database name is percent-encoded");
         let caller = self.service.shared.authenticator.admit(self.upgrade.sender, need, &uri, &headers).await?;
@@ -74,12 +75,7 @@ impl SocketLink {
     /// # Errors
     ///
     /// Returns the route's error if it responds with an error status.
-    pub async fn call(
-        &self,
-        request: &SocketRequest,
-        baton: String,
-        hello: &Hello,
-    ) -> Result<ResponseReader, ApiError> {
+    pub async fn call(&self, request: &SocketRequest, baton: String, hello: &Hello) -> Result<ResponseReader> {
         let Upgrade { dialect, sender, .. } = self.upgrade;
         let version = if dialect.is_protobuf() { "v3-protobuf" } else { "v3" };
         let route = if request.opens_cursor() { "cursor" } else { "pipeline" };

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use super::super::decode;
 use super::super::protocol::{HranaRequest, missing, tag_of};
+use crate::Result;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::encode_error;
 use crate::encode::protobuf::{WireMessage, WireValue, write_bytes, write_message, write_number};
@@ -58,7 +59,7 @@ impl SocketMessage {
     /// # Errors
     ///
     /// Fails if the message is malformed, or is neither a hello nor a request with an ID.
-    pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, ApiError> {
+    pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage> {
         let unknown = || bad_request("expected a hello message or a request with an ID");
         if dialect.is_protobuf() {
             return match WireMessage::new(bytes)?.one_of(1..=2) {
@@ -89,7 +90,7 @@ impl SocketMessage {
 }
 
 impl SocketRequest {
-    fn from_protobuf(bytes: &[u8]) -> Result<SocketRequest, ApiError> {
+    fn from_protobuf(bytes: &[u8]) -> Result<SocketRequest> {
         let outer = WireMessage::new(bytes)?;
         let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, outer.bytes(tag)?))).unwrap_or_default();
         let inner = WireMessage::new(bytes)?;
@@ -139,7 +140,7 @@ impl SocketRequest {
     /// # Errors
     ///
     /// Fails if the request is malformed.
-    pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, ApiError> {
+    pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest> {
         let from_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
         match (dialect.is_protobuf(), self.opens_cursor()) {
             (true, true) => decode::batch(&self.content).map(from_batch),

@@ -14,6 +14,7 @@ use super::super::protocol::{HranaRequest, missing};
 use super::link::{Hello, SocketLink};
 use super::message::{SocketMessage, SocketRequest, hello_response};
 use super::worker::{self, StoredSql, StreamJob};
+use crate::Result;
 use crate::server::error::bad_request;
 
 /// Maximum number of in-flight requests. Reading pauses until a response has been sent.
@@ -56,7 +57,7 @@ impl SocketSession {
     /// # Errors
     ///
     /// Any error is fatal, and the caller must close the WebSocket.
-    pub async fn receive(&mut self, bytes: Bytes, permit: OwnedSemaphorePermit) -> Result<(), ApiError> {
+    pub async fn receive(&mut self, bytes: Bytes, permit: OwnedSemaphorePermit) -> Result<()> {
         let dialect = self.link.upgrade.dialect;
         let request = match SocketMessage::read(&bytes, dialect)? {
             SocketMessage::Request(request) => request,
@@ -86,7 +87,7 @@ impl SocketSession {
         while self.workers.join_next().await.is_some() {}
     }
 
-    async fn handle_hello(&mut self, token: &str) -> Result<(), ApiError> {
+    async fn handle_hello(&mut self, token: &str) -> Result<()> {
         let mut headers = self.link.upgrade.headers.clone();
         if token.len() > TOKEN_MAX {
             return Err(bad_request(format!("the token is longer than {TOKEN_MAX} bytes")));
@@ -104,12 +105,12 @@ impl SocketSession {
         Ok(())
     }
 
-    fn memory(&self, hello: &Hello, kib: u64) -> Result<Permit, ApiError> {
+    fn memory(&self, hello: &Hello, kib: u64) -> Result<Permit> {
         self.link.service.shared.socket_memory.take(&hello.client, kib)
     }
 
     /// Returns the queue of the stream that should run the request, or `None` if the request is already handled.
-    fn route(&mut self, job: &mut StreamJob) -> Result<Option<mpsc::Sender<Box<StreamJob>>>, ApiError> {
+    fn route(&mut self, job: &mut StreamJob) -> Result<Option<mpsc::Sender<Box<StreamJob>>>> {
         let SocketRequest { stream_id, cursor_id, .. } = job.request;
         let decode = || job.request.decode(self.link.upgrade.dialect);
         match job.request.r#type.as_str() {
@@ -155,7 +156,7 @@ impl SocketSession {
         self.streams.values_mut().find(|stream| stream.cursor_id == Some(cursor_id))
     }
 
-    fn open_stream(&mut self, id: i32, hello: &Hello) -> Result<(), ApiError> {
+    fn open_stream(&mut self, id: i32, hello: &Hello) -> Result<()> {
         if self.streams.contains_key(&id) {
             return Err(in_use("stream", id));
         }
@@ -169,7 +170,7 @@ impl SocketSession {
         Ok(())
     }
 
-    fn store(&mut self, request: HranaRequest, hello: &Hello) -> Result<(), ApiError> {
+    fn store(&mut self, request: HranaRequest, hello: &Hello) -> Result<()> {
         let (id, sql) = request.sql_id.zip(request.sql).ok_or_else(|| missing("store_sql", "sql_id and sql"))?;
         if self.texts.contains_key(&id) {
             return Err(in_use("stored SQL", id));

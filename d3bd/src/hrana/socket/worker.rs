@@ -14,6 +14,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use super::super::baton::Baton;
 use super::link::{Hello, RequestPermit, ResponseReader, SocketLink, response_lost};
 use super::message::{BatonResponse, SocketRequest};
+use crate::Result;
 use crate::encode::dialect::Dialect;
 use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
@@ -41,7 +42,7 @@ struct StreamWorker {
     /// Excludes stored SQL, which belongs to the WebSocket.
     baton: Baton,
     /// The entries not yet fetched, or the error that ended the cursor.
-    cursor: Option<Result<ResponseReader, ApiError>>,
+    cursor: Option<Result<ResponseReader>>,
 }
 
 /// Runs jobs until the queue closes, then rolls back any open transaction.
@@ -66,7 +67,7 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
 }
 
 impl StreamWorker {
-    async fn execute(&mut self, job: &StreamJob) -> Result<Bytes, ApiError> {
+    async fn execute(&mut self, job: &StreamJob) -> Result<Bytes> {
         let memory = Memory::new(&self.link.service.shared.result_memory, job.hello.client.clone());
         match job.request.r#type.as_str() {
             "close_stream" => self.close(&job.hello).await,
@@ -87,7 +88,7 @@ impl StreamWorker {
         Ok(job.request.status_response(Ok(()), self.dialect))
     }
 
-    async fn call(&self, job: &StreamJob) -> Result<ResponseReader, ApiError> {
+    async fn call(&self, job: &StreamJob) -> Result<ResponseReader> {
         let baton = {
             let mut baton = self.baton.clone();
             baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
@@ -97,14 +98,14 @@ impl StreamWorker {
     }
 
     /// Parses a response and stores its baton.
-    fn accept_response<'a>(&mut self, response: &'a [u8]) -> Result<BatonResponse<'a>, ApiError> {
+    fn accept_response<'a>(&mut self, response: &'a [u8]) -> Result<BatonResponse<'a>> {
         let response = BatonResponse::read(response, self.dialect).ok_or_else(|| response_lost("missing baton"))?;
         self.baton = Baton::open(&response.baton, &self.link.upgrade.db).map_err(response_lost)?;
         self.baton.stored.clear();
         Ok(response)
     }
 
-    async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes, ApiError> {
+    async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes> {
         let mut reader = self.call(job).await?;
         let mut body = Vec::new();
         while reader.read_buf(&mut body).await.map_err(response_lost)? > 0 {
@@ -115,13 +116,13 @@ impl StreamWorker {
         Ok(held(job.request.response(result, self.dialect), memory))
     }
 
-    async fn open_cursor(&mut self, job: &StreamJob) -> Result<ResponseReader, ApiError> {
+    async fn open_cursor(&mut self, job: &StreamJob) -> Result<ResponseReader> {
         let mut reader = self.call(job).await?;
         self.accept_response(&next_entry(&mut reader, self.dialect).await.map_err(response_lost)?.unwrap_or_default())?;
         Ok(reader)
     }
 
-    async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes, ApiError> {
+    async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes> {
         let cursor = self.cursor.as_mut().ok_or_else(|| bad_request("the cursor is closed"))?;
         let reader = cursor.as_mut().map_err(|error| error.clone())?;
         let mut entries = Vec::new();
