@@ -182,6 +182,12 @@ impl TestReplica {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
+    /// Waits until the output contains `text`. Log lines are written asynchronously, so they can trail their effects.
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) {
+        wait_until(&format!("replica {} logs {text:?}", self.id), || self.output().contains(text));
+    }
+
     // HTTP.
 
     pub fn address(&self) -> SocketAddr {

@@ -95,7 +95,7 @@ fn full_disk_replica_votes_and_resumes_when_space_is_freed() {
                 reported.iter().any(|replica| replica.id == victim && replica.disk_full && replica.reachable)
             });
             assert!(cluster.replica_mut(victim).exit_status().is_none(), "{}", cluster.replica(victim).output());
-            assert!(cluster.replica(victim).output().contains("the disk is full"));
+            cluster.replica(victim).wait_for_log("the disk is full");
             std::fs::remove_file(filling).expect("failed to delete filler file");
             cluster.replica_mut(victim).wait_ready();
         }
@@ -489,7 +489,7 @@ fn rejects_log_with_lost_tail() {
     cluster.replica_mut(victim).start();
     let status = cluster.replica_mut(victim).wait_for_exit();
     assert!(status.code().is_some_and(|code| code != 0), "expected a non-zero exit code: {status}");
-    assert!(cluster.replica(victim).output().contains("lost"), "{}", cluster.replica(victim).output());
+    cluster.replica(victim).wait_for_log("lost");
     let healthy = cluster.live()[0];
     cluster.replica_mut(healthy).wait_ready();
     assert_eq!(cluster.replica(healthy).value("shop", "SELECT count(*) FROM t"), 20);

@@ -71,7 +71,7 @@ fn raises_execution_version_once_all_replicas_support_it() {
     cluster.replica_mut(old).start();
     assert!(!cluster.replica_mut(old).wait_for_exit().success());
     let reason = format!("slot {slot} requires execution version 3, but this build supports only up to 2");
-    assert!(cluster.replica(old).output().contains(&reason), "{}", cluster.replica(old).output());
+    cluster.replica(old).wait_for_log(&reason);
     // It works again after upgrading.
     write(&cluster, other);
     cluster.replica_mut(old).set_environment(EXECUTION, "3");

@@ -137,7 +137,7 @@ fn operator_must_void_entry_while_replica_is_down() {
     assert!(replica.get("/metrics").expect(200).text().contains("\nd3b_stalled 1\n"));
     let stale = replica.post("/v1/db/shop/query?level=stale", &json!({"sql": "SELECT count(*) FROM t"})).expect(200);
     assert_eq!(stale.rows(), json!([[0]]));
-    assert!(replica.output().contains("this replica is stalled"), "{}", replica.output());
+    replica.wait_for_log("this replica is stalled");
 
     let void = |slot: u64, yes: &[&str]| {
         let mut command = cluster.d3bctl_at(&[1, 2]);

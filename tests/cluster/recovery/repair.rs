@@ -98,7 +98,8 @@ fn check_quarantined(cluster: &Cluster, id: u32) {
     replica.get("/v1/db?level=stale").expect_error(Code::Quarantined);
     replica.put("/v1/db/other/file", b"").expect_error(Code::Quarantined);
     assert!(replica.get("/metrics").expect(200).text().contains("\nd3b_quarantined 1\n"));
-    assert!(replica.output().contains("ERROR") && replica.output().contains("is quarantined"));
+    replica.wait_for_log("is quarantined");
+    replica.wait_for_log("ERROR");
 }
 
 /// Waits until a replica has repaired its divergent `shop` database, and checks the contents.

@@ -68,7 +68,7 @@ fn wait_evicted(cluster: &Cluster) {
         }
         is_evicted(cluster, 2)
     });
-    assert!(cluster.replica(2).output().contains("was rolled back"));
+    cluster.replica(2).wait_for_log("was rolled back");
 }
 
 #[test]

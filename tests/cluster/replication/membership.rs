@@ -144,7 +144,7 @@ fn replica_behind_compacted_log_installs_snapshot() {
     cluster.replica_mut(offline).start_ready();
     assert_eq!(cluster.replica(offline).value("shop", "SELECT count(*) FROM t"), json!(2));
     assert_eq!(cluster.replica(offline).get("/v1/db/shop/media/cat").expect(200).body, b"meow");
-    assert!(cluster.replica(offline).output().contains("installed a snapshot"));
+    cluster.replica(offline).wait_for_log("installed a snapshot");
     cluster.assert_same_everywhere();
     // The replica votes again: with another one down, it is needed for a quorum.
     let other = cluster.others(offline).into_iter().find(|id| *id != leader).expect("expected a third replica");
@@ -285,7 +285,7 @@ fn moved_replica_is_diagnosed_until_address_is_updated() {
     let hint = "if replica 3 has moved, update its address in peer.replicas on replica 1";
     for (id, error) in [(3, no_reply), (1, one_way)] {
         wait_until("the connectivity problem is logged", || cluster.replica(id).output().contains(&error));
-        assert!(cluster.replica(id).output().contains(hint));
+        cluster.replica(id).wait_for_log(hint);
         let printed = |words: &[&str]| operator(&cluster, id).args(words).output().expect("failed to run d3bctl");
         assert!(String::from_utf8_lossy(&printed(&["status"]).stdout).contains(&error));
         let status = String::from_utf8(printed(&["cluster", "status"]).stderr).expect("expected UTF-8 text");

@@ -93,7 +93,7 @@ fn role_never_changes_by_accident() {
     voter.flags.push("--reader".to_owned());
     voter.start();
     assert!(!voter.wait_for_exit().success());
-    assert!(voter.output().contains("the data directory belongs to a voter"), "{}", voter.output());
+    voter.wait_for_log("the data directory belongs to a voter");
 }
 
 #[test]

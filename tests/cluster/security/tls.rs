@@ -193,7 +193,7 @@ fn reloads_certificates_without_dropping_connections() {
     };
     authority.replace_node(&["127.0.0.1"], 2020);
     reload(&["certificate has expired", "d3bd cert node"]);
-    assert!(replica.output().contains("TLS certificate has expired"), "{}", replica.output());
+    replica.wait_for_log("TLS certificate has expired");
     let wrong_name = ["certificate is for elsewhere.example, not for 127.0.0.1"];
     authority.replace_node(&["elsewhere.example"], 2100);
     reload(&wrong_name);
