@@ -451,9 +451,9 @@ mod tests {
 
     #[test]
     fn decodes_path_segments() {
-        assert_eq!(database("shop").unwrap().as_str(), "shop");
+        assert_eq!(database("/v1/db/shop/query").unwrap().as_str(), "shop");
         assert_eq!(parse_segment::<d3b::FileId>("a%2Fb%20c").unwrap().as_str(), "a/b c");
-        assert!(database("%2e%2e").is_err());
+        assert!(database("/v1/db/%2e%2e/query").is_err());
         assert!(parse_segment::<d3b::FileId>("%ff").is_err());
         assert!(parse_segment::<d3b::FileId>("a%0ab").is_err());
     }

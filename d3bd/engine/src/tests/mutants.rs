@@ -22,7 +22,7 @@ fn finder(mutant: Mutant) -> &'static str {
         Mutant::SchemaKeptInMemory => "tests::process_state::in_memory_schema_order_does_not_affect_results",
         Mutant::KeysLostOnReplace => "tests::keys::replacement_inherits_keys",
         Mutant::CreatedRowsOutsideChain => "tests::process_state::fingerprint_covers_create_table_as_rows",
-        Mutant::ModulesKeptInMemory => "tests::process_state::cached_fts_settings_do_not_affect_results",
+        Mutant::ModulesKeptInMemory => "tests::process_state::stale_fts_bindings_do_not_affect_results",
         Mutant::VirtualTablesFlushLate => "tests::process_state::fingerprint_covers_fts_buffers",
         Mutant::RolledBackBatchNotReplayed => "tests::operations::transaction_rollback_fails_only_its_operation",
         Mutant::DeferredKeysUnchecked => {
