@@ -195,7 +195,7 @@ function buttons() {
 async function reader(token) {
   await browser.fill({ Account: "rita", Password: "a wrong password" });
   await browser.press("Enter");
-  await browser.see("wrong account name or password");
+  await browser.see("Wrong account name or password");
   await browser.value(`document.querySelector("dialog input[type=password]").value = ""`);
   await browser.fill({ Password: PASSWORD });
   await browser.press("Enter");

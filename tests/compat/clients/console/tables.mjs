@@ -100,7 +100,7 @@ async function edit() {
   const sql = "SELECT id || ' ' || quote(name) || ' ' || quote(substr(data, 1, 3)) || ' ' || stock FROM kinds";
   assert.deepEqual(await column(sql), [
     "1 NULL X'000000' 1",
-    "2 '' NULL -9223372036854775807",
+    "2 '' X'' -9223372036854775807",
     "9007199254740993 'it''s' X'C0FFEE' 3",
     "9007199254740994 '007' NULL 5",
   ]);
