@@ -364,7 +364,12 @@ fn corrupt_database_does_not_block_backup_of_others() {
     }
     cluster.start_all();
     for id in cluster.ids() {
-        wait_until("the scrubber detects the corruption", || cluster.replica(id).cluster_info().complaints.len() == 2);
+        // An unreadable database is out of service instead, if the replica had an entry left to apply to it.
+        wait_until("the corruption is detected", || {
+            let info = cluster.replica(id).cluster_info();
+            let warned = |database: &str| info.complaints.contains_key(database);
+            warned("odd") && (warned("gone") || info.corrupt.iter().any(|database| database.id == ids[1]))
+        });
         assert_eq!(count_at(&cluster, id, "odd"), 0, "the intact part should still be served");
         assert_eq!(count_at(&cluster, id, "ledger"), 0);
     }
