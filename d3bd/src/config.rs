@@ -485,7 +485,7 @@ impl Merged {
 }
 
 /// Whether Kubernetes or `docker --link` injected this variable for a service named like `d3bd` or `d3bd-peers`.
-/// `D3BD_PORT=8055` does not match: a user set it and should be told that it has no effect.
+/// `D3BD_PORT=8055` does not match: a user set it and should be warned that it has no effect.
 fn is_service_link_variable(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     (1..words.len()).any(|at| match words[at..] {

@@ -210,13 +210,13 @@ pub struct TransactionStep {
 /// slot. If any result differs from what the client saw, the transaction fails with `conflict` and has no effect.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The database that had this name when the transaction began.
+    /// The database that had this name when the transaction started.
     pub db: DatabaseName,
     /// The slot the overlay was based on.
     pub began: Slot,
     /// Whether SQLite enforces foreign keys.
     pub foreign_keys: bool,
-    /// The connection's counters when the transaction began.
+    /// The connection's counters when the transaction started.
     pub counters: Counters,
     /// The statements the client ran. Empty for an abandoned transaction, which is rejected so that an earlier request
     /// with the same key cannot take effect later.

@@ -67,7 +67,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         });
     }
 
-    /// Returns whether `id` is a read replica. The local replica can tell from its disk ID even before it is a member.
+    /// Returns whether `id` is a read replica. For the local replica, the disk ID decides even before it joins.
     pub(crate) fn is_reader(&self, id: ReplicaId) -> bool {
         match &self.stage {
             Stage::Active(active) => active.core.configuration().is_reader(id),

@@ -222,7 +222,7 @@ struct WrongMethod(&'static str);
 
 impl warp::reject::Reject for WrongMethod {}
 
-/// Like `warp::get()` and its siblings, whose rejection lacks the path that is needed for the `Allow` header. A `GET`
+/// Like `warp::get()` and its siblings, whose rejection omits the path that is needed for the `Allow` header. A `GET`
 /// route also matches `HEAD`.
 fn method(route: &'static Route) -> impl Filter<Extract = (), Error = Rejection> + Copy {
     let check = move |method: Method| {

@@ -124,7 +124,7 @@ impl Packer<'_> {
         true
     }
 
-    /// Closes the open batch after `length` bytes. The remainder, which starts at `after`, begins the next batch.
+    /// Closes the open batch after `length` bytes. The remainder, from `after` on, opens the next batch.
     fn close(&mut self, length: usize, after: LinePosition) {
         let next = Batch { body: self.open.body.split_off(length), first: after, after, has_gap: false };
         self.closed.push_back(Batch { after, ..std::mem::replace(&mut self.open, next) });

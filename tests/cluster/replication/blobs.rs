@@ -146,7 +146,7 @@ fn upload_without_quorum_is_rejected_and_collected() {
     let response = cluster.replica(alone).put("/v1/db/shop/media/film.mp4?timeout=2s", bytes);
     response.expect_error(Code::NoQuorum);
     let blob = cluster.replica(alone).blob(&Digest::of(bytes));
-    // Without a quorum, the replica cannot tell whether the file will be needed.
+    // Without a quorum, the replica cannot determine whether the file will be needed.
     cluster.replica_mut(others[0]).start_ready();
     wait_until("the file is collected", || !blob.exists());
 }

@@ -40,7 +40,7 @@ pub struct DiskReport {
     pub waits: Blocked,
 }
 
-/// The work that is blocked by a lack of disk space.
+/// The work that is blocked by insufficient disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Blocked {
     #[default]

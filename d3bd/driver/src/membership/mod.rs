@@ -265,7 +265,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         {
             return None;
         }
-        // Read replicas are not waited for. One that lacks the new version stops at the first entry that needs it,
+        // Read replicas are not waited for. One without the new version stops at the first entry that needs it,
         // until it is upgraded.
         let others = configuration.without_readers().filter(|id| *id != self.local.me());
         let mut executions = others.map(|id| self.local.peers.about(id).map(|about| about.execution));
