@@ -33,6 +33,8 @@ fn check(compile_option_used: CompileOptionUsed) -> Result<(), UnpatchedSqlite> 
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     #[test]
@@ -46,7 +48,8 @@ mod tests {
         // SAFETY: loading SQLite has no side effects, and RTLD_LOCAL keeps its symbols apart from ours.
         let library = unsafe { libc::dlopen(name.as_ptr(), libc::RTLD_LAZY | libc::RTLD_LOCAL) };
         if library.is_null() {
-            println!("skipped: rejects_the_system_sqlite: needs {name:?}");
+            // The test harness captures `println!`, which would hide this line from `.ci/run`.
+            writeln!(std::io::stderr(), "skipped: rejects_the_system_sqlite: needs {name:?}").unwrap();
             return;
         }
         // SAFETY: the library stays loaded, and the symbol has this signature.
