@@ -1,16 +1,42 @@
-# Packages prebuilt binaries into an image:
+# Builds the d3b image from source. See docs/operations/containers.md.
 #
-#   cargo build --release && docker build -f packaging/Dockerfile -t d3b .
-#
-# The image's glibc must be at least as new as the build machine's.
-FROM debian:stable-slim
-COPY target/release/d3bd target/release/d3bctl /usr/local/bin/
-# A new volume inherits this directory's owner and contents, and d3bd only initializes an empty directory.
-RUN useradd --uid 8055 --home-dir /var/lib/d3b --no-create-home d3b && install -d -o d3b -g d3b /var/lib/d3b
-USER d3b
+#   podman build --format docker -f packaging/Dockerfile -t d3b .
+
+FROM docker.io/library/rust:1.95-slim-trixie AS build
+WORKDIR /src
+COPY . .
+RUN cargo build --locked --release --bin d3bd --bin d3bctl \
+    && install -D --strip -t /out target/release/d3bd target/release/d3bctl \
+    && rm -r target
+
+# To package existing binaries instead, replace this stage: --build-context binaries=DIRECTORY
+FROM scratch AS binaries
+COPY --from=build /out/ /
+
+FROM docker.io/library/debian:trixie-slim
+# A new volume inherits the data directory's owner and contents, and d3bd only initializes an empty directory.
+RUN apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates curl passwd \
+    && rm -rf /var/lib/apt/lists/* \
+    && groupadd --gid 8055 d3b \
+    && useradd --uid 8055 --gid d3b --home-dir /var/lib/d3b --no-create-home d3b \
+    && install -d -o d3b -g d3b /var/lib/d3b
+COPY LICENSE /usr/share/doc/d3b/copyright
+COPY --from=binaries /d3bd /d3bctl /usr/local/bin/
+
+LABEL org.opencontainers.image.title="d3b" \
+      org.opencontainers.image.description="Distributed SQLite server with an HTTP API" \
+      org.opencontainers.image.version="0.1.0" \
+      org.opencontainers.image.licenses="Apache-2.0"
+
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 8055:8055
 VOLUME /var/lib/d3b
-ENV D3BD_REPLICA_DATA_DIR=/var/lib/d3b
 EXPOSE 8055 8124
-# On SIGTERM, d3bd transfers leadership before it exits.
-STOPSIGNAL SIGTERM
+# The health check uses a Unix socket, which does not depend on the listen address or the TLS settings. /dev/shm is
+# writable even if the root file system is read-only.
+ENV D3BD_REPLICA_DATA_DIR=/var/lib/d3b \
+    D3BD_HTTP_LISTEN_UNIX=/dev/shm/d3bd.sock
+HEALTHCHECK --interval=10s --timeout=5s --start-period=1m \
+    CMD curl -sS --fail-with-body --unix-socket "$D3BD_HTTP_LISTEN_UNIX" http://localhost/readyz || exit 1
 ENTRYPOINT ["d3bd"]
