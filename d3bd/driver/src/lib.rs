@@ -45,6 +45,7 @@ pub use health::quarantine::Repair;
 pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::catch_up::CatchUp;
 pub use log::retention::Retention;
+pub use membership::join::{DiskState, JoinRequest, bootstrap_target};
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Turn, UpgradeStatus};
 pub use requests::serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};

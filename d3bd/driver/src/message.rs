@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::disk_space::DiskReport;
 
+use crate::membership::join::JoinRequest;
+
 /// A message between replicas. Any message may be lost or delayed.
 ///
 /// [`PeerMessage::Forward`] and its reply arrive at most once, because connections never duplicate a frame. This is
@@ -198,6 +200,8 @@ pub enum MemberRequest {
     Change(Change),
     /// Transfer leadership to the given replica, or to the most up-to-date voter if `None`.
     Transfer(Option<ReplicaId>),
+    /// Make the next change toward adding a disk. Repeat the request until the configuration lists the disk.
+    Join(JoinRequest),
 }
 
 /// The reason that a membership change or leadership transfer failed.
@@ -243,6 +247,12 @@ pub enum MemberFailure {
     /// The replica being removed is the only one known to have all media files.
     #[error("replica {0} is the only replica known to have all media files")]
     Files(ReplicaId),
+    /// The joining replica has the address of a member that is still running.
+    #[error("replica {0} has the same peer address and is still running")]
+    AddressInUse(ReplicaId),
+    /// The joining replica is configured with the ID of a member at another address.
+    #[error("replica ID {0} belongs to a member at another address")]
+    IdInUse(ReplicaId),
 }
 
 /// The leader's response to a forwarded command.

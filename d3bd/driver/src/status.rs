@@ -62,7 +62,7 @@ pub struct MemberStatus {
     pub votes: bool,
     /// Whether the member is a read replica.
     pub is_reader: bool,
-    /// The member that this one replaces. The leader removes it once this one is a voter and has all files.
+    /// The member that this one replaces, or has replaced.
     pub replaces: Option<ReplicaId>,
     /// The number of files that the member still has to fetch, or `None` if it has not reported.
     pub missing_files: Option<u64>,

@@ -108,7 +108,7 @@ pub struct Member {
     /// Whether the member counts toward quorums. A learner receives the log without voting until it has caught up and
     /// is promoted. A read replica is never promoted.
     pub votes: bool,
-    /// The member to remove once this one becomes a voter. Opaque to the core.
+    /// The member that this one replaces, or has replaced. Opaque to the core.
     pub replaces: Option<ReplicaId>,
 }
 
@@ -287,9 +287,6 @@ impl Configuration {
                 if next.members.remove(id).is_none() {
                     return Err(ChangeError::NotMember(*id));
                 }
-                for member in next.members.values_mut() {
-                    member.replaces = member.replaces.filter(|replaced| replaced != id);
-                }
                 if next.voters().next().is_none() {
                     return Err(ChangeError::LastVoter(*id));
                 }
@@ -388,14 +385,6 @@ mod tests {
         assert_eq!(one.changed(&Change::Remove { id: lone }, Slot(1)), Err(ChangeError::LastVoter(lone)));
         let full = cluster(9).changed(&add(10), Slot(1)).unwrap();
         assert_eq!(full.changed(&Change::Promote { id: ReplicaId(10) }, Slot(2)), Err(ChangeError::TooMany));
-    }
-
-    #[test]
-    fn removal_clears_replaces() {
-        let change = Change::Add { id: ReplicaId(4), disk: disk(4), peer: String::new(), replaces: Some(ReplicaId(2)) };
-        let next = cluster(3).changed(&change, Slot(1)).unwrap();
-        let next = next.changed(&Change::Remove { id: ReplicaId(2) }, Slot(2)).unwrap();
-        assert_eq!(next.members[&ReplicaId(4)].replaces, None);
     }
 
     fn void(configuration: &Configuration, voided: u64, slot: u64) -> Configuration {

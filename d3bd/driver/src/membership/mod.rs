@@ -1,8 +1,9 @@
 //! Membership changes, both operator-requested and automatic. The leader automatically promotes a learner that has
-//! caught up, removes the member that a new voter replaces, voids an entry at which every member is stalled, raises the
+//! caught up, removes the member that a new one replaces, voids an entry at which every member is stalled, raises the
 //! execution version once all voters and learners support it, and activates a new SQLite version.
 
 pub(crate) mod formation;
+pub(crate) mod join;
 pub(crate) mod sqlite_upgrade;
 pub(crate) mod starts;
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 
 use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
-use d3b_paxos::{Input, Replica, Storage, StorageError};
+use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
@@ -128,6 +129,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 return Ok(());
             }
             MemberRequest::Change(change) => change,
+            MemberRequest::Join(request) => {
+                let configuration = self.local.core().map(Replica::configuration).ok_or(MemberFailure::NoLeader);
+                match configuration.and_then(|it| Ok((self.local.next_join_change(it, request)?, it.slot))) {
+                    Ok((Some(change), _)) => change,
+                    done => {
+                        self.end_member_request(origin, done.map(|(_, slot)| slot));
+                        return Ok(());
+                    }
+                }
+            }
         };
         if change == (Change::Remove { id: self.local.me() })
             && self.local.core().is_some_and(|it| it.configuration().voters().count() > 1)
@@ -233,32 +244,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if let Some(void) = self.local.next_void(replica) {
             return Some(void);
         }
-        for (id, member) in &configuration.members {
-            if member.votes {
-                let replaced = member.replaces.filter(|old| configuration.members.contains_key(old));
-                if let Some(replaced) = replaced.filter(|_| self.has_all_files(*id, configuration.slot)) {
-                    return Some(Change::Remove { id: replaced });
-                }
-                continue;
-            }
-            let peer = status.peers.get(id)?;
-            let is_caught_up = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
-            let applied = peer.applied.max(self.local.peers.applied(*id).unwrap_or(Slot::ZERO));
-            if member.is_reader() {
-                let has_caught_up = peer.reachable && is_caught_up(applied) && applied >= configuration.slot;
-                match member.replaces.filter(|_| has_caught_up) {
-                    Some(replaced) => return Some(Change::Remove { id: replaced }),
-                    None => continue,
-                }
-            }
-            // With a short log, even a member that has applied nothing is within the lag limit.
-            if peer.reachable
-                && is_caught_up(peer.upto)
-                && is_caught_up(applied)
-                && self.has_all_files(*id, configuration.slot)
-            {
-                return Some(Change::Promote { id: *id });
-            }
+        if let Some(change) =
+            configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status))
+        {
+            return Some(change);
         }
         if mutant!(ExecutionWaitsForReaders)
             && configuration.members.iter().any(|(id, member)| member.is_reader() && !self.local.is_reachable(*id))
@@ -277,6 +266,40 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
         let lowest = executions.try_fold(self.local.start.execution, |lowest, one| Some(lowest.min(one?)))?;
         (lowest > configuration.execution).then_some(Change::Execution { version: lowest })
+    }
+
+    /// Returns the change that is due once a member has caught up: removing the member that it replaces, or promoting it.
+    fn next_change_for(&self, id: ReplicaId, configuration: &Configuration, status: &Status) -> Option<Change> {
+        let member = &configuration.members[&id];
+        if !self.has_caught_up(id, configuration, status) {
+            return None;
+        }
+        let displaced = self.local.displaced_by(configuration, id);
+        if let Some(old) = displaced.iter().find(|old| !self.local.responds(**old)) {
+            // Only a successful connection proves that the address leads to this member.
+            return (id == self.local.me() || self.local.is_reachable(id)).then_some(Change::Remove { id: *old });
+        }
+        if !displaced.is_empty() {
+            return None;
+        }
+        if !member.votes && !member.is_reader() {
+            return Some(Change::Promote { id });
+        }
+        member.replaces.filter(|old| configuration.members.contains_key(old)).map(|old| Change::Remove { id: old })
+    }
+
+    fn has_caught_up(&self, id: ReplicaId, configuration: &Configuration, status: &Status) -> bool {
+        if configuration.votes(id) {
+            return self.has_all_files(id, configuration.slot);
+        }
+        let Some(peer) = status.peers.get(&id).filter(|peer| peer.reachable) else { return false };
+        let is_recent = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
+        let applied = peer.applied.max(self.local.peers.applied(id).unwrap_or(Slot::ZERO));
+        if configuration.is_reader(id) {
+            return is_recent(applied) && applied >= configuration.slot;
+        }
+        // With a short log, even a member that has applied nothing is within the lag limit.
+        is_recent(peer.upto) && is_recent(applied) && self.has_all_files(id, configuration.slot)
     }
 
     /// Returns whether a member has applied the log up to `upto` and has no missing files. Files for the last entries

@@ -215,6 +215,11 @@ fn member_error(failure: MemberFailure) -> ApiError {
             | ChangeError::IsLeader(_)
             | ChangeError::Voided(_) => ApiError::new(Code::Precondition, detail),
         },
+        MemberFailure::AddressInUse(_) => ApiError::new(Code::Exists, detail)
+            .with_hint("stop that replica if this one replaces it; otherwise correct peer.advertise"),
+        MemberFailure::IdInUse(_) => {
+            ApiError::new(Code::Exists, detail).with_hint("remove replica.id; the cluster assigns an ID")
+        }
         MemberFailure::Files(_) => ApiError::new(Code::Precondition, detail).with_hint(
             "the other replicas are fetching them; to abandon files that cannot be fetched, stop that \
                  replica first",
