@@ -6,12 +6,14 @@ use std::io::{self, IsTerminal as _, Write};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
 use d3b::lock;
 use d3b::time::{now_ms, rfc3339};
+use tracing::{Level, Metadata};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -29,6 +31,12 @@ const QUEUE_CAPACITY: usize = 1_000;
 static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 /// Set by [`start`].
 static PRINTER: OnceLock<Printer> = OnceLock::new();
+/// Whether stderr is connected to the journal. The variable alone is not enough, because a child process inherits it
+/// even if its stderr is redirected; see systemd.exec(5).
+static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
+    let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
+    rustix::fs::fstat(io::stderr()).is_ok_and(|stderr| stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
+});
 
 /// The log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,32 +71,54 @@ pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
         let backtrace = backtrace.map_or_else(String::new, |trace| format!("\n{trace}"));
         tracing::error!(thread = std::thread::current().name(), "{panic}{backtrace}");
     }));
-    // journald adds its own timestamps.
-    let add_time = format == LogFormat::Text && std::env::var_os("JOURNAL_STREAM").is_some();
     let log = tracing_subscriber::fmt()
-        .with_max_level(tracing::Level::TRACE)
-        .with_writer(move || LogQueue { add_time })
+        .with_max_level(Level::TRACE)
+        .with_writer(LogOutput)
         .with_target(false)
         .with_ansi(format == LogFormat::Text && io::stderr().is_terminal());
+    // journald adds its own timestamps.
     match format {
         LogFormat::Json => {
             let log = log.json().flatten_event(true).with_current_span(false).with_span_list(false);
-            log.finish().with(level).init();
+            if *IS_JOURNAL {
+                log.without_time().finish().with(level).init();
+            } else {
+                log.finish().with(level).init();
+            }
         }
-        LogFormat::Text if add_time => log.without_time().finish().with(level).init(),
+        LogFormat::Text if *IS_JOURNAL => log.without_time().finish().with(level).init(),
         LogFormat::Text => log.finish().with(level).init(),
     }
     Ok(())
 }
 
-/// Writes the process's final message after all pending log lines.
+/// Writes the process's final error message, which may be empty, after all pending log lines.
 pub fn finish(text: &str) {
+    let text = for_stderr(text.as_bytes(), Level::ERROR);
     if let Some(printer) = PRINTER.get() {
-        let _ = printer.send(text.as_bytes()).map(|printed| printed.recv_timeout(FLUSH_TIMEOUT));
+        let _ = printer.send(&text).map(|printed| printed.recv_timeout(FLUSH_TIMEOUT));
     } else {
         // If stderr is closed, the exit code still reports the failure.
-        let _ = io::stderr().write_all(text.as_bytes());
+        let _ = io::stderr().write_all(&text);
     }
+}
+
+/// Returns whether stderr is connected to the systemd journal.
+pub fn is_journal() -> bool {
+    *IS_JOURNAL
+}
+
+/// Prefixes each line with its syslog priority if stderr is the journal, which stores every line as a separate entry;
+/// see sd-daemon(3).
+fn for_stderr(text: &[u8], level: Level) -> Vec<u8> {
+    let prefix: &[u8] = match level {
+        _ if !*IS_JOURNAL => b"",
+        Level::ERROR => b"<3>",
+        Level::WARN => b"<4>",
+        Level::INFO => b"<6>",
+        _ => b"<7>",
+    };
+    text.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix, line]).collect::<Vec<_>>().concat()
 }
 
 /// Returns the most recent log lines.
@@ -157,16 +187,30 @@ impl Printer {
     }
 }
 
+struct LogOutput;
+
+impl MakeWriter<'_> for LogOutput {
+    type Writer = LogQueue;
+
+    fn make_writer(&self) -> LogQueue {
+        LogQueue { level: Level::INFO }
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> LogQueue {
+        LogQueue { level: *event.level() }
+    }
+}
+
 struct LogQueue {
-    /// Whether to timestamp the in-memory lines, because the stderr output has no timestamps.
-    add_time: bool,
+    level: Level,
 }
 
 impl Write for LogQueue {
-    /// Each call receives one complete line.
+    /// Each call receives one complete event.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut entry = String::new();
-        if self.add_time {
+        // Bug reports need the timestamp that the journal's lines omit.
+        if *IS_JOURNAL {
             entry = rfc3339(now_ms()) + " ";
         }
         entry += &strip_colors(String::from_utf8_lossy(line).trim_end());
@@ -177,7 +221,7 @@ impl Write for LogQueue {
         lines.push_back(d3b::truncate_bytes(&entry, LINE_BYTES_MAX).to_owned());
         drop(lines);
         if let Some(printer) = PRINTER.get() {
-            printer.print(line);
+            printer.print(&for_stderr(line, self.level));
         }
         Ok(line.len())
     }
@@ -202,7 +246,7 @@ mod tests {
 
     #[test]
     fn keeps_recent_lines_without_colors() {
-        let mut log = LogQueue { add_time: false };
+        let mut log = LogQueue { level: Level::INFO };
         for number in 0..LINES_MAX + 3 {
             log.write_all(format!("\x1b[2mmoment\x1b[0m {number}\n").as_bytes()).unwrap();
         }

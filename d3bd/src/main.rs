@@ -34,7 +34,14 @@ fn enlarge_stacks() {
 fn main() -> ExitCode {
     limit_malloc_arenas();
     enlarge_stacks();
-    let cli = DaemonCli::parse_from(command_first(std::env::args_os()));
+    let cli = match DaemonCli::try_parse_from(command_first(std::env::args_os())) {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() && logging::is_journal() => {
+            logging::finish(&error.to_string());
+            return ExitCode::from(EXIT_USAGE);
+        }
+        Err(error) => error.exit(),
+    };
     let (code, text) = match run(cli.command.unwrap_or(DaemonCommand::Run(cli.flags))) {
         Ok(()) => (0, String::new()),
         Err(error) => failure(&*error),

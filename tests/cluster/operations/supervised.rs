@@ -1,7 +1,9 @@
-//! Running under a supervisor: systemd notifications, signals and blocked log output.
+//! Running under a supervisor: systemd notifications, the journal, signals and blocked log output.
 
+use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -109,4 +111,46 @@ fn exits_even_if_stderr_is_blocked() {
     command.arg("--data-dir").arg(&cluster.replica(1).data_dir).args(["--listen", "127.0.0.1:0"]);
     let mut process = ChildProcess::spawn(command.stderr(Stdio::from(OwnedFd::from(log))));
     assert_eq!(process.wait_for_exit().code(), Some(1), "the data directory is locked by another process");
+}
+
+/// The value of `JOURNAL_STREAM` that identifies `file`.
+fn journal_stream(file: &File) -> String {
+    let metadata = file.metadata().expect("failed to read metadata");
+    format!("{}:{}", metadata.dev(), metadata.ino())
+}
+
+#[test]
+fn journal_lines_carry_priorities() {
+    for (format, info) in [("text", "<6> INFO "), ("json", r#"<6>{"level":"INFO""#)] {
+        let mut cluster = Cluster::prepare(ClusterOptions::replicas(1).flag("--log-format", format));
+        let replica = cluster.replica_mut(1);
+        let journal = File::create(&replica.log).expect("failed to create log file");
+        replica.set_environment("JOURNAL_STREAM", journal_stream(&journal));
+        replica.flags.extend(["--log-slow", "1us"].map(str::to_owned));
+        replica.start_ready();
+        cluster.create_with("shop", "t(n)");
+        cluster.replica_mut(1).stop();
+        let output = cluster.replica(1).output();
+        assert!(output.lines().all(|line| line.starts_with(info) || line.starts_with("<4>")), "{output}");
+        assert!(output.lines().any(|line| line.starts_with("<4>") && line.contains("slow statement")), "{output}");
+    }
+}
+
+#[test]
+fn every_line_of_a_fatal_error_has_error_priority() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
+    let path = directory.path().join("journal");
+    let run = |flags: &[&str], stream: fn(&File) -> String| {
+        let journal = File::create(&path).expect("failed to create log file");
+        let mut command = d3bd(directory.path());
+        command.args(flags).env("JOURNAL_STREAM", stream(&journal)).stderr(journal);
+        assert_eq!(command.status().expect("failed to run d3bd").code(), Some(2));
+        std::fs::read_to_string(&path).expect("failed to read log file")
+    };
+    for flags in [["--config", "missing.toml"], ["--unknown", "flag"]] {
+        let output = run(&flags, journal_stream);
+        assert!(output.lines().count() > 1 && output.lines().all(|line| line.starts_with("<3>")), "{output}");
+        // The variable was inherited from a service, but stderr is redirected.
+        assert!(run(&flags, |_| "0:0".to_owned()).starts_with("error: "));
+    }
 }
