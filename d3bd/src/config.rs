@@ -235,8 +235,8 @@ pub struct DaemonSettings {
 
 impl DaemonSettings {
     /// All certificates in use.
-    pub fn certificates(&self) -> impl Iterator<Item = &Certificates> {
-        self.http.tls.iter().chain(&self.replica.peer_tls).map(Arc::as_ref)
+    pub fn certificates(&self) -> impl Iterator<Item = &Arc<Certificates>> {
+        self.http.tls.iter().chain(&self.replica.peer_tls)
     }
 }
 
@@ -445,10 +445,7 @@ impl Merged {
 
     /// Loads the certificates for `purpose`. Returns `None` if none of its settings is set.
     fn certificates(&self, purpose: CertificateUse) -> Result<Option<Arc<Certificates>>, ConfigError> {
-        let keys @ [certificate, key, ca] = match purpose {
-            CertificateUse::Http => ["tls.cert", "tls.key", "tls.ca"],
-            CertificateUse::Peers => ["peer.tls.cert", "peer.tls.key", "peer.tls.ca"],
-        };
+        let keys @ [certificate, key, ca] = purpose.settings();
         let path = |key| Some(self.get(key)).filter(|path| !path.is_empty()).map(PathBuf::from);
         let Some(given) = keys.into_iter().find(|key| path(key).is_some()) else { return Ok(None) };
         let missing =
@@ -459,7 +456,9 @@ impl Merged {
             return missing(ca);
         }
         let files = CertificateFiles { key: path(key).unwrap_or(file.clone()), certificate: file, ca: path(ca) };
-        Ok(Some(Arc::new(self.parse(certificate, |_| Certificates::read(purpose, files))?)))
+        let certificates =
+            Certificates::read(purpose, files).or_else(|error| self.parse(error.setting, |_| Err(error)));
+        Ok(Some(Arc::new(certificates?)))
     }
 
     fn data_dir(&self, id: ReplicaId) -> Result<PathBuf, ConfigError> {

@@ -5,7 +5,6 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use d3b_replica::tls::Certificates;
 use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -14,7 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::config::DaemonSettings;
 use crate::systemd::{self, Notification};
-use crate::{default_key, server, webhooks};
+use crate::{default_key, reload, server, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,9 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retry interval for starting with a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often to check for certificates that are about to expire.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of connections to webhooks, if the open file limit allows it.
 const WEBHOOK_CONNECTIONS_MAX: u64 = 2_048;
@@ -56,6 +52,7 @@ fn system_error(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonErro
 pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
     let mut settings = settings.clone();
     let mut signals = None;
+    reload::start(settings.certificates().cloned().collect()).map_err(system_error("certificate reloading"))?;
     if settings.replica.cluster_key.is_none() && settings.replica.peer_tls.is_none() {
         use_default_key(&mut settings.replica)?;
     }
@@ -120,7 +117,7 @@ fn wait_for_stop_signal(signals: &mut Option<Signals>, pause: Duration) -> Resul
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))?;
     Ok(runtime.block_on(async {
-        let Some(Signals { terminate, interrupt, .. }) = signals else {
+        let Some(Signals { terminate, interrupt }) = signals else {
             tokio::time::sleep(pause).await;
             return false;
         };
@@ -178,7 +175,7 @@ async fn serve(
         None => signals.insert(Signals::catch().map_err(system_error("signal handlers"))?),
     };
     systemd::notify(Notification::Ready);
-    let cause = signals.wait(replica, settings).await;
+    let cause = signals.wait(replica).await;
     // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.is_restarting() {
         systemd::notify(Notification::Stopping);
@@ -220,33 +217,22 @@ fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    hang_up: Signal,
 }
 
 impl Signals {
     /// Installs handlers, so that these signals no longer kill the process.
     fn catch() -> std::io::Result<Signals> {
-        Ok(Signals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            hang_up: signal(SignalKind::hangup())?,
-        })
+        Ok(Signals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
     /// Waits until a stop signal arrives or the replica must exit.
-    async fn wait(&mut self, replica: &RunningReplica, settings: &DaemonSettings) -> StopCause {
+    async fn wait(&mut self, replica: &RunningReplica) -> StopCause {
         let mut poll = tokio::time::interval(POLL_INTERVAL);
-        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         let mut reported = String::new();
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return StopCause::Signal,
                 _ = self.interrupt.recv() => return StopCause::Signal,
-                _ = self.hang_up.recv() => {
-                    reload_certificates(settings);
-                    systemd::notify(Notification::Reloaded);
-                }
-                _ = expiry.tick() => settings.certificates().for_each(Certificates::warn_if_expiring),
                 _ = poll.tick() => {
                     if replica.should_stop() {
                         return StopCause::Replica;
@@ -258,23 +244,6 @@ impl Signals {
                 }
             }
         }
-    }
-}
-
-/// Reloads the certificates. They are the only configuration that can change at run time.
-fn reload_certificates(settings: &DaemonSettings) {
-    for certificates in settings.certificates() {
-        let file = certificates.files.certificate.display();
-        match certificates.reload() {
-            Ok(()) => {
-                tracing::info!(%file, "SIGHUP: reloaded the certificate for new connections");
-                certificates.warn_if_expiring();
-            }
-            Err(error) => tracing::warn!(%file, %error, "SIGHUP: cannot load the certificate; keeping the old one"),
-        }
-    }
-    if settings.certificates().next().is_none() {
-        tracing::info!("SIGHUP: no certificates to reload; restart to change other settings");
     }
 }
 

@@ -12,6 +12,7 @@ pub mod demo;
 mod encode;
 mod hrana;
 pub mod logging;
+mod reload;
 pub mod server;
 mod shapes;
 mod systemd;

@@ -238,7 +238,7 @@ pub(crate) fn hint(error: &rustls::Error) -> Option<&'static str> {
                 Some("connect using a name in the certificate, or issue one for this name with d3bd cert node")
             }
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                Some("renew it with d3bd cert node, and send SIGHUP to d3bd")
+                Some("renew it with d3bd cert node; d3bd reloads the files automatically")
             }
             _ => None,
         },

@@ -2,9 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use d3b::Digest;
 use d3b::tls::{ClientTls, IdentityFiles, TlsIdentity};
@@ -47,7 +48,7 @@ impl Authority {
         [flag("cert", "node.crt"), flag("key", "node.key")].concat()
     }
 
-    fn ca_flag(&self, prefix: &str) -> [String; 2] {
+    pub(crate) fn ca_flag(&self, prefix: &str) -> [String; 2] {
         [format!("--{prefix}-ca"), self.path("ca.crt").display().to_string()]
     }
 
@@ -61,14 +62,14 @@ impl Authority {
             .build()
     }
 
-    /// Replaces the replica certificate with one for `names` that expires at the start of the year `end`.
-    fn replace_node(&self, names: &[&str], end: i32) {
+    /// Replaces the replica certificate with one for `names` that expires at `end`.
+    pub(crate) fn replace_node(&self, names: &[&str], end: SystemTime) {
         let ca = TlsIdentity::read(&self.path("ca.crt"), &self.path("ca.key")).expect("invalid CA");
         let ca_key = KeyPair::try_from(&ca.key).expect("expected a key");
         let issuer = Issuer::from_ca_cert_der(&ca.chain[0], ca_key).expect("invalid CA");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut parameters = CertificateParams::new(names).expect("invalid names");
-        parameters.not_after = rcgen::date_time_ymd(end, 1, 1);
+        parameters.not_after = rcgen::date_time_ymd(1970, 1, 1) + end.duration_since(UNIX_EPOCH).expect("invalid time");
         let key = KeyPair::from_pem(&String::from_utf8(self.read("node.key")).expect("expected UTF-8 text"))
             .expect("expected a key");
         let certificate = parameters.signed_by(&key, &issuer).expect("expected a certificate");
@@ -183,24 +184,102 @@ fn reloads_certificates_without_dropping_connections() {
     let ca = authority.path("ca.crt").display().to_string();
     let list = ["-e", &url, "--ca", &ca, "list"];
     check_success(d3bctl(cluster.directory()).args(list));
-    let reload = |expected: &[&str]| {
-        replica.process().signal(libc::SIGHUP);
+    let wait_for_error = |expected: &str| {
         wait_until(&format!("d3bctl fails with {expected:?}"), || {
             let output = d3bctl(cluster.directory()).args(list).output().expect("failed to run d3bctl");
-            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-            expected.iter().all(|words| printed.contains(words))
+            String::from_utf8_lossy(&output.stderr).contains(expected)
         });
     };
-    authority.replace_node(&["127.0.0.1"], 2020);
-    reload(&["certificate has expired", "d3bd cert node"]);
-    replica.wait_for_log("TLS certificate has expired");
-    let wrong_name = ["certificate is for elsewhere.example, not for 127.0.0.1"];
-    authority.replace_node(&["elsewhere.example"], 2100);
-    reload(&wrong_name);
-    // An invalid file leaves the current certificate in place.
-    std::fs::write(authority.path("node.crt"), "no certificate").expect("failed to delete file");
+    let logged = |text: &str| replica.output().matches(text).count();
+    let wrong_name = "certificate is for elsewhere.example, not for 127.0.0.1";
+    authority.replace_node(&["elsewhere.example"], SystemTime::now() + Duration::from_secs(365 * 86_400));
+    wait_for_error(wrong_name);
+
+    // A certificate without its key is not loaded, and is reported once.
+    let other = Authority::new();
+    std::fs::rename(other.path("node.crt"), authority.path("node.crt")).expect("failed to replace file");
+    replica.wait_for_log("the private key does not match the certificate");
+    wait_for_error(wrong_name);
+    std::fs::rename(other.path("node.key"), authority.path("node.key")).expect("failed to replace file");
+    wait_for_error("untrusted CA");
+    assert_eq!(logged("keeping the old one"), 1);
+
+    // SIGHUP reloads even unchanged files.
+    wait_until("both reloads are logged", || logged("reloaded the TLS certificate") == 2);
     replica.process().signal(libc::SIGHUP);
-    wait_until("the invalid file is logged", || replica.output().contains("keeping the old one"));
-    reload(&wrong_name);
+    wait_until("the signal is handled", || logged("reloaded the TLS certificate") == 3);
+
+    // Each attempt gives the replica a few seconds to load the certificate while it is valid.
+    let mut expires = SystemTime::now();
+    wait_until("a short-lived certificate is loaded", || {
+        if SystemTime::now() >= expires {
+            expires = SystemTime::now() + Duration::from_secs(3);
+            authority.replace_node(&["127.0.0.1"], expires);
+            replica.process().signal(libc::SIGHUP);
+        }
+        logged("reloaded the TLS certificate") > 3
+    });
+    replica.wait_for_log("TLS certificate has expired");
+    wait_for_error("renew it with d3bd cert node");
+    assert_eq!(logged("TLS certificate has expired"), 1);
     probe();
+}
+
+/// Updates the files in `volume` as the kubelet does for a Secret: by atomically replacing the `..data` symlink.
+fn update_secret(volume: &Path, node: &Authority, trusted: &[&Authority]) {
+    let version = tempfile::tempdir_in(volume).expect("failed to create directory").keep();
+    let bundle = trusted.iter().flat_map(|authority| authority.read("ca.crt")).collect();
+    for (file, contents) in
+        [("node.crt", node.read("node.crt")), ("node.key", node.read("node.key")), ("ca.crt", bundle)]
+    {
+        std::fs::write(version.join(file), contents).expect("failed to write file");
+        if !volume.join(file).is_symlink() {
+            symlink(Path::new("..data").join(file), volume.join(file)).expect("failed to create symlink");
+        }
+    }
+    symlink(version, volume.join("..data_tmp")).expect("failed to create symlink");
+    std::fs::rename(volume.join("..data_tmp"), volume.join("..data")).expect("failed to replace symlink");
+}
+
+#[test]
+fn peer_ca_rotates_without_restart() {
+    let old = Authority::new();
+    let new = Authority::new();
+    let secret = Authority { directory: tempfile::tempdir().expect("failed to create temp directory") };
+    let volume = secret.directory.path();
+    update_secret(volume, &old, &[&old]);
+    let mut options = ClusterOptions::replicas(2);
+    options.flags.extend(secret.flags("peer-tls"));
+    options.flags.extend(secret.ca_flag("peer-tls"));
+    let mut cluster = Cluster::with(options);
+    cluster.create_with("shop", "t(n)");
+    let steps: [(&Authority, &[&Authority]); 3] = [(&old, &[&old, &new]), (&new, &[&old, &new]), (&new, &[&new])];
+    for (step, (node, trusted)) in steps.into_iter().enumerate() {
+        update_secret(volume, node, trusted);
+        let reloads = || cluster.replica(1).output().matches("reloaded the TLS certificate").count();
+        wait_until("replica 1 reloads", || reloads() > step);
+        // Replica 1 keeps running, and must connect to replica 2 in both directions with the files that it reloaded.
+        cluster.replica_mut(2).kill();
+        cluster.replica_mut(2).start_ready();
+        cluster.replica(2).run("shop", "INSERT INTO t VALUES(1)");
+    }
+    let peer: SocketAddr = cluster.replica(1).cluster_info().replicas[0].peer.parse().expect("expected an address");
+    std::fs::copy(new.path("ca.crt"), old.path("ca.crt")).expect("failed to copy file");
+    let mut retired = old.connect(peer, Some("node"));
+    assert!(retired.write_all(&[0; 64]).and_then(|()| retired.read_exact(&mut [0])).is_err());
+    cluster.replica(1).wait_for_log("certificate is signed by an untrusted CA");
+}
+
+/// Opening a FIFO without a writer blocks, like a hung file system.
+#[test]
+fn hung_certificate_file_blocks_nothing_else() {
+    let authority = Authority::new();
+    let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::replicas(1) };
+    options.flags.extend(authority.flags("tls"));
+    let mut cluster = Cluster::with(options);
+    std::fs::remove_file(authority.path("node.key")).expect("failed to delete file");
+    check_success(Command::new("mkfifo").arg(authority.path("node.key")));
+    cluster.replica(1).process().signal(libc::SIGHUP);
+    cluster.create_with("shop", "t(n)");
+    cluster.replica_mut(1).stop();
 }
