@@ -16,6 +16,7 @@ use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
+use crate::auth::initial_admin::InitialAdmin;
 use crate::logging::LogFormat;
 use crate::server::{self, Addressing, CorsPolicy, Proxies};
 
@@ -179,6 +180,9 @@ settings! {
     "media.keep", "media-keep", "DURATION", "24h", "Minimum time that a deleted media file stays in the bucket.";
     "media.signed_urls", "media-signed-urls", "DURATION", "0",
         "Lifetime of the signed URLs returned for GET requests with redirect=true; 0 disables them.";
+    "auth.initial_admin", "initial-admin", "NAME", "", "Admin account to create if the cluster has no accounts.";
+    "auth.initial_password_file", "initial-password-file", "FILE", "",
+        "File containing the initial admin's password; it has no effect once the cluster has accounts.";
     "security.insecure", "insecure", "", "false", "Allow listening on non-loopback addresses without encryption.";
 }
 
@@ -374,6 +378,7 @@ impl Merged {
         let http = server::HttpOptions {
             addressing: Addressing { domain, default_database },
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
+            initial_admin: self.initial_admin()?,
             cors: CorsPolicy { hosts, origins: self.parse("http.origins", parse_origins)? },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
             tls: self.certificates(CertificateUse::Http)?,
@@ -392,6 +397,20 @@ impl Merged {
         };
         check(&settings)?;
         Ok(settings)
+    }
+
+    fn initial_admin(&self) -> Result<Option<InitialAdmin>, ConfigError> {
+        let [name, file] = ["auth.initial_admin", "auth.initial_password_file"];
+        match (self.get(name), self.get(file)) {
+            ("", "") => Ok(None),
+            ("", _) => conflict(format!("{file} is set, but {name} is not"), "set both"),
+            (_, "") => conflict(format!("{name} is set, but {file} is not"), "set both"),
+            _ => {
+                let name = self.parse(name, |name| d3b::AccountName::new(name))?;
+                let contents = self.parse(file, |path| std::fs::read_to_string(path))?;
+                self.parse(file, |_| InitialAdmin::new(name, &contents).map(Some).map_err(|error| error.detail))
+            }
+        }
     }
 
     fn backup(&self) -> Result<Option<d3b_replica::BackupSettings>, ConfigError> {

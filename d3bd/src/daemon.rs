@@ -10,6 +10,7 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::DaemonSettings;
 use crate::systemd::{self, Notification};
@@ -158,6 +159,8 @@ async fn serve(
     let handle = replica.handle();
     let (sinks_sender, sinks) = watch::channel(Vec::new());
     let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(handle) / 2);
+    let initial_admin = settings.http.initial_admin.clone();
+    let _initial_admin = initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(handle.clone()))));
     let mut tasks = JoinSet::new();
     tasks.spawn(webhooks::run(handle.clone(), sinks_sender, webhook_connections, drain.clone()));
     tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, drain));

@@ -75,5 +75,6 @@ mod security {
     pub mod access;
     pub mod escalation;
     pub mod hostile_peer;
+    pub mod initial_admin;
     pub mod tls;
 }

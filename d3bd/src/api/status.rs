@@ -43,6 +43,7 @@ struct ReadyQuery {
 
 async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response> {
     let slot = ctx.handle().ready().await?;
+    ctx.shared.authenticator.check_initial_admin(&*ctx.handle().accounts().await?)?;
     if !query.verbose.0 {
         return Ok(with_slot(respond("text/plain", "ok\n"), slot));
     }

@@ -245,11 +245,22 @@ pub(crate) struct Authenticator {
     pub(crate) passwords: Passwords,
     /// Whether a cluster with no accounts accepts remote clients.
     insecure: bool,
+    /// Whether `auth.initial_admin` is set, in which case the cluster is never meant to be used without accounts.
+    has_initial_admin: bool,
 }
 
 impl Authenticator {
-    pub(crate) fn new(handle: Handle, insecure: bool) -> Authenticator {
-        Authenticator { handle, passwords: Passwords::default(), insecure }
+    pub(crate) fn new(handle: Handle, insecure: bool, has_initial_admin: bool) -> Authenticator {
+        Authenticator { handle, passwords: Passwords::default(), insecure, has_initial_admin }
+    }
+
+    /// Fails while the initial admin is configured but does not exist on this replica yet.
+    pub(crate) fn check_initial_admin(&self, accounts: &Accounts) -> Result<()> {
+        if self.has_initial_admin && accounts.by_name.is_empty() {
+            return Err(ApiError::new(Code::NotReady, "the initial admin does not exist on this replica yet")
+                .with_hint("retry when the cluster has formed and this replica has caught up"));
+        }
+        Ok(())
     }
 
     /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
@@ -275,6 +286,9 @@ impl Authenticator {
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
         let accounts = if is_diagnostic { self.handle.accounts().await? } else { self.accounts().await? };
+        if !is_diagnostic {
+            self.check_initial_admin(&accounts)?;
+        }
         let url_token = if need == Permission::Shape { token_from_query(uri)? } else { None };
         let caller = self.identify(sender, headers, url_token, &accounts).await?;
         if caller.grants.is_some() && need != Permission::Shape {

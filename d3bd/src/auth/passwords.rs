@@ -97,17 +97,21 @@ impl Passwords {
     ///
     /// Fails if the password is too short or too long, or if no random salt can be generated.
     pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash> {
-        if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
-            let detail =
-                format!("password must be at least {LENGTH_MIN} characters and at most {LENGTH_MAX} bytes long");
-            return Err(ApiError::new(Code::BadRequest, detail));
-        }
+        check_length(&password)?;
         let _permit = self.permits.wait(client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
         let internal = |error: String| ApiError::new(Code::Internal, error);
         let mut salt = [0; 16];
         getrandom::fill(&mut salt).map_err(|error| internal(error.to_string()))?;
         blocking(move || hash(&password, &salt)).await?.map_err(|error| internal(error.to_string()))
     }
+}
+
+pub(super) fn check_length(password: &str) -> Result<()> {
+    if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
+        let detail = format!("password must be at least {LENGTH_MIN} characters and at most {LENGTH_MAX} bytes long");
+        return Err(ApiError::new(Code::BadRequest, detail));
+    }
+    Ok(())
 }
 
 fn hash(password: &str, salt: &[u8]) -> password_hash::Result<PasswordHash> {

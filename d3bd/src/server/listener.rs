@@ -32,6 +32,7 @@ use super::upgrade::Upgrade;
 use crate::api::context::{Shared, draining};
 use crate::api::routes::API;
 use crate::auth::access::{Authenticator, Sender};
+use crate::auth::initial_admin::InitialAdmin;
 use crate::hrana;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::client::ClientLink;
@@ -63,6 +64,7 @@ pub struct HttpOptions {
     pub tls: Option<Arc<Certificates>>,
     /// Whether to serve remote clients while the cluster has no accounts.
     pub insecure: bool,
+    pub initial_admin: Option<InitialAdmin>,
     /// Timeout for receiving a request's headers, measured from the start of the connection or the end of the previous
     /// response.
     pub keep_alive: Duration,
@@ -93,7 +95,7 @@ pub async fn serve(
     let connections_max = options.connection_limit(&handle);
     let shared = Shared {
         sinks,
-        authenticator: Arc::new(Authenticator::new(handle.clone(), options.insecure)),
+        authenticator: Arc::new(Authenticator::new(handle.clone(), options.insecure, options.initial_admin.is_some())),
         handle,
         upload_max: options.upload_max,
         settings: options.settings,
