@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use d3b::{DatabaseName, ReplicaId};
@@ -123,6 +124,8 @@ settings! {
         "Proxies whose Forwarded and X-Forwarded-For headers are trusted: addresses, networks, or unix for the \
          Unix socket.";
     "http.keep_alive", "keep-alive", "DURATION", "75s", "Idle timeout for HTTP keep-alive connections.";
+    "http.shutdown_delay", "shutdown-delay", "DURATION", "0",
+        "How long to keep serving after SIGTERM while /readyz fails, so that load balancers can stop sending requests.";
     "http.connections_max", "connections-max", "N", "32768",
         "Maximum number of client connections, subject to the open file limit; one address may use half of them.";
     "tls.cert", "tls-cert", "FILE", "", "Certificate for HTTPS; without it, HTTP is not encrypted.";
@@ -233,6 +236,8 @@ pub struct DaemonSettings {
     /// An additional Unix socket for HTTP.
     pub listen_unix: Option<PathBuf>,
     pub http: server::HttpOptions,
+    /// How long to keep serving after a stop signal.
+    pub shutdown_delay: Option<Duration>,
     pub log_level: Targets,
     pub log_format: LogFormat,
 }
@@ -392,6 +397,7 @@ impl Merged {
             http,
             listen: self.parse("http.listen", parse_address)?,
             listen_unix: (!self.get("http.listen_unix").is_empty()).then(|| self.get("http.listen_unix").into()),
+            shutdown_delay: self.parse("http.shutdown_delay", parse_duration_or_none)?,
             log_level: self.parse("log.level", str::parse)?,
             log_format: self.parse("log.format", str::parse)?,
         };

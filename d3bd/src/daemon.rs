@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
 use tokio::net::UnixListener;
@@ -155,6 +155,7 @@ async fn serve(
 ) -> Result<StopCause, DaemonError> {
     let listener = tokio::net::TcpListener::from_std(listener).map_err(system_error("a socket"))?;
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
+    let (start_lame_duck, lame_duck) = watch::channel(false);
     let (draining, drain) = watch::channel(false);
     let handle = replica.handle();
     let (sinks_sender, sinks) = watch::channel(Vec::new());
@@ -163,7 +164,7 @@ async fn serve(
     let _initial_admin = initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(handle.clone()))));
     let mut tasks = JoinSet::new();
     tasks.spawn(webhooks::run(handle.clone(), sinks_sender, webhook_connections, drain.clone()));
-    tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, drain));
+    tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, lame_duck, drain));
     tracing::info!(
         replica = %handle.replica(),
         http = %settings.listen,
@@ -179,9 +180,14 @@ async fn serve(
     };
     systemd::notify(Notification::Ready);
     let cause = signals.wait(replica).await;
+    let _ = start_lame_duck.send(true);
     // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.is_restarting() {
         systemd::notify(Notification::Stopping);
+        tracing::info!("stopping: transferring leadership, then draining requests");
+        if let (StopCause::Signal, Some(delay)) = (cause, settings.shutdown_delay) {
+            tokio::join!(replica.hand_over(), keep_serving(replica, delay));
+        }
         // Finish the backup upload first: the disk may be ephemeral, and if all replicas are stopping, no new leader
         // will upload it.
         if cause == StopCause::Signal {
@@ -203,6 +209,14 @@ async fn serve(
         handle.backups().wait_for_upload().await;
     }
     Ok(cause)
+}
+
+/// Waits for `delay`, unless the replica must exit sooner.
+async fn keep_serving(replica: &RunningReplica, delay: Duration) {
+    let deadline = Instant::now() + delay;
+    while !replica.should_stop() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {

@@ -48,6 +48,7 @@ mod operations {
     pub mod diagnostics;
     pub mod history;
     pub mod lifecycle;
+    pub mod shutdown;
     pub mod sqlite_versions;
     pub mod supervised;
     pub mod upgrade;

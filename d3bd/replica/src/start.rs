@@ -496,7 +496,6 @@ impl RunningReplica {
     /// Transfers leadership before shutdown, if this replica is the leader, to minimize the time without one. Retries
     /// if this replica wins the next election itself because the others are slow.
     pub async fn hand_over(&self) {
-        tracing::info!("stopping: transferring leadership, then draining requests");
         let me = self.handle.replica();
         let mut status = self.status.clone();
         let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;

@@ -1,6 +1,7 @@
 //! Health checks and monitoring: `/livez`, `/readyz`, `/metrics` and `/version`.
 
 use d3b::api::{ClusterInfo, Version};
+use d3b::{ApiError, Code};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -42,6 +43,9 @@ struct ReadyQuery {
 }
 
 async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response> {
+    if *ctx.shared.lame_duck.borrow() {
+        return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
+    }
     let slot = ctx.handle().ready().await?;
     ctx.shared.authenticator.check_initial_admin(&*ctx.handle().accounts().await?)?;
     if !query.verbose.0 {

@@ -1,7 +1,5 @@
 //! Configuration tests.
 
-use std::time::Duration;
-
 use super::*;
 
 fn merge(flags: Flags, environment: &[(&str, &str)]) -> Result<DaemonSettings, ConfigError> {

@@ -22,6 +22,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::error;
@@ -39,13 +40,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, client: Arc<AcceptedClient>) {
     let counts = Mutex::new(TrafficCounts { streams: 0, unread: 0, last_progress: Instant::now() });
     let traffic = Arc::new(Traffic { connection: Arc::clone(&client.connection), counts });
-    let hyper_service = service_fn(|request| handle_stream(request, Arc::clone(&client), Arc::clone(&traffic)));
+    let first_request = Notify::new();
+    let hyper_service = service_fn(|request| {
+        first_request.notify_one();
+        handle_stream(request, Arc::clone(&client), Arc::clone(&traffic))
+    });
     let connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX.into())
         .serve_connection(TokioIo::new(stream), hyper_service);
     let mut connection = pin!(connection);
-    let mut draining = pin!(draining(client.service.shared.drain.clone()));
+    let mut closing = pin!(closing(&client, &first_request));
     let mut is_closing = false;
     loop {
         tokio::select! {
@@ -53,7 +58,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
                 return served.unwrap_or_else(|error| tracing::debug!(%error, "connection closed with an error"));
             }
             () = client.connection.evicted() => return,
-            () = &mut draining, if !is_closing => {}
+            () = &mut closing, if !is_closing => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {
                 let TrafficCounts { streams, unread, last_progress } = *lock(&traffic.counts);
                 // hyper cannot abort a single stalled stream, so close the whole connection, but only if all of its
@@ -68,6 +73,21 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
         }
         is_closing = true;
         connection.as_mut().graceful_shutdown();
+    }
+}
+
+/// Waits until GOAWAY is due for shutdown. A new connection first gets to send a request, because a client that receives
+/// GOAWAY instead may treat the connection attempt as failed.
+async fn closing(client: &AcceptedClient, first_request: &Notify) {
+    let shared = &client.service.shared;
+    draining(shared.lame_duck.clone()).await;
+    let unused = async {
+        draining(shared.drain.clone()).await;
+        client.connection.wait_for_next_request().await;
+    };
+    tokio::select! {
+        () = first_request.notified() => {}
+        () = unused => {}
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use d3b::Client;
 use tokio::sync::Notify;
@@ -20,6 +20,9 @@ pub(crate) struct Connection {
 }
 
 const BUSY: u64 = u64::MAX;
+
+/// How long shutdown waits for a client's handshake or next request.
+pub(crate) const REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 impl Connection {
     /// Marks the start of request handling.
@@ -42,6 +45,14 @@ impl Connection {
     /// Waits until this connection is evicted.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
+    }
+
+    /// Waits before closing this connection at shutdown if it was just opened or used, because a request may be on its
+    /// way. A client cannot tell whether such a request was executed.
+    pub(crate) async fn wait_for_next_request(&self) {
+        if let Some(idle) = self.idle() {
+            tokio::time::sleep(REQUEST_GRACE.saturating_sub(Duration::from_millis(idle))).await;
+        }
     }
 
     fn age(&self) -> u64 {
@@ -93,8 +104,6 @@ impl Connections {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Accepts HTTP connections, enforces connection limits and timeouts, and drains connections on shutdown.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -10,6 +11,7 @@ use d3b::sink::StoredSink;
 use d3b::{ApiError, Client, Code, Identity};
 use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -22,7 +24,7 @@ use tokio_util::either::Either;
 use super::addressing::Addressing;
 use super::cors::CorsPolicy;
 use super::http2;
-use super::idle::Connections;
+use super::idle::{Connections, REQUEST_GRACE};
 use super::io::{LINGER, WriteTimeout};
 use super::metrics::RequestCounters;
 use super::proxies::Proxies;
@@ -45,6 +47,8 @@ const SPARE_MAX: u64 = 1_024;
 const REJECTIONS_MAX: usize = 64;
 /// Replaces [`LINGER`] during shutdown, which idle clients would otherwise delay.
 const LINGER_DRAINING: Duration = Duration::from_millis(200);
+/// Maximum number of queued connections to accept per listener at shutdown.
+const BACKLOG_MAX: usize = 4_096;
 /// Backoff after an `accept` error that is not specific to one connection, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log messages about such errors.
@@ -82,13 +86,14 @@ impl HttpOptions {
 }
 
 /// Serves HTTP until `drain` becomes true or its sender is dropped, then waits for in-flight requests. Dropping the
-/// future closes all connections.
+/// future closes all connections. While `lame_duck` is true, each connection is closed after its next response.
 pub async fn serve(
     listener: TcpListener,
     unix: Option<UnixListener>,
     handle: Handle,
     options: HttpOptions,
     sinks: watch::Receiver<Vec<StoredSink>>,
+    lame_duck: watch::Receiver<bool>,
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.relay().take_relayed();
@@ -99,6 +104,7 @@ pub async fn serve(
         handle,
         upload_max: options.upload_max,
         settings: options.settings,
+        lame_duck,
         drain: drain.clone(),
         connections: PermitPool::new("connections", connections_max),
         body_memory: PermitPool::new("KiB of request body memory", 256 << 10),
@@ -119,42 +125,35 @@ pub async fn serve(
         rejections: Arc::new(Semaphore::new(REJECTIONS_MAX)),
         connections: Connections::default(),
         keep_alive: options.keep_alive,
+        tls: options.tls,
+        acceptor: TlsAcceptor::new(),
         tasks: JoinSet::new(),
     };
     let mut draining = pin!(draining(drain));
     let mut logged = None;
-    let mut acceptor = TlsAcceptor::new();
     loop {
         tokio::select! {
             () = &mut draining => break,
             accepted = listener.accept() => match accepted {
-                Ok((stream, address)) => {
-                    configure_socket(&stream);
-                    match &options.tls {
-                        None => server.connect_tcp(Either::Left(stream), false),
-                        Some(certificates) => acceptor.begin(stream, address, certificates),
-                    }
-                }
+                Ok((stream, address)) => server.accept_tcp(stream, address),
                 Err(error) => pause_after(&error, &mut logged).await,
             },
             accepted = accept_unix(unix.as_ref()) => match accepted {
                 Ok(stream) => server.connect_unix(stream),
                 Err(error) => pause_after(&error, &mut logged).await,
             },
-            client = acceptor.next() => match client {
-                Negotiated::Tls(stream) => server.connect_tcp(Either::Right(stream), false),
-                Negotiated::Plain(stream) => server.reject(
-                    Either::Left(Either::Left(stream)),
-                    ApiError::new(Code::BadRequest, "received a request without TLS on an HTTPS port")
-                        .with_hint("use https:// instead of http://"),
-                ),
-            },
+            Some(client) = server.acceptor.next() => server.connect_negotiated(client),
             Some(stream) = relayed.recv() => server.connect_tcp(stream, true),
             // Reap finished tasks.
             Some(_) = server.tasks.join_next() => {}
         }
     }
-    drop((listener, unix, relayed, acceptor));
+    drop(relayed);
+    server.close_listeners(listener, unix);
+    let deadline = tokio::time::Instant::now() + REQUEST_GRACE;
+    while let Ok(Some(client)) = tokio::time::timeout_at(deadline, server.acceptor.next()).await {
+        server.connect_negotiated(client);
+    }
     while server.tasks.join_next().await.is_some() {}
 }
 
@@ -201,10 +200,52 @@ struct HttpServer {
     rejections: Arc<Semaphore>,
     connections: Connections,
     keep_alive: Duration,
+    tls: Option<Arc<Certificates>>,
+    acceptor: TlsAcceptor,
     tasks: JoinSet<()>,
 }
 
 impl HttpServer {
+    fn accept_tcp(&mut self, stream: tokio::net::TcpStream, address: SocketAddr) {
+        configure_socket(&stream);
+        match &self.tls {
+            None => self.connect_tcp(Either::Left(stream), false),
+            Some(certificates) => self.acceptor.begin(stream, address, certificates),
+        }
+    }
+
+    /// Accepts the connections in the listeners' backlogs, which closing would reset. Bypasses tokio, which may not have
+    /// noticed them yet.
+    fn close_listeners(&mut self, tcp: TcpListener, unix: Option<UnixListener>) {
+        if let Ok(listener) = tcp.into_std() {
+            let backlog: Vec<_> = (0..BACKLOG_MAX).map_while(|_| listener.accept().ok()).collect();
+            drop(listener);
+            for (stream, address) in backlog {
+                if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| stream.try_into()) {
+                    self.accept_tcp(stream, address);
+                }
+            }
+        }
+        if let Some(Ok(listener)) = unix.map(UnixListener::into_std) {
+            for stream in listener.incoming().take(BACKLOG_MAX).map_while(Result::ok) {
+                if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| stream.try_into()) {
+                    self.connect_unix(stream);
+                }
+            }
+        }
+    }
+
+    fn connect_negotiated(&mut self, client: Negotiated) {
+        match client {
+            Negotiated::Tls(stream) => self.connect_tcp(Either::Right(stream), false),
+            Negotiated::Plain(stream) => self.reject(
+                Either::Left(Either::Left(stream)),
+                ApiError::new(Code::BadRequest, "received a request without TLS on an HTTPS port")
+                    .with_hint("use https:// instead of http://"),
+            ),
+        }
+    }
+
     /// Serves a client, or a peer that relays its clients' requests.
     fn connect_tcp(&mut self, stream: PeerStream, is_replica: bool) {
         let (socket, is_encrypted) = match &stream {
@@ -262,13 +303,15 @@ async fn serve_http1(stream: WriteTimeout<ClientStream>, client: &AcceptedClient
     let hyper_service = service_fn(move |request: Request<Incoming>| async move {
         state.begin();
         let link = ClientLink::new(*socket);
-        let response = if is_replica {
+        let mut response = if is_replica {
             Box::pin(service.handle_peer(request, link)).await
         } else {
             service.handle(request, *sender, link).await
         };
         if let Some(accepted) = response.extensions().get::<Upgrade>() {
             upgrade.get_or_init(|| accepted.clone());
+        } else if *service.shared.lame_duck.borrow() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         state.end();
         Ok::<_, Infallible>(response)
@@ -279,11 +322,14 @@ async fn serve_http1(stream: WriteTimeout<ClientStream>, client: &AcceptedClient
         .max_header_size(HEADER_BYTES_MAX.into())
         .half_close(true)
         .serve_connection(TokioIo::new(stream), hyper_service);
-    let mut draining = pin!(draining(drain.clone()));
+    let closing = async {
+        draining(drain.clone()).await;
+        state.wait_for_next_request().await;
+    };
     let served = tokio::select! {
         served = &mut connection => served,
         () = state.evicted() => return,
-        () = &mut draining => {
+        () = closing => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
             (&mut connection).await
         }

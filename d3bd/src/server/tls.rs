@@ -48,18 +48,18 @@ impl TlsAcceptor {
         self.limiter.add(address, self.tasks.spawn(handshake));
     }
 
-    /// Waits for the next completed handshake. Clients whose handshake fails are dropped.
-    pub(crate) async fn next(&mut self) -> Negotiated {
+    /// Waits for the next completed handshake. Clients whose handshake fails are dropped. Returns `None` if no handshake
+    /// is in progress.
+    pub(crate) async fn next(&mut self) -> Option<Negotiated> {
         loop {
-            match self.tasks.join_next().await {
-                Some(Ok(Ok(client))) => return client,
-                Some(Ok(Err(error))) => {
+            match self.tasks.join_next().await? {
+                Ok(Ok(client)) => return Some(client),
+                Ok(Err(error)) => {
                     let reason = d3b::tls::error_in(&error).map_or_else(|| error.to_string(), d3b::tls::describe);
                     tracing::debug!(reason, "TLS handshake failed");
                 }
                 // The handshake was aborted.
-                Some(Err(_)) => {}
-                None => std::future::pending().await,
+                Err(_) => {}
             }
         }
     }

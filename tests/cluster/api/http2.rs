@@ -122,6 +122,23 @@ fn subscriptions_and_requests_share_a_connection() {
 }
 
 #[test]
+fn shutdown_delay_serves_requests_and_sends_goaway() {
+    let server = SecureReplica::start(ClusterOptions::replicas(1).flag("--shutdown-delay", "10min"));
+    let replica = server.cluster.replica(1);
+    let used = server.connect(WINDOW);
+    assert_eq!(used.request("GET", "/readyz", b"").status(), 200);
+    let unused = server.connect(WINDOW);
+    replica.request_stop();
+    wait_until("the readiness check fails", || replica.get("/readyz").status == 503);
+    wait_until("the used connection is closed", || used.connection.is_finished());
+    for client in [unused, server.connect(WINDOW)] {
+        assert_eq!(client.request("POST", "/v1/db/shop/query", br#"{"sql":"INSERT INTO t VALUES(1)"}"#).status(), 200);
+        wait_until("the connection is closed", || client.connection.is_finished());
+        assert!(server.runtime.block_on(client.connection).unwrap().is_ok(), "expected a graceful close");
+    }
+}
+
+#[test]
 fn stream_reset_cancels_read() {
     let server = SecureReplica::start(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
     let running = || server.cluster.replica(1).get("/v1/requests").expect(200).json::<RequestList>().requests.len();

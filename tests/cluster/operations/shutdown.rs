@@ -1,0 +1,90 @@
+//! Graceful shutdown fails no request, even for clients that never retry.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, RwLock};
+
+use d3b_tests::raw::{connect, read_to_end};
+use d3b_tests::wait::{WAIT_TIMEOUT, back_off};
+use d3b_tests::workers::{WorkerControl, Workers};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
+
+const WRITE: &str = "INSERT INTO t VALUES(1)";
+
+fn request(sql: &str) -> String {
+    let body = serde_json::json!({ "sql": sql }).to_string();
+    format!("POST /v1/db/shop/query HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+}
+
+/// Runs a statement that must succeed. Returns whether the connection may be reused.
+fn execute(connection: &mut BufReader<TcpStream>, sql: &str) -> bool {
+    connection.get_mut().write_all(request(sql).as_bytes()).expect("failed to send request");
+    let lines = connection.lines().map(|line| line.expect("failed to read response"));
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.expect("connection closed without a response")];
+    connection.read_exact(&mut body).expect("failed to read response");
+    assert_eq!(head[0], "HTTP/1.1 200 OK", "{}", String::from_utf8_lossy(&body));
+    !head.iter().any(|line| line == "connection: close")
+}
+
+/// Like kube-proxy, the load balancer routes only new connections, so a keep-alive client stays with its replica.
+#[test]
+fn rolling_restart_fails_no_request() {
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--shutdown-delay", "3s"));
+    cluster.create_with("shop", "t(n)");
+    let addresses: Vec<SocketAddr> = cluster.ids().iter().map(|id| cluster.replica(*id).address()).collect();
+    let backends = Arc::new(RwLock::new(addresses));
+    let clients = Workers::start((0..6).map(|client| {
+        let backends = Arc::clone(&backends);
+        move |control: &WorkerControl| {
+            let mut writes = 0;
+            let mut open = None;
+            while !control.is_stopped() {
+                let mut connection = open.take().unwrap_or_else(|| {
+                    let backends = backends.read().expect("lock poisoned");
+                    BufReader::new(connect(backends[(client + writes) % backends.len()]))
+                });
+                let is_reusable = execute(&mut connection, WRITE) && execute(&mut connection, "SELECT count(*) FROM t");
+                writes += 1;
+                control.record_response();
+                open = (is_reusable && client < 4).then_some(connection);
+                back_off();
+            }
+            writes
+        }
+    }));
+    for _ in 0..3 {
+        clients.wait_for_more(20);
+        let leader = cluster.leader();
+        let replica = cluster.replica_mut(leader);
+        replica.request_stop();
+        wait_until("the readiness check fails", || replica.get("/readyz").status == 503);
+        assert!(!execute(&mut BufReader::new(connect(replica.address())), "SELECT 1"));
+        backends.write().expect("lock poisoned").retain(|address| *address != replica.address());
+        assert!(replica.wait_for_exit().success());
+        replica.start_ready();
+        backends.write().expect("lock poisoned").push(replica.address());
+    }
+    let writes: usize = clients.finish().into_iter().sum();
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), writes);
+}
+
+#[test]
+fn serves_connections_in_accept_backlog() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica_mut(1);
+    replica.pause();
+    let mut queued: Vec<TcpStream> = (0..100).map(|_| connect(replica.address())).collect();
+    for stream in &mut queued {
+        stream.write_all(request(WRITE).as_bytes()).expect("failed to send request");
+    }
+    replica.request_stop();
+    replica.resume();
+    for stream in &mut queued {
+        assert_eq!(read_to_end(stream, WAIT_TIMEOUT).status(), Some(200));
+    }
+    drop(queued);
+    assert!(replica.wait_for_exit().success());
+}
