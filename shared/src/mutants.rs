@@ -130,6 +130,34 @@ define_mutants! {
         InactiveVersionOutvotes,
     }
 
+    /// Mutants of joining, and of replacing the member at an address.
+    IDENTITY {
+        /// A fresh disk gets the ID after the highest member's, which may belong to a removed member.
+        JoinReusesId,
+        /// A fresh disk is admitted although the member at its address responds.
+        JoinIgnoresLiveMember,
+        /// A member is replaced although it responds.
+        LiveMemberReplaced,
+        /// A member counts as silent as soon as a connection to it fails.
+        ResetCountsAsSilence,
+        /// A process that has just started considers every member silent that it has not heard from yet.
+        SilentFromStart,
+        /// A member is removed before its replacement has caught up with the log.
+        ReplacedBeforeCatchUp,
+        /// A member is removed while its replacement reports missing files.
+        ReplacedWithoutFiles,
+        /// A learner reports no missing files based on a scan from before it caught up.
+        StaleFileCount,
+        /// A learner is promoted while the old voter at its address is still a member.
+        PromotedBeforeRemoval,
+        /// A lost learner stays a member after the old disk has returned to its address.
+        LostLearnerKept,
+        /// `d3bd init` ignores replicas that do not respond.
+        BootstrapIgnoresSilence,
+        /// `d3bd init` forms a cluster if a majority of disks is empty.
+        BootstrapByMajority,
+    }
+
     /// Mutants of the SQL engine.
     ENGINE {
         /// The applied slot is written after the transaction commits.

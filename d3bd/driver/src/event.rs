@@ -67,8 +67,13 @@ pub enum Event<D> {
         /// When the request times out.
         deadline: Ticks,
     },
-    /// The number of files that this replica still has to fetch, or `None` if unknown.
-    MissingFiles(Option<u64>),
+    /// An update on the files that this replica still has to fetch.
+    MissingFiles {
+        /// Their number, or `None` if unknown.
+        count: Option<u64>,
+        /// The applied slot when the last complete scan began. A learner scans repeatedly.
+        scanned: Slot,
+    },
     /// A new measurement of local free disk space.
     Disk(DiskReport),
     /// The result of taking a snapshot for a peer: its slot and its manifest, the blob that lists its files.

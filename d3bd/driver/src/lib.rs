@@ -45,8 +45,8 @@ pub use health::quarantine::Repair;
 pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::catch_up::CatchUp;
 pub use log::retention::Retention;
-pub use membership::join::{DiskState, JoinRequest, bootstrap_target};
-pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Turn, UpgradeStatus};
+pub use membership::join::{DiskState, bootstrap_target};
+pub use message::{ForwardResult, JoinRequest, MemberFailure, MemberRequest, PeerMessage, Turn, UpgradeStatus};
 pub use requests::serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
@@ -323,7 +323,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::MemberRequest { ticket, request, deadline } => {
                 self.membership().begin_member_request(ticket, request, deadline)?
             }
-            Event::MissingFiles(count) => self.local.disks.missing_files = count,
+            Event::MissingFiles { count, scanned } => {
+                self.local.disks.missing_files = count;
+                self.local.disks.files_scanned = scanned;
+            }
             Event::Disk(disk) => self.local.handle_disk(disk),
             Event::SnapshotTaken { to, result } => self.snapshots().reply_to_snapshot_request(to, result),
             Event::SnapshotProgress { manifest, here, of } => {

@@ -1,7 +1,7 @@
 //! State shared by all driver subsystems: the current stage, the time, peer state and pending effects.
 
 use d3b::entry::FailedEntry;
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::types::Now;
 use d3b_paxos::{Input, Replica, Storage, StorageError};
@@ -123,16 +123,25 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.end_active(Stage::Evicted(reason));
     }
 
+    /// Returns the number of files that this replica still has to fetch, or `None` if unknown. On a learner, a scan
+    /// from before the current configuration proves nothing, because its databases may still have been empty.
+    pub(crate) fn missing_files(&self) -> Option<u64> {
+        let me = self.me();
+        let is_stale = self.core().map(Replica::configuration).is_some_and(|configuration| {
+            !configuration.votes(me) && !configuration.is_reader(me) && self.disks.files_scanned < configuration.slot
+        });
+        self.disks.missing_files.filter(|count| *count > 0 || !is_stale || mutant!(StaleFileCount))
+    }
+
     /// Builds the message that describes this replica's capabilities and disk state.
     pub(crate) fn about(&self) -> PeerMessage {
-        let Disks { missing_files, disk, .. } = self.disks;
         // A leader on an older build mistakes a read replica for a learner, and would promote it if it reported no
         // missing files.
-        let missing_files = missing_files.filter(|count| *count > 0 || !self.is_reader(self.me()));
+        let missing_files = self.missing_files().filter(|count| *count > 0 || !self.is_reader(self.me()));
         PeerMessage::About(About {
             execution: self.start.execution,
             missing_files,
-            disk,
+            disk: self.disks.disk,
             sqlite: self.upgrade.standing(),
         })
     }

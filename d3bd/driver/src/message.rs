@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use d3b::entry::FailedEntry;
-use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, ReplicaId, Slot, SqliteVersion, Ticket};
+use d3b::{Client, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, SqliteVersion, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
@@ -10,8 +10,6 @@ use d3b_paxos::types::{Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
 use crate::health::disk_space::DiskReport;
-
-use crate::membership::join::JoinRequest;
 
 /// A message between replicas. Any message may be lost or delayed.
 ///
@@ -202,6 +200,16 @@ pub enum MemberRequest {
     Transfer(Option<ReplicaId>),
     /// Make the next change toward adding a disk. Repeat the request until the configuration lists the disk.
     Join(JoinRequest),
+}
+
+/// A request to add an empty disk to the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub disk: DiskId,
+    /// The address at which members reach the new replica, as `host:port`.
+    pub peer: String,
+    /// The ID that the operator configured, if any. It is assigned only if it has never been used.
+    pub id: Option<ReplicaId>,
 }
 
 /// The reason that a membership change or leadership transfer failed.

@@ -394,7 +394,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     fn member(&self, id: ReplicaId, peer: &str) -> MemberStatus {
         let about = if id == self.local.me() {
-            self.local.disks.missing_files
+            self.local.missing_files()
         } else {
             self.local.peers.about(id).and_then(|it| it.missing_files)
         };

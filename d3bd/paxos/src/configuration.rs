@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion};
+use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion, mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::voided::VOIDED_MAX;
@@ -258,7 +258,7 @@ impl Configuration {
         next.slot = slot;
         match change {
             Change::Add { id, disk, peer, replaces } => {
-                if *id < self.next_id {
+                if *id < self.next_id && !mutant!(JoinReusesId) {
                     return Err(ChangeError::IdUsed(*id, self.next_id));
                 }
                 if let Some((other, _)) = self.members.iter().find(|(_, member)| member.disk == *disk) {

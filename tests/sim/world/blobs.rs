@@ -115,11 +115,13 @@ impl<M: Machine> World<M> {
         };
         process.needs_scan &= !(missing.is_empty() && has_role);
         let count = missing.len() as u64;
-        let changed = process.reported_missing.replace(count) != Some(count);
+        // The driver uses the slot only on a learner.
+        let scanned = if has_role { Slot::ZERO } else { process.machine.applied() };
+        let changed = process.reported_missing.replace((count, scanned)) != Some((count, scanned));
         for digest in missing {
             self.prefetch(id, BlobReference { digest, size: 8 })?;
         }
-        if changed { self.event(id, Event::MissingFiles(Some(count))) } else { Ok(()) }
+        if changed { self.event(id, Event::MissingFiles { count: Some(count), scanned }) } else { Ok(()) }
     }
 
     /// Asks the driver to compact the log if it exceeds the retention limit.

@@ -110,8 +110,8 @@ pub struct SimProcess<M: Machine> {
     pub fetches_snapshot: bool,
     /// Missing files referenced by applied entries. The process keeps retrying to fetch them.
     pub wanted: BTreeSet<Digest>,
-    /// The number of missing files last reported to the driver.
-    pub reported_missing: Option<u64>,
+    /// The number of missing files last reported to the driver, with the slot of the scan.
+    pub reported_missing: Option<(u64, Slot)>,
     /// Whether to scan the databases for missing files. Needed after a restart, because `wanted` is not persisted.
     pub needs_scan: bool,
     /// Decides which records and files to retain for peers.

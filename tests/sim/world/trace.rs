@@ -21,7 +21,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::TransferLeadership => 8,
         Event::LocalRead => 8 | 1 << 8,
         Event::MemberRequest { .. } => 10,
-        Event::MissingFiles(_) => 11,
+        Event::MissingFiles { .. } => 11,
         Event::SnapshotTaken { .. } => 12,
         Event::SnapshotProgress { .. } => 13,
         Event::SnapshotStaged { .. } => 14,
@@ -63,7 +63,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::TransferLeadership
         | Event::LocalRead
         | Event::MemberRequest { .. }
-        | Event::MissingFiles(_)
+        | Event::MissingFiles { .. }
         | Event::SnapshotTaken { .. }
         | Event::SnapshotProgress { .. }
         | Event::SnapshotStaged { .. }

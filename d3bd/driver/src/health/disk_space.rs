@@ -11,7 +11,7 @@
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
 use d3b::entry::WriteBudget;
-use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId};
+use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
 
@@ -146,6 +146,8 @@ fn budget(free: u64, database: u64, in_flight: u64) -> Option<WriteBudget> {
 pub(crate) struct Disks {
     /// The number of files that this replica still has to fetch, or `None` if unknown.
     pub(crate) missing_files: Option<u64>,
+    /// The applied slot when the last complete scan for missing files began.
+    pub(crate) files_scanned: Slot,
     /// Local disk space, or `None` before the first measurement.
     pub(crate) disk: Option<DiskReport>,
     /// Whether the local disk is full, causing writes to be rejected or blocked.

@@ -10,23 +10,13 @@
 //!
 //! Empty disks never form a cluster by themselves. See [`bootstrap_target`].
 
-use d3b::{DiskId, ReplicaId};
+use d3b::{DiskId, ReplicaId, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::{Change, Configuration};
 use serde::{Deserialize, Serialize};
 
-use crate::local::Local;
-use crate::{DurabilityProof, MemberFailure};
-
-/// A request to add an empty disk to the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinRequest {
-    pub disk: DiskId,
-    /// The address at which members reach the new replica, as `host:port`.
-    pub peer: String,
-    /// The ID that the operator configured, if any. It is assigned only if it has never been used.
-    pub id: Option<ReplicaId>,
-}
+use super::Membership;
+use crate::{DurabilityProof, JoinRequest, MemberFailure};
 
 /// The state of the replica at one address, as reported before a bootstrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +39,16 @@ pub fn bootstrap_target(reports: &[DiskState]) -> Option<DiskId> {
         DiskState::Empty(disk) => Some(*disk),
         DiskState::Unknown | DiskState::InCluster => None,
     });
+    if mutant!(BootstrapIgnoresSilence) && !reports.contains(&DiskState::InCluster)
+        || mutant!(BootstrapByMajority) && 2 * disks.clone().flatten().count() > reports.len()
+    {
+        return disks.flatten().next();
+    }
     let disks: Vec<DiskId> = disks.collect::<Option<_>>()?;
     disks.into_iter().filter(|disk| !disk.is_for_reader()).min_by_key(|disk| disk.0)
 }
 
-impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Leader only: returns the next change toward admitting a disk, or `None` if it is already a member.
     pub(super) fn next_join_change(
         &self,
@@ -64,7 +59,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             return Ok(None);
         }
         let at_address = self.members_at(configuration, &peer);
-        if let Some(live) = at_address.iter().find(|id| self.responds(**id)) {
+        if let Some(live) = at_address.iter().find(|id| self.responds(**id) && !mutant!(JoinIgnoresLiveMember)) {
             return Err(MemberFailure::AddressInUse(*live));
         }
         if let Some(id) = id.filter(|id| configuration.members.contains_key(id) && !at_address.contains(id)) {
@@ -75,7 +70,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             return Ok(Some(Change::Remove { id: *id }));
         }
         let replaces = at_address.into_iter().find(|id| configuration.is_reader(*id) == disk.is_for_reader());
-        let id = id.map_or(configuration.next_id, |id| id.max(configuration.next_id));
+        let next_id = match configuration.members.keys().next_back() {
+            Some(highest) if mutant!(JoinReusesId) => ReplicaId(highest.0 + 1),
+            Some(_) | None => configuration.next_id,
+        };
+        let id = id.map_or(next_id, |id| id.max(next_id));
         Ok(Some(Change::Add { id, disk, peer, replaces }))
     }
 
@@ -87,9 +86,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         others
     }
 
-    /// Returns whether a member's process is running, even if its address now leads to another replica.
+    /// Returns whether a member's process may be running, even if its address now leads to another replica.
     pub(super) fn responds(&self, id: ReplicaId) -> bool {
-        id == self.me() || self.peers.is_reachable(id, self.now.ticks)
+        id == self.local.me() || !self.local.peers.is_silent(id, self.local.now.ticks)
     }
 
     fn members_at(&self, configuration: &Configuration, address: &str) -> Vec<ReplicaId> {
@@ -98,7 +97,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// A configured address overrides the recorded one, because the member may have moved.
     fn address_of<'a>(&'a self, configuration: &'a Configuration, id: ReplicaId) -> &'a str {
-        self.start.replicas.get(&id).unwrap_or(&configuration.members[&id].peer)
+        self.local.start.replicas.get(&id).unwrap_or(&configuration.members[&id].peer)
     }
 }
 

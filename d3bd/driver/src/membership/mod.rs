@@ -131,7 +131,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             MemberRequest::Change(change) => change,
             MemberRequest::Join(request) => {
                 let configuration = self.local.core().map(Replica::configuration).ok_or(MemberFailure::NoLeader);
-                match configuration.and_then(|it| Ok((self.local.next_join_change(it, request)?, it.slot))) {
+                match configuration.and_then(|it| Ok((self.next_join_change(it, request)?, it.slot))) {
                     Ok((Some(change), _)) => change,
                     done => {
                         self.end_member_request(origin, done.map(|(_, slot)| slot));
@@ -271,11 +271,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Returns the change that is due once a member has caught up: removing the member that it replaces, or promoting it.
     fn next_change_for(&self, id: ReplicaId, configuration: &Configuration, status: &Status) -> Option<Change> {
         let member = &configuration.members[&id];
-        if !self.has_caught_up(id, configuration, status) {
+        if !self.has_caught_up(id, configuration, status) || mutant!(LostLearnerKept) && member.votes {
             return None;
         }
-        let displaced = self.local.displaced_by(configuration, id);
-        if let Some(old) = displaced.iter().find(|old| !self.local.responds(**old)) {
+        let displaced = if mutant!(PromotedBeforeRemoval) { Vec::new() } else { self.displaced_by(configuration, id) };
+        if let Some(old) = displaced.iter().find(|old| !self.responds(**old) || mutant!(LiveMemberReplaced)) {
             // Only a successful connection proves that the address leads to this member.
             return (id == self.local.me() || self.local.is_reachable(id)).then_some(Change::Remove { id: *old });
         }
@@ -293,6 +293,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return self.has_all_files(id, configuration.slot);
         }
         let Some(peer) = status.peers.get(&id).filter(|peer| peer.reachable) else { return false };
+        if mutant!(ReplacedBeforeCatchUp) {
+            return true;
+        }
         let is_recent = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
         let applied = peer.applied.max(self.local.peers.applied(id).unwrap_or(Slot::ZERO));
         if configuration.is_reader(id) {
@@ -306,12 +309,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// before its promotion may exist only on the member that it replaces.
     fn has_all_files(&self, id: ReplicaId, upto: Slot) -> bool {
         let (missing_files, applied) = if id == self.local.me() {
-            (self.local.disks.missing_files, self.local.applied)
+            (self.local.missing_files(), self.local.applied)
         } else {
-            let missing_files = self.local.peers.about(id).and_then(|about| about.missing_files);
-            (missing_files, self.local.peers.applied(id).unwrap_or(Slot::ZERO))
+            // Both values must come from the same message.
+            let Some(about) = self.local.peers.about(id) else { return false };
+            (about.missing_files, about.sqlite.applied)
         };
-        missing_files == Some(0) && applied >= upto
+        (missing_files == Some(0) || mutant!(ReplacedWithoutFiles)) && applied >= upto
     }
 
     /// If a new configuration was adopted, logs it and connects to its members.
@@ -331,7 +335,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             let before = join(&before);
             tracing::info!(epoch = configuration.epoch.0, voters, before, "configuration changed");
         }
-        self.local.peers.retain_members(&configuration);
+        self.local.peers.set_members(&configuration, self.local.now.ticks);
         self.local.links.retain_members(&configuration);
         if !configuration.members.contains_key(&me) {
             // This replica may be the only one that has the new configuration, so its core keeps running to inform the

@@ -6,7 +6,7 @@ pub(crate) mod leadership;
 use std::collections::BTreeMap;
 
 use d3b::entry::FailedEntry;
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Configuration, Ticks};
 
 use crate::message::About;
@@ -20,6 +20,8 @@ const WARNING_INTERVAL: Ticks = Ticks(10_000);
 pub(crate) struct Peer {
     /// When its last message arrived, or `None` if the connection has closed since.
     heard_at: Option<Ticks>,
+    /// When its last message arrived on any connection, or else when this process learned that it is a member.
+    silent_since: Option<Ticks>,
     /// The last slot that it has applied or deferred, according to its latest gossip.
     pub(crate) applied: Option<Slot>,
     /// The highest applied slot that it has ever reported. Its log once reached this slot.
@@ -54,7 +56,9 @@ impl Peers {
 
     /// Records a received message. Returns true if it is the first on a new connection.
     pub(crate) fn observe(&mut self, from: ReplicaId, now: Ticks) -> bool {
-        self.entry(from).heard_at.replace(now).is_none()
+        let peer = self.entry(from);
+        peer.silent_since = Some(now);
+        peer.heard_at.replace(now).is_none()
     }
 
     /// Handles a closed connection. Clears the peer's stall, because it may restart and retry the entry.
@@ -65,8 +69,24 @@ impl Peers {
         peer.failed = None;
     }
 
-    pub(crate) fn retain_members(&mut self, configuration: &Configuration) {
+    /// Forgets removed members, and gives new ones time to send their first message.
+    pub(crate) fn set_members(&mut self, configuration: &Configuration, now: Ticks) {
         self.peers.retain(|id, _| configuration.members.contains_key(id));
+        if mutant!(SilentFromStart) {
+            return;
+        }
+        for id in configuration.members.keys() {
+            self.entry(*id).silent_since.get_or_insert(now);
+        }
+    }
+
+    /// Returns whether a member has sent nothing for several gossip rounds. A failed connection is no evidence: a
+    /// running member can still send while its address leads to another replica.
+    pub(crate) fn is_silent(&self, id: ReplicaId, now: Ticks) -> bool {
+        if mutant!(ResetCountsAsSilence) && self.get(id).is_some_and(|peer| peer.heard_at.is_none()) {
+            return true;
+        }
+        !is_recent(self.get(id).and_then(|peer| peer.silent_since), now)
     }
 
     /// Returns whether a message from the replica arrived recently.

@@ -20,6 +20,13 @@ pub(crate) const PART_PAUSE: u32 = 9;
 /// Maximum delay before rescanning for files that are still missing. Slow scans extend it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// The contents of [`d3b_driver::Event::MissingFiles`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FileCount {
+    pub(crate) count: Option<u64>,
+    pub(crate) scanned: Slot,
+}
+
 /// Tracks the number of missing files and schedules scans.
 #[derive(Debug)]
 pub(crate) struct MissingFiles {
@@ -36,8 +43,10 @@ pub(crate) struct MissingFiles {
     scan: Option<Scan>,
     /// Number of missing files found by the last scan, if known.
     found: Option<u64>,
+    /// The applied slot when that scan began.
+    scanned: Slot,
     /// The count last reported to the driver.
-    reported: Option<u64>,
+    reported: FileCount,
     /// Whether this replica was a voter or read replica at the last call to [`MissingFiles::poll`].
     had_role: bool,
 }
@@ -45,6 +54,8 @@ pub(crate) struct MissingFiles {
 /// An incremental scan of all databases.
 #[derive(Debug, Default)]
 struct Scan {
+    /// The applied slot when the scan began.
+    began_at: Slot,
     /// The last database scanned.
     after: Option<DatabaseId>,
     /// End of the pause after the last time slice, and the last slot before that pause. An idle replica does not pause.
@@ -68,7 +79,8 @@ impl MissingFiles {
             awaits_prefetch: false,
             scan: None,
             found: None,
-            reported: None,
+            scanned: Slot::ZERO,
+            reported: FileCount::default(),
             had_role: false,
         }
     }
@@ -79,14 +91,14 @@ impl MissingFiles {
     }
 
     /// Advances the scan if it is due, and passes missing files to the prefetcher. Returns the number of missing files
-    /// if it has changed since the last call. The inner `None` means unknown.
+    /// if it has changed since the last call.
     pub(crate) fn poll(
         &mut self,
         engine: &Engine,
         blobs: &BlobStore,
         prefetcher: &Prefetcher,
         has_role: bool,
-    ) -> Option<Option<u64>> {
+    ) -> Option<FileCount> {
         // Read `waiting` before `has_forgotten`, or a file that the prefetcher drops in between would be missed by
         // both.
         let waiting = prefetcher.waiting();
@@ -108,7 +120,8 @@ impl MissingFiles {
             let retry_at = Instant::now() + PAUSE_MAX;
             self.next_scan = (retry_at, retry_at);
         }
-        let known = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
+        let count = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
+        let known = FileCount { count, scanned: self.scanned };
         let before = std::mem::replace(&mut self.reported, known);
         (known != before).then_some(known)
     }
@@ -135,7 +148,7 @@ impl MissingFiles {
         prefetcher: &Prefetcher,
         has_role: bool,
     ) -> Result<(), Fatal> {
-        let mut scan = self.scan.take().unwrap_or_default();
+        let mut scan = self.scan.take().unwrap_or_else(|| Scan { began_at: engine.applied(), ..Scan::default() });
         let started_at = Instant::now();
         let mut visit = |reference: BlobReference| {
             if !blobs.contains(&reference.digest) && !blobs.is_in_bucket(&reference.digest) {
@@ -158,6 +171,7 @@ impl MissingFiles {
         self.next_scan = (now + least, now + self.pause);
         self.awaits_prefetch = prefetcher.waiting() > 0;
         self.found = Some(scan.missing).filter(|missing| *missing > 0 || !scan.is_stale);
+        self.scanned = scan.began_at;
         self.needs_scan = scan.missing > 0 || scan.is_stale || !has_role;
         Ok(())
     }

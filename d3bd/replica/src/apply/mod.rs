@@ -42,7 +42,7 @@ use crash_marker::CrashMarker;
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
 use gc::Sweeps;
-use missing_files::MissingFiles;
+use missing_files::{FileCount, MissingFiles};
 use replay::Replays;
 
 /// Number of bytes of entries to read from the log at a time.
@@ -554,8 +554,10 @@ impl Applier {
             return Ok(());
         }
         let has_role = parts.status.borrow().has_final_role(parts.process.replica);
-        if let Some(files) = self.missing_files.poll(&parts.engine, &parts.blobs, &parts.prefetcher, has_role) {
-            parts.events.send(Event::MissingFiles(files));
+        if let Some(FileCount { count, scanned }) =
+            self.missing_files.poll(&parts.engine, &parts.blobs, &parts.prefetcher, has_role)
+        {
+            parts.events.send(Event::MissingFiles { count, scanned });
         }
         parts.sweep(&mut self.sweeps)
     }
