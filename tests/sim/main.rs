@@ -55,6 +55,8 @@ enum RunSize {
     Releases,
     /// A few seconds, with read replicas
     Readers,
+    /// Fifteen seconds, with fresh disks that replace members
+    Disks,
     /// Weeks of continuous backups to an unreliable store; operations are restores
     Backups,
 }
@@ -105,6 +107,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Poison => Scale::Poison,
         RunSize::Releases => Scale::Releases,
         RunSize::Readers => Scale::Readers,
+        RunSize::Disks => Scale::Disks,
         RunSize::Backups => return backups::run(seed, arguments.trace),
     };
     d3b_sim::run(
@@ -239,6 +242,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Poison => "poison",
         RunSize::Releases => "releases",
         RunSize::Readers => "readers",
+        RunSize::Disks => "disks",
         RunSize::Backups => "backups",
     };
     let machine = arguments.machine.name();

@@ -66,6 +66,18 @@ fn fixed_seeds_with_read_replicas() {
 
 #[test]
 #[ignore = "soak"]
+fn fixed_seeds_with_fresh_disks() {
+    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..2)] {
+        let options = RunOptions { scale: Scale::Disks, ..options(engine) };
+        let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
+        let replaced: usize = reports.map(|report| report.removed).sum();
+        println!("{engine:?}: {replaced} members removed");
+        assert!(replaced > 0, "no member was replaced");
+    }
+}
+
+#[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_sqlite_upgrades() {
     for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..6)] {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
@@ -251,6 +263,40 @@ fn catches_driver_mutants() {
             let _mutant = mutant.enable();
             run(seed, options)
         });
+    }
+}
+
+/// Each mutant must violate the invariant that its rule protects. The seeds are only where the search starts.
+#[test]
+#[ignore = "soak"]
+fn catches_identity_mutants() {
+    let cases = [
+        (Mutant::JoinReusesId, 15, "given to two disks"),
+        (Mutant::JoinIgnoresLiveMember, 2, "admitted a disk"),
+        (Mutant::LiveMemberReplaced, 11, "removed a member that responds"),
+        (Mutant::ResetCountsAsSilence, 15, "removed a member that responds"),
+        (Mutant::SilentFromStart, 3, "that responds"),
+        (Mutant::ReplacedBeforeCatchUp, 2, "ends before slot"),
+        (Mutant::ReplacedWithoutFiles, 2, "lacks file"),
+        (Mutant::StaleFileCount, 97, "lacks file"),
+        (Mutant::PromotedBeforeRemoval, 2, "two voters have the address"),
+        (Mutant::LostLearnerKept, 11, "one member per address"),
+        (Mutant::BootstrapIgnoresSilence, 0, "second cluster"),
+        (Mutant::BootstrapByMajority, 0, "second cluster"),
+    ];
+    assert_eq!(cases.map(|(mutant, ..)| mutant), Mutant::IDENTITY);
+    let options = RunOptions { scale: Scale::Disks, ..options(MachineKind::Fake) };
+    for (mutant, first, expected) in cases {
+        let mutated = |seed| {
+            let _mutant = mutant.enable();
+            run(seed, options).err()
+        };
+        let mut failures = (first..first + SEEDS_MAX).filter_map(mutated);
+        let found = failures.find(|it| it.violation.contains(expected) && run(it.seed, options).is_ok());
+        println!(
+            "{mutant:?}: {:.160}",
+            found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught")).to_string()
+        );
     }
 }
 

@@ -138,7 +138,8 @@ impl<M: Machine> World<M> {
     /// Fetches a file from any replica that has it.
     pub(super) fn prefetch(&mut self, id: ReplicaId, reference: BlobReference) -> Result<(), Violation> {
         let holders = self.nodes.values().filter(|node| node.id != id && node.disk.blobs.holds(&reference.digest));
-        let holders: Vec<ReplicaId> = holders.map(|node| node.id).collect();
+        let holders: Vec<ReplicaId> =
+            holders.map(|node| node.id).filter(|holder| self.network.is_addressable(*holder)).collect();
         if holders.is_empty() {
             return Ok(());
         }
@@ -165,7 +166,8 @@ impl<M: Machine> World<M> {
                 return self.complete(id, Event::BlobFetching { from, reference });
             }
         } else {
-            let delay = 2 * self.network.delay() + self.random.around(2_000);
+            let usual = if offered { 2_000 } else { self.scenario.prefetch_us };
+            let delay = 2 * self.network.delay() + self.random.around(usual);
             self.after(delay, SimEvent::Fetched { at: id, start, from, reference, offered });
         }
         Ok(())

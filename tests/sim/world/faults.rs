@@ -8,6 +8,7 @@ use d3b_engine::EXECUTION;
 use d3b_paxos::starts::{StartCheck, StartId};
 
 use super::disk::Disk;
+use super::identity::Hosts;
 use super::machine::Machine;
 use super::oracle::Violation;
 use super::scenario::Fault;
@@ -223,6 +224,9 @@ impl<M: Machine> World<M> {
                 self.node(victim).execution = EXECUTION + 1;
                 self.after(duration, SimEvent::Start { at: victim });
             }
+            Fault::FreshDisk => return Hosts::of(self).replace_disk(duration),
+            Fault::FreshMajority => return Hosts::of(self).replace_majority(duration),
+            Fault::ReturningDisk => return Hosts::of(self).return_disk(duration),
             Fault::Release => return self.update_some(victim),
             Fault::SilentCorruption => return self.corrupt_data(victim),
             Fault::ForcedRebuild => return self.force_rebuild(victim),

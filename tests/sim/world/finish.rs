@@ -6,6 +6,7 @@ use d3b::ReplicaId;
 use d3b_driver::Load;
 
 use super::clients::{ClientStage, Fate};
+use super::identity::Hosts;
 use super::machine::{Audit, Machine};
 use super::members::REQUEST_LIFETIME_US;
 use super::oracle::{Violation, ensure};
@@ -33,6 +34,9 @@ impl<M: Machine> World<M> {
         }
         if M::REAL {
             self.set_up()?;
+        }
+        if scenario.swaps_disks {
+            Hosts::of(self).attach_disks();
         }
         for index in 0..self.clients.len() {
             let delay = self.random.around(scenario.rest_us);
@@ -85,6 +89,15 @@ impl<M: Machine> World<M> {
         }
         if self.has_updates() {
             self.finish_update(PROGRESS_US)?;
+        }
+        if self.scenario.swaps_disks {
+            let healed = self.progress(|world| Hosts::of(world).is_healed())?;
+            let members = &self.oracle.core.last_configuration().members;
+            ensure!(
+                healed,
+                "the cluster did not return to one member per address: {members:?}: {}",
+                self.diagnostics()
+            );
         }
         let healthy = self.wait_for_quiescence()?;
         self.check_responsive(&healthy)?;
@@ -184,7 +197,8 @@ impl<M: Machine> World<M> {
     fn choose_healthy(&mut self) -> Result<Vec<ReplicaId>, Violation> {
         let mut missing = self.lost();
         let members: Vec<ReplicaId> = self.oracle.core.last_configuration().members.keys().copied().collect();
-        while self.is_formed() && !self.has_updates() && self.random.percent(50) {
+        let needs_all = self.has_updates() || self.scenario.swaps_disks;
+        while !needs_all && self.is_formed() && self.random.percent(50) {
             let able: Vec<ReplicaId> = members.iter().copied().filter(|id| !missing.contains(id)).collect();
             if able.is_empty() {
                 break;

@@ -4,6 +4,7 @@
 //! An operator adds and removes replicas ([`members`]), so each slot's quorum depends on the configuration in effect
 //! for it. Logs are compacted, and a replica that falls behind all of them fetches a snapshot ([`snapshots`]). A
 //! minority's data is occasionally corrupted, and those replicas must be quarantined and rebuilt ([`repairs`]).
+//! In some runs, fresh disks replace members at their addresses instead ([`identity`]).
 //!
 //! A run has two phases:
 //!
@@ -28,6 +29,8 @@ pub mod disk;
 mod engine;
 mod faults;
 mod finish;
+mod healing;
+mod identity;
 mod machine;
 mod members;
 pub mod network;
@@ -140,6 +143,8 @@ pub struct RunReport {
     pub repaired: u32,
     /// Number of the operator's membership changes that were committed.
     pub changes: u32,
+    /// Number of members removed.
+    pub removed: usize,
     /// Number of voided entries.
     pub voided: usize,
     /// Number of changes of the active SQLite version.
@@ -198,6 +203,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFa
             rebuilt: world.rebuilt,
             repaired: world.repaired,
             changes: world.committed_changes,
+            removed: world.oracle.removed_members(),
             voided: world.oracle.core.last_configuration().voided.slots().count(),
             switches: world.oracle.core.configurations().skip(1).filter(|it| it.sqlite.since == it.slot).count(),
             faults: std::mem::take(&mut world.faults),

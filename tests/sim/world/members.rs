@@ -100,10 +100,10 @@ impl<M: Machine> World<M> {
 
     /// Whether a surviving majority has adopted the latest configuration. If not, a majority of the previous one is
     /// also needed to propagate it.
-    fn is_adopted(&self, without: &BTreeSet<ReplicaId>) -> bool {
+    pub(super) fn is_adopted(&self, without: &BTreeSet<ReplicaId>) -> bool {
         let last = self.oracle.core.last_configuration();
         let has_adopted = |id: &ReplicaId| {
-            let adopted = self.nodes[id].disk.log.get().configuration();
+            let adopted = self.nodes.get(id).and_then(|node| node.disk.log.get().configuration());
             !without.contains(id) && adopted.is_some_and(|adopted| adopted.epoch >= last.epoch)
         };
         last.voters().filter(has_adopted).count() >= last.majority()
@@ -254,7 +254,7 @@ impl<M: Machine> World<M> {
             // It cannot be notified if all the members it knows of are removed, partitioned or quarantined.
             let known = node.disk.log.get().configuration();
             let can_notify = |id: &ReplicaId| {
-                let peer = &self.nodes[id];
+                let Some(peer) = self.nodes.get(id) else { return false };
                 last.members.contains_key(id) && !peer.stopped && !peer.awaits_rebuild && !peer.is_lost()
             };
             let is_reachable = known.is_some_and(|known| known.members.keys().any(can_notify));

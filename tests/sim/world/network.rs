@@ -26,6 +26,8 @@ pub struct SimNetwork {
     flapping: BTreeMap<Link, u64>,
     /// Replicas that are partitioned for the rest of the run.
     isolated: BTreeSet<ReplicaId>,
+    /// Replicas whose address leads to another disk. They can send, but not receive.
+    displaced: BTreeSet<ReplicaId>,
 }
 
 impl SimNetwork {
@@ -42,6 +44,7 @@ impl SimNetwork {
             dead: BTreeSet::new(),
             flapping: BTreeMap::new(),
             isolated: BTreeSet::new(),
+            displaced: BTreeSet::new(),
         }
     }
 
@@ -50,7 +53,21 @@ impl SimNetwork {
     pub fn is_up(&self, link: Link, now: u64) -> bool {
         let flaps = self.flapping.get(&link).is_some_and(|period| (now / period) % 2 == 1);
         let isolated = self.isolated.contains(&link.0) || self.isolated.contains(&link.1);
-        !(flaps || isolated || self.dead.contains(&link))
+        !(flaps || isolated || self.dead.contains(&link)) && self.is_addressable(link.1)
+    }
+
+    /// Whether the replica's address leads to it.
+    #[must_use]
+    pub fn is_addressable(&self, replica: ReplicaId) -> bool {
+        !self.displaced.contains(&replica)
+    }
+
+    pub fn set_addressable(&mut self, replica: ReplicaId, is_addressable: bool) {
+        if is_addressable {
+            self.displaced.remove(&replica);
+        } else {
+            self.displaced.insert(replica);
+        }
     }
 
     /// Returns the arrival times (zero, one or two) of a message sent now.

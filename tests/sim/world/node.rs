@@ -10,6 +10,7 @@ use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Configuration, Now, Ticks};
 
 use super::disk::{Disk, LogFile, Written};
+use super::healing::Contacts;
 use super::machine::Machine;
 use super::snapshots::{Offered, Snapshot, SnapshotJob, Staged};
 
@@ -83,7 +84,7 @@ pub struct Node<M: Machine> {
     pub awaits_rebuild: bool,
     /// Whether an operator has forced a rebuild although the data is correct.
     pub forced: bool,
-    /// Whether the replica stays down for the rest of the run.
+    /// Whether the replica stays down for the rest of the run, or until its disk is attached again.
     pub stopped: bool,
 }
 
@@ -135,6 +136,7 @@ pub struct SimProcess<M: Machine> {
     pub paused: bool,
     /// Time of the next scrub.
     pub scrub_at: u64,
+    pub contacts: Contacts,
 }
 
 impl<M: Machine> Node<M> {

@@ -75,6 +75,13 @@ impl SimOracle {
         std::iter::once(last).chain(later)
     }
 
+    /// The number of chosen removals.
+    #[must_use]
+    pub fn removed_members(&self) -> usize {
+        let steps = self.core.configurations().zip(self.core.configurations().skip(1));
+        steps.filter(|(before, after)| after.members.len() < before.members.len()).count()
+    }
+
     /// Records an entry that a replica has proposed or accepted.
     pub fn proposes(&mut self, entry: &Entry) {
         if let Payload::Configuration(configuration) = &entry.payload

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use d3b::ReplicaId;
+use d3b::{ReplicaId, Slot};
 use d3b_driver::{Driver, Event, Phase, Process, Repair, SerialCounter, Start};
 use d3b_paxos::CoreSettings;
 use d3b_paxos::types::Ticks;
 
+use super::healing::Contacts;
 use super::machine::Machine;
 use super::node::{SimDriver, SimProcess};
 use super::oracle::{Violation, ensure};
@@ -121,12 +122,15 @@ impl<M: Machine> World<M> {
             held: Vec::new(),
             paused: false,
             scrub_at: 0,
+            contacts: Contacts::default(),
         });
         self.note(2 + u64::from(id.0), |_| format!("{id} starts"));
         if stall.is_some() {
             self.after(OPERATOR_DELAY_US, SimEvent::OperatorCheck { at: id, start });
         }
-        let jitter = self.random.below(self.scenario.maintenance_us);
+        // As in production, a fresh disk first scans for missing files while its databases are still empty.
+        let is_fresh = self.scenario.swaps_disks && last == Slot::ZERO;
+        let jitter = if is_fresh { 0 } else { self.random.below(self.scenario.maintenance_us) };
         self.after(jitter, SimEvent::Maintenance { at: id, start });
         if !corrupt.is_empty() {
             self.complete(id, Event::Corrupt(corrupt))?;

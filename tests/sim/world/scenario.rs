@@ -59,10 +59,17 @@ pub enum Fault {
     Poison,
     /// Replicas restart with a different SQLite version.
     Release,
+    /// A fresh disk takes over an address. The previous disk's process may keep running for a while.
+    FreshDisk,
+    /// Fresh disks take over a majority of the addresses, but not all.
+    FreshMajority,
+    /// A replaced disk comes back, at its address or as a process that can only send.
+    ReturningDisk,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 26] = [
+    /// The faults that [`Scenario::draw`] chooses from for every scale.
+    const COMMON: [Fault; 26] = [
         Fault::Kill,
         Fault::PowerCut,
         Fault::Pause,
@@ -126,6 +133,9 @@ impl Fault {
             Fault::ForcedRebuild => "forced rebuild",
             Fault::Poison => "poison",
             Fault::Release => "other SQLite",
+            Fault::FreshDisk => "fresh disk",
+            Fault::FreshMajority => "fresh majority",
+            Fault::ReturningDisk => "returning disk",
         }
     }
 }
@@ -146,6 +156,8 @@ pub enum Scale {
     Releases,
     /// Like [`Scale::Short`], [`Scale::Poison`] or [`Scale::Releases`], with read replicas.
     Readers,
+    /// Fifteen seconds in which fresh disks replace members at their addresses, and old disks come back.
+    Disks,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
@@ -155,6 +167,10 @@ pub struct Scenario {
     pub replicas: u32,
     /// Initial number of read replicas. If nonzero, the operator adds more.
     pub readers: u32,
+    /// Number of additional addresses that start with a fresh disk, as after `d3bd init`.
+    pub joiners: u32,
+    /// Whether disks come and go at fixed addresses, and the cluster must heal without an operator's requests.
+    pub swaps_disks: bool,
     /// Whether the run includes cluster bootstrap. Otherwise it starts with a formed cluster.
     pub forms: bool,
     /// Duration of the fault phase.
@@ -188,6 +204,8 @@ pub struct Scenario {
     pub sync_us: u64,
     /// Typical time to apply a few entries.
     pub apply_us: u64,
+    /// Typical time to fetch a file that a replica lacks when it applies the entry.
+    pub prefetch_us: u64,
     /// Grace period for unreferenced blobs.
     pub grace_us: u64,
     /// Interval between checkpoints and blob collections.
@@ -232,7 +250,7 @@ impl Scenario {
         let is_drawn = |fault: &Fault| {
             !matches!(fault, Fault::Poison | Fault::LowDiskSpace | Fault::Release) && random.percent(chance)
         };
-        let others: Vec<Fault> = Fault::ALL.into_iter().filter(is_drawn).collect();
+        let others: Vec<Fault> = Fault::COMMON.into_iter().filter(is_drawn).collect();
         let own = [poison.then_some(Fault::Poison), low_disk_space.then_some(Fault::LowDiskSpace)];
         let faults: Vec<Fault> = others.into_iter().chain(own.into_iter().flatten()).collect();
         let quiet = random.percent(5);
@@ -243,13 +261,15 @@ impl Scenario {
         let mut scenario = Scenario {
             replicas,
             readers: 0,
+            joiners: 0,
+            swaps_disks: false,
             forms: random.percent(15),
             safety_us: match scale {
                 // Membership changes need more time.
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
                 Scale::Poison => 8 * SECOND,
-                Scale::Releases => 15 * SECOND,
+                Scale::Releases | Scale::Disks => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
             },
             clients: u32::try_from(random.between(1, 6)).expect("value fits in usize"),
@@ -267,6 +287,7 @@ impl Scenario {
             late_per_mille: if random.percent(30) { random.below(50) } else { 0 },
             sync_us: *random.pick(&[100, 300, 300, 2_000, 20_000]),
             apply_us: *random.pick(&[20, 200, 5_000]),
+            prefetch_us: 2_000,
             grace_us: *random.pick(&[4, 8, 16]) * SECOND,
             maintenance_us: if retain.or(changes_us).is_some() {
                 *random.pick(&[SECOND / 20, SECOND / 5, SECOND])
@@ -321,6 +342,30 @@ impl Scenario {
                     changes_us: None,
                     differing_interval: Some(*random.pick(&[1, 10, 100])),
                     fault_interval_us: *random.pick(&[SECOND / 5, SECOND, 2 * SECOND]),
+                    ..scenario
+                }
+            }
+            Scale::Disks => {
+                // Any disk may be needed again to restore a quorum, so exclude faults that destroy data.
+                let destroys = [Fault::SilentCorruption, Fault::ForcedRebuild, Fault::Poison];
+                scenario.faults.retain(|fault| !fault.is_permanent() && !destroys.contains(fault));
+                let mut swaps = vec![Fault::FreshDisk];
+                swaps.extend(random.percent(70).then_some(Fault::ReturningDisk));
+                swaps.extend(random.percent(30).then_some(Fault::FreshMajority));
+                scenario.faults.extend(swaps.repeat(scenario.faults.len() / 4 + 1));
+                let voters = *random.pick(&[3, 3, 3, 5]);
+                let joiners = if random.percent(20) { voters - 1 } else { 0 };
+                Scenario {
+                    replicas: voters - joiners,
+                    readers: u32::from(random.percent(20)),
+                    joiners,
+                    swaps_disks: true,
+                    forms: false,
+                    rest_us: scenario.rest_us.max(100_000),
+                    media_percent: *random.pick(&[10, 30, 60]),
+                    prefetch_us: *random.pick(&[2_000, SECOND / 5, SECOND]),
+                    changes_us: None,
+                    fault_interval_us: *random.pick(&[SECOND / 4, SECOND / 2, SECOND, 2 * SECOND]),
                     ..scenario
                 }
             }

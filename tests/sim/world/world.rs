@@ -12,6 +12,8 @@ use d3b_paxos::types::{Configuration, Member};
 use super::SimMutant;
 use super::clients::{ClientHistory, SimClient};
 use super::disk::Written;
+use super::healing::Healing;
+use super::identity::{Hosts, Volumes};
 use super::machine::Machine;
 use super::members::Operator;
 use super::network::SimNetwork;
@@ -67,6 +69,8 @@ pub enum SimEvent {
     TurnEnd { at: ReplicaId, turn: Turn, committed: bool },
     /// The operator makes its next request.
     Operator,
+    /// Fresh disks ask to join, and the operator checks the hosts.
+    Hosts,
     /// A peer's copy of an out-of-service database arrives.
     Repair { at: ReplicaId, start: u64, database: DatabaseId, from: ReplicaId, after: Slot },
     /// The operator requests the rebuild of a quarantined replica.
@@ -97,6 +101,9 @@ pub struct World<M: Machine> {
     pub(super) clients: Vec<SimClient>,
     pub(super) history: ClientHistory,
     pub(super) operator: Operator,
+    pub(super) volumes: Volumes,
+    /// The proposed configurations that [`Healing::check`] has seen.
+    pub(super) checked_configurations: Vec<Configuration>,
     /// Clients waiting for a response, by replica and ticket.
     pub(super) waiting: BTreeMap<(ReplicaId, u64), usize>,
     /// Injection count per fault.
@@ -152,6 +159,8 @@ impl<M: Machine> World<M> {
             clients,
             history: ClientHistory::default(),
             operator,
+            volumes: Volumes::default(),
+            checked_configurations: Vec::new(),
             waiting: BTreeMap::new(),
             faults: BTreeMap::new(),
             faults_enabled: true,
@@ -266,6 +275,7 @@ impl<M: Machine> World<M> {
             SimEvent::ClientTimeout { index, turn } => self.client_gives_up(index, turn),
             SimEvent::TurnEnd { at, turn, committed } => self.event(at, Event::TurnEnd { turn, committed }),
             SimEvent::Operator => self.operate(),
+            SimEvent::Hosts => Hosts::of(self).poll(),
             SimEvent::Rebuild { at } => self.request_rebuild(at),
             SimEvent::OperatorCheck { at, start } if self.is_process(at, start) => self.check_stalled_replica(at),
             SimEvent::OperatorCheck { .. } => Ok(()),
@@ -322,6 +332,9 @@ impl<M: Machine> World<M> {
         let fact = u64::from(id.0) << 8 | fact(&event);
         self.note(fact, |_| format!("{id} <- {}", describe(&event)));
         let process = self.node(id).process.as_mut().expect("process was checked above");
+        if let Event::Peer { from, .. } = &event {
+            process.contacts.hear(*from, time);
+        }
         if let Err(error) = process.driver.handle(now, event) {
             return self.lose(id, &error.message);
         }
@@ -397,6 +410,9 @@ impl<M: Machine> World<M> {
     fn execute_effect(&mut self, id: ReplicaId, effect: Effect<Written>) -> Result<(), Violation> {
         match effect {
             Effect::Persist(batch) => {
+                if self.scenario.swaps_disks {
+                    Healing { world: self }.check(id, &batch)?;
+                }
                 let usual = self.scenario.sync_us;
                 let delay = self.random.around(usual);
                 let node = self.node(id);
@@ -510,6 +526,13 @@ impl<M: Machine> World<M> {
             if let Message::Accept { entries, .. } = &envelope.message {
                 entries.iter().for_each(|entry| self.oracle.proposes(entry));
             }
+        }
+        if self.scenario.swaps_disks {
+            Hosts::of(self).dial(from, to);
+        }
+        // The ID may be assigned to a disk that has not learned of it.
+        if !self.nodes.contains_key(&to) {
+            return Ok(());
         }
         let mut arrivals = self.network.arrivals((from, to), self.time);
         let last = arrivals.pop();
