@@ -2,7 +2,6 @@
 
 import { change, getJson, path, pause } from "./api.js";
 import { count, dialog, field, h, toast } from "./dom.js";
-import { session } from "./session.js";
 
 // Poll interval for a new replica's progress, in milliseconds.
 const POLL_INTERVAL = 1_000;
@@ -146,18 +145,12 @@ function joining(id, { replicas }, old) {
     `--listen ${host}:${8055 + offset}`,
     `--peer-listen ${host}:${8124 + offset}`,
     `--join ${url}`,
-    ...(session.access ? ["--join-token-file FILE"] : []),
   ];
   return [
     [
       "Start d3bd with an empty data directory:",
       h("pre", {}, command.join(" \\\n  ")),
-      h(
-        "small",
-        {},
-        session.access && "FILE must contain an admin token. ",
-        "Use the same TLS, cluster key and bucket settings as the other replicas.",
-      ),
+      h("small", {}, "Use the same TLS, cluster key and bucket settings as the other replicas."),
     ],
     `Replica ${id} copies all data while the cluster stays online, and votes once it has caught up.`,
   ];

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use crate::cert::CertCommand;
 use crate::config::Flags;
 use crate::demo::DemoArguments;
+use crate::membership::MembershipArguments;
 
 /// A replica of d3b, a RESTful distributed database server.
 ///
@@ -30,6 +31,10 @@ pub enum DaemonCommand {
     Run(Flags),
     /// Start a temporary local cluster with a sample database, and print commands to try
     Demo(DemoArguments),
+    /// Create a new cluster from running replicas that have peer.join set and empty disks; does nothing if one exists
+    Init(MembershipArguments),
+    /// Remove this replica from its cluster, or the members at the given peer addresses
+    Leave(MembershipArguments),
     /// Generate a cluster CA and TLS certificates
     #[command(subcommand)]
     Cert(CertCommand),

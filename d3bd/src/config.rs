@@ -21,11 +21,12 @@ use crate::auth::initial_admin::InitialAdmin;
 use crate::logging::LogFormat;
 use crate::server::{self, Addressing, CorsPolicy, Proxies};
 
-mod parse;
+pub(crate) mod parse;
 
 use parse::{
-    list, parse_address, parse_connections, parse_domain, parse_duration, parse_duration_or_none, parse_grace,
-    parse_origins, parse_rate, parse_replicas, parse_retention, parse_size, parse_snapshot_rate, read_key, read_token,
+    list, parse_address, parse_advertise, parse_connections, parse_domain, parse_duration, parse_duration_or_none,
+    parse_grace, parse_join, parse_origins, parse_rate, parse_replicas, parse_retention, parse_size,
+    parse_snapshot_rate, read_key,
 };
 
 /// Prefix of d3bd's environment variables.
@@ -105,7 +106,8 @@ macro_rules! settings {
 }
 
 settings! {
-    "replica.id", "id", "ID", "1", "Replica ID: a positive integer that is unique within the cluster.";
+    "replica.id", "id", "ID", "1",
+        "ID with which this replica forms a cluster from peer.replicas; the cluster assigns one to a replica that joins.";
     "replica.data_dir", "data-dir", "DIR", "", "Directory for the log, databases and blobs.";
     "replica.reader", "reader", "", "false",
         "Join as a read replica, which applies the log but never votes; the role is stored in the data directory.";
@@ -134,9 +136,12 @@ settings! {
     "peer.listen", "peer-listen", "ADDR:PORT", "127.0.0.1:8124", "Address to listen on for other replicas.";
     "peer.replicas", "replicas", "ID=ADDR:PORT,...", "",
         "ID and peer address of every replica, including this one; after moving replicas, their new addresses.";
-    "peer.join", "join", "URL", "", "URL of any replica in the running cluster to join.";
-    "peer.join_token_file", "join-token-file", "FILE", "",
-        "File containing an admin token, required to join a cluster that has accounts.";
+    "peer.advertise", "advertise", "HOST:PORT", "",
+        "Address at which other replicas reach this one; defaults to its entry in peer.replicas, or to peer.listen.";
+    "peer.join", "join", "HOST:PORT,...", "",
+        "Peer addresses or HTTP URLs of any members; a replica with an empty disk joins their cluster.";
+    "peer.rejoin", "rejoin", "", "false",
+        "At startup, if this replica was removed from the cluster, move its data aside and join as a new replica.";
     "peer.key_file", "cluster-key-file", "FILE", "",
         "File containing the secret shared by all replicas; if neither this nor peer TLS is set, a per-user key \
          is generated.";
@@ -347,15 +352,18 @@ impl Merged {
         let peer_listen: SocketAddr = self.parse("peer.listen", parse_address)?;
         let mut replicas = self.parse("peer.replicas", parse_replicas)?;
         let given_addresses = replicas.clone();
+        let advertise = self.parse("peer.advertise", parse_advertise)?;
         if replicas.is_empty() {
-            replicas.insert(id, peer_listen.to_string());
+            replicas.insert(id, advertise.clone().unwrap_or_else(|| peer_listen.to_string()));
         }
         let replica = d3b_replica::ReplicaSettings {
             id,
-            id_given: self.is_given("replica.id"),
+            configured_id: self.is_given("replica.id").then_some(id),
+            enrollment: d3b_replica::Enrollment::Configured,
             is_reader: self.parse("replica.reader", str::parse)?,
-            join: Some(self.get("peer.join").trim().trim_end_matches('/').to_owned()).filter(|url| !url.is_empty()),
-            join_token: self.parse("peer.join_token_file", read_token)?,
+            join: self.parse("peer.join", parse_join)?,
+            rejoin: self.parse("peer.rejoin", str::parse)?,
+            advertise,
             data_dir: self.data_dir(id)?,
             peer_listen,
             replicas,
@@ -589,9 +597,15 @@ fn line_and_column(text: &str, at: usize) -> (usize, usize) {
 
 fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let replica @ d3b_replica::ReplicaSettings { id, heartbeat, election_timeout, .. } = &settings.replica;
-    if !replica.replicas.contains_key(id) && replica.join.is_none() {
+    if !replica.replicas.contains_key(id) && replica.join.is_empty() {
         let reason = format!("--replicas does not include this replica (ID {id})");
         return conflict(reason, "list every replica in the cluster, including this one");
+    }
+    if replica.rejoin && replica.join.is_empty() {
+        return conflict(
+            "peer.rejoin is set, but peer.join is not",
+            "set peer.join to the peer addresses of the members",
+        );
     }
     if *election_timeout < *heartbeat * 3 {
         let reason = format!("election timeout {election_timeout:?} is too short for heartbeat interval {heartbeat:?}");

@@ -54,20 +54,22 @@ pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
     let mut settings = settings.clone();
     let mut signals = None;
     reload::start(settings.certificates().cloned().collect()).map_err(system_error("certificate reloading"))?;
-    if settings.replica.cluster_key.is_none() && settings.replica.peer_tls.is_none() {
-        use_default_key(&mut settings.replica)?;
-    }
+    use_default_key(&mut settings.replica)?;
     while run_once(&mut settings, &mut signals)? == ReplicaEnd::Again {}
     Ok(())
 }
 
-fn use_default_key(replica: &mut ReplicaSettings) -> Result<(), DaemonError> {
+/// Loads the per-user cluster key, unless a key or a peer certificate is configured.
+pub(crate) fn use_default_key(replica: &mut ReplicaSettings) -> Result<(), DaemonError> {
+    if replica.cluster_key.is_some() || replica.peer_tls.is_some() {
+        return Ok(());
+    }
     match default_key::load(&replica.data_dir) {
         Ok((path, key)) => {
             tracing::info!(file = %path.display(), "authenticating peers with the per-user cluster key");
             replica.cluster_key = Some(key);
         }
-        Err(error) if replica.replicas.len() == 1 && replica.join.is_none() => {
+        Err(error) if replica.replicas.len() == 1 && replica.join.is_empty() => {
             tracing::warn!(%error, "cannot create a cluster key, so no peer can connect; set --cluster-key-file");
         }
         Err(error) => return Err(DaemonError::ClusterKey(error)),
@@ -105,7 +107,7 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let host = Host { runtime: runtime.handle(), http: settings.listen, tls: settings.http.tls.clone(), alive };
     let replica = opened.start(&host)?;
     let served = runtime.block_on(serve(settings, &replica, listener, signals));
-    let ended = replica.stop();
+    let ended = replica.stop(&mut settings.replica);
     runtime.shutdown_timeout(Duration::from_secs(1));
     let cause = served?;
     let ended = ended?;

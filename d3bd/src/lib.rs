@@ -12,6 +12,7 @@ pub mod demo;
 mod encode;
 mod hrana;
 pub mod logging;
+pub mod membership;
 mod reload;
 pub mod server;
 mod shapes;

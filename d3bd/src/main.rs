@@ -8,7 +8,7 @@ use clap::Parser as _;
 use d3b_replica::offline::{self, Confirmation, RecoverError};
 use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
-use d3bd::{cert, daemon, demo, logging};
+use d3bd::{cert, daemon, demo, logging, membership};
 
 /// Invalid flags, environment variables or configuration file.
 const EXIT_USAGE: u8 = 2;
@@ -59,6 +59,8 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
             daemon::run(&settings)?;
         }
         DaemonCommand::Demo(arguments) => demo::run(&arguments)?,
+        DaemonCommand::Init(arguments) => print(&membership::init(&arguments, settings(&arguments.flags)?.replica)?)?,
+        DaemonCommand::Leave(arguments) => print(&membership::leave(&arguments, settings(&arguments.flags)?.replica)?)?,
         DaemonCommand::Cert(command) => print(&cert::run(&command)?)?,
         DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is valid\n")?)?,
         DaemonCommand::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,

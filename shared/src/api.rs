@@ -362,9 +362,12 @@ pub struct ReplicaInfo {
     pub peer: String,
     /// `voter`, or `learner` until it has caught up. A `reader` follows the log and never votes.
     pub role: String,
-    /// The member to be removed when this one becomes a voter.
+    /// The member to be removed when this one has caught up.
     #[serde(default)]
     pub replaces: Option<u32>,
+    /// The former member that this one has replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<u32>,
     /// The number of files the member still has to fetch, as last reported.
     #[serde(default)]
     pub files_missing: Option<u64>,
@@ -584,6 +587,9 @@ pub struct Version {
     pub sqlite: String,
     /// As in [`ClusterInfo::execution`].
     pub execution: u32,
+    /// The port on which the replica listens for other replicas.
+    #[serde(default)]
+    pub peer_port: u16,
 }
 
 /// Response to `POST /v1/restore`.

@@ -39,6 +39,11 @@ impl Slot {
 #[serde(transparent)]
 pub struct ReplicaId(pub u32);
 
+impl ReplicaId {
+    /// The ID of a replica with an empty disk until the cluster assigns one.
+    pub const UNASSIGNED: ReplicaId = ReplicaId(0);
+}
+
 impl FromStr for ReplicaId {
     type Err = InvalidId;
 

@@ -67,6 +67,7 @@ mod replication {
     pub mod consistency;
     pub mod deferred;
     pub mod failures;
+    pub mod identity;
     pub mod membership;
     pub mod migrations;
     pub mod read_replicas;

@@ -23,6 +23,8 @@ use crate::wait::wait_until;
 #[derive(Debug)]
 pub struct TestReplica {
     pub id: u32,
+    /// Whether to pass `id` as `--id`. If not, the cluster assigns a replica ID, which may differ.
+    pub passes_id: bool,
     pub data_dir: PathBuf,
     /// Combined stdout and stderr of all its runs.
     pub log: PathBuf,
@@ -48,6 +50,7 @@ impl TestReplica {
     ) -> TestReplica {
         TestReplica {
             id,
+            passes_id: true,
             data_dir: directory.join(format!("replica-{id}")),
             log: directory.join(format!("replica-{id}.log")),
             address,
@@ -69,7 +72,10 @@ impl TestReplica {
             // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
             unsafe { command.pre_exec(move || host.enter()) };
         }
-        command.arg("--id").arg(self.id.to_string()).arg("--data-dir").arg(&self.data_dir);
+        if self.passes_id {
+            command.arg("--id").arg(self.id.to_string());
+        }
+        command.arg("--data-dir").arg(&self.data_dir);
         command.args(["--listen", &self.address.to_string()]).args(&self.flags);
         command
     }

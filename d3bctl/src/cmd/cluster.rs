@@ -91,8 +91,13 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         };
         format!("replica {id} has SQLite {own} and relays its requests: {reason}")
     });
+    let replacements = cluster.replicas.iter().filter_map(|ReplicaInfo { id, replaces, replaced, .. }| {
+        let pending =
+            replaces.map(|old| format!("replica {id} has a new disk and replaces replica {old} once it has caught up"));
+        pending.or_else(|| replaced.map(|old| format!("replica {id} has replaced replica {old} with a new disk")))
+    });
     let outward = cluster.backup.iter().map(ToString::to_string).chain(cluster.sinks.iter().map(ToString::to_string));
-    relaying.chain(lines.into_iter().flatten()).chain(outward).collect()
+    replacements.chain(relaying).chain(lines.into_iter().flatten()).chain(outward).collect()
 }
 
 /// Describes the earliest certificate expiry, phrased to follow the replica's name.

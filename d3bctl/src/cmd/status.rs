@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use d3b::Code;
 use d3b::api::{ClusterInfo, Version};
 use d3b::client::{ClientError, Endpoint, Request};
+use d3b::{Code, ReplicaId};
 use serde::Serialize;
 
 use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
@@ -39,6 +39,8 @@ pub(super) struct EndpointStatus {
     backup_age_ms: Option<u64>,
     /// Why the replica is not ready, or any other problem.
     problem: Option<String>,
+    #[serde(skip)]
+    has_no_quorum: bool,
     /// The cluster ID, once the cluster has formed.
     #[serde(skip)]
     cluster: Option<String>,
@@ -73,7 +75,7 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     };
     status.reachable = true;
     status.cluster = Some(cluster.cluster).filter(|id| !id.is_empty());
-    status.replica = Some(cluster.replica);
+    status.replica = Some(cluster.replica).filter(|id| *id != ReplicaId::UNASSIGNED.0);
     status.state = Some(cluster.state);
     status.leader = cluster.leader;
     status.commit = Some(cluster.commit);
@@ -84,11 +86,13 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
     let ready = get(&["readyz"]);
     status.ready = ready.is_ok();
+    status.has_no_quorum =
+        ready.as_ref().is_err_and(|error| error.api_error().is_some_and(|it| it.code == Code::NoQuorum));
     let mut needed = cluster.replicas.iter().filter(|replica| !replica.is_reader());
     let link = needed.find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
     let sinks = cluster.sinks.filter(|sinks| sinks.failing + sinks.paused > 0).map(|sinks| sinks.to_string());
     status.problem = match (ready, status.corrupt) {
-        (Err(error), _) if error.api_error().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
+        (Err(_), _) if status.has_no_quorum && link.is_some() => link,
         (Err(error), _) => Some(cause(&error)),
         _ if status.disk_full => Some("the disk is full and writes are rejected; see d3b-recovery(7)".to_owned()),
         (_, 0) if cluster.media_problem.is_some() => {
@@ -120,6 +124,10 @@ fn health(statuses: &[EndpointStatus]) -> Result<()> {
         return Err(Exit::Unreachable.with_hint("cannot reach any endpoint", hint));
     }
     if failing == statuses.len() {
+        // A replica that is not a voting member says nothing about the others.
+        if !statuses.iter().any(|status| status.has_no_quorum) {
+            return unhealthy(Exit::NoQuorum, "no endpoint is ready");
+        }
         return unhealthy(Exit::NoQuorum, "no endpoint is ready: there is no majority");
     }
     if clusters.any(|other| Some(other) != first) {

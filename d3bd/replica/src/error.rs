@@ -32,8 +32,6 @@ pub enum ReplicaError {
         address: String,
         source: std::io::Error,
     },
-    #[error("cannot join the cluster at {url}: {reason}")]
-    Join { url: String, reason: String },
     #[error(
         "the data directory {} belongs to a single-replica cluster (replica {replica}), but {setting} (hint: to \
          discard its databases, move the directory away; to keep them, remove that setting and start the other \

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `api` | Reads, writes, transactions and administration |
 //! | `storage` | The Paxos log, the blob store, snapshots and disk space |
-//! | `net` | The peer transport, TLS and joining a cluster |
+//! | `net` | The peer transport and TLS |
+//! | `membership` | Replica identity: joining, bootstrapping and leaving |
 //! | `apply` | Applying chosen entries, checkpoints and garbage collection |
 //! | `backup` | Backup, restore and continuous backup |
 //! | `tasks` | The event loop and background maintenance |
@@ -16,6 +17,7 @@ mod api;
 mod apply;
 mod backup;
 mod error;
+pub mod membership;
 pub mod metrics;
 mod net;
 mod resources;
@@ -43,7 +45,7 @@ pub use backup::api::{BackupStream, RestoreResponse};
 pub use error::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
-pub use settings::{BackupSettings, MediaSettings, ReplicaSettings, is_address};
+pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking};

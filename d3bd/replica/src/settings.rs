@@ -17,14 +17,17 @@ use crate::net::tls::Certificates;
 #[derive(Debug, Clone)]
 pub struct ReplicaSettings {
     pub id: ReplicaId,
-    /// Whether the ID was set explicitly. If not, a joining replica may pick a different one.
-    pub id_given: bool,
+    /// The ID that the operator set, if any. After a disk loss, the replica runs under a new one.
+    pub configured_id: Option<ReplicaId>,
+    pub enrollment: Enrollment,
     /// Whether to format an empty data directory for a read replica. An existing directory keeps its role.
     pub is_reader: bool,
-    /// URL of any member of the cluster to join.
-    pub join: Option<String>,
-    /// Token that authorizes the join request, if the cluster has accounts.
-    pub join_token: Option<String>,
+    /// Peer addresses or HTTP URLs of the cluster to join. If there are any, an empty disk never forms a cluster.
+    pub join: Vec<String>,
+    /// Whether a removed member moves its data aside at startup and joins as a new replica.
+    pub rejoin: bool,
+    /// The address at which other replicas reach this one, if the operator set it.
+    pub advertise: Option<String>,
     pub data_dir: PathBuf,
     /// Listen address for peer connections.
     pub peer_listen: SocketAddr,
@@ -58,6 +61,22 @@ pub struct ReplicaSettings {
     pub slow: Option<Duration>,
     pub backup: Option<BackupSettings>,
     pub media: Option<MediaSettings>,
+}
+
+/// What the process has learned about a data directory that is not a member of a cluster. It is carried across in-process
+/// restarts only: the cluster repeats its response after a crash.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Enrollment {
+    /// Nothing yet, so the settings apply.
+    Configured,
+    /// The replica needs an ID from the cluster.
+    Unassigned,
+    /// The cluster has added the disk as replica `id`. `members` has the other members' peer addresses.
+    Assigned { id: ReplicaId, members: BTreeMap<ReplicaId, String> },
+    /// `d3bd init` has permitted this disk to form a cluster.
+    Founder,
+    /// The directory belongs to a removed member. It is moved aside, and the replica then needs an ID.
+    Removed,
 }
 
 /// Object storage settings for large media files.

@@ -27,11 +27,13 @@ use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::BackupState;
 use crate::error::ReplicaError;
+use crate::membership::enroll::Enroller;
+use crate::membership::{self, MembershipClient, identity};
 use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
 use crate::net::service::PeerService;
 use crate::net::tls::Certificates;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
-use crate::settings::ReplicaSettings;
+use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
 use crate::storage::disk::DiskSpace;
@@ -116,7 +118,7 @@ pub struct RunningReplica {
 pub enum ReplicaEnd {
     /// The process stopped it.
     Stopped,
-    /// The process must reopen the replica, to install a snapshot or to pick a new ID. Snapshots are installed only at
+    /// The process must reopen the replica, to install a snapshot or to change its ID. Snapshots are installed only at
     /// startup, so that a single code path replaces databases.
     Again,
 }
@@ -127,8 +129,8 @@ impl OpenReplica {
     ///
     /// # Errors
     ///
-    /// Fails if the data directory is in use, belongs to another replica or is corrupt, if the listen address cannot be
-    /// bound, or if the cluster to join does not respond.
+    /// Fails if the data directory is in use, belongs to another replica or is corrupt, or if the listen address cannot
+    /// be bound.
     pub fn open(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
         log::corruption::check_marker(&given.data_dir)?;
         let opened = OpenReplica::open_files(given);
@@ -137,15 +139,19 @@ impl OpenReplica {
     }
 
     fn open_files(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
+        if given.enrollment == Enrollment::Removed {
+            log::move_aside(&given.data_dir)?;
+            given.enrollment = Enrollment::Unassigned;
+        }
         let mut settings = given.clone();
-        crate::net::join::prepare(&mut settings)?;
+        identity::prepare(&mut settings)?;
         let directory = |source| ReplicaError::Directory { path: given.data_dir.clone(), source };
         make_directory(&settings.data_dir).map_err(directory)?;
         let events = Events::new(EVENTS_MAX, event_loop::kind);
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
-        log.configuration.as_ref().map_or(Ok(()), |formed| crate::net::join::check_cluster(formed, &settings))?;
-        given.is_reader = crate::net::join::is_reader(&log, &settings)?;
+        log.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
+        given.is_reader = identity::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
         let options = d3b_engine::Options {
             connections_max,
@@ -201,7 +207,7 @@ impl OpenReplica {
     /// Fails if the log cannot be read or a thread cannot be spawned.
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
         let OpenReplica {
-            settings,
+            mut settings,
             events,
             stop,
             log,
@@ -229,17 +235,11 @@ impl OpenReplica {
         } = log;
         let is_new = configuration.is_none();
         let bound = peers.local_addr().unwrap_or(settings.peer_listen);
-        let bound = crate::net::join::reachable(bound, settings.join.as_deref());
-        // For a wildcard listener, prefer the address in the cluster configuration.
-        let known = configuration.as_ref().and_then(|formed| formed.members.get(&settings.id));
-        let known = known.filter(|_| bound.ip().is_unspecified()).map(|member| member.peer.clone());
-        let given = settings.given_addresses.get(&settings.id).cloned();
-        let peer_address = given.or(known).unwrap_or_else(|| bound.to_string());
-        if peer_address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
-            tracing::warn!(
-                peers = peer_address,
-                "other replicas cannot connect to a wildcard address; list this replica's address in --replicas"
-            );
+        let peer_address = identity::own_address(&settings, configuration.as_ref(), bound);
+        match settings.enrollment {
+            Enrollment::Founder if is_new => settings.replicas = [(settings.id, peer_address.clone())].into(),
+            Enrollment::Assigned { .. } if is_new => drop(settings.replicas.insert(settings.id, peer_address.clone())),
+            _ => {}
         }
         let (cluster, cluster_watch) = watch::channel(configuration.as_ref().map(|formed| formed.cluster));
         if let Some(media) = settings.media.clone() {
@@ -261,6 +261,7 @@ impl OpenReplica {
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let history = Arc::default();
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
+        let (membership_streams, membership_requests) = mpsc::channel(membership::server::REQUESTS_MAX);
         let removal = Removal::open(&settings.data_dir)
             .map(Arc::new)
             .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?;
@@ -271,15 +272,16 @@ impl OpenReplica {
                 listener: peers,
                 peers: configuration.as_ref().map_or_else(
                     || settings.replicas.clone(),
-                    |configuration| crate::net::join::addresses(configuration, &settings.given_addresses),
+                    |configuration| identity::addresses(configuration, &settings.given_addresses, settings.id),
                 ),
-                key: cluster_key(&settings)?,
+                key: identity::cluster_key(&settings)?,
                 tls: settings.peer_tls.clone(),
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
                 timeouts: Timeouts::for_elections(settings.election_timeout),
                 on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup, &history),
                 relays,
+                membership: membership_streams,
             },
             peer_events(&events, Arc::clone(&removal)),
             host.runtime,
@@ -301,7 +303,7 @@ impl OpenReplica {
             execution: execution(),
             sqlite: d3b_engine::release::own(),
             upgrade_marker,
-            joins: settings.join.is_some(),
+            joins: !matches!(settings.enrollment, Enrollment::Configured | Enrollment::Founder),
             replicas: settings.replicas.clone(),
             configuration,
             commit_durable,
@@ -394,6 +396,8 @@ impl OpenReplica {
             transactions,
             remote_transactions: Remote::new(connect(&peers)),
             http_address,
+            peer_port: bound.port(),
+            join_error: Mutex::default(),
             given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
             execution: execution(),
@@ -458,10 +462,11 @@ impl OpenReplica {
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
         let scrubber = (settings.scrub_bytes_per_second > 0).then(|| scrub::spawn(scrubber)).transpose();
         let scrubber = scrubber.map_err(ReplicaError::no_thread)?;
-        if is_new {
-            crate::net::join::ask(&settings, disk, peer_address, &stop)?;
-        }
-        let data_dir = settings.data_dir;
+        let data_dir = settings.data_dir.clone();
+        let client = MembershipClient::new(&settings)?;
+        let enroller = Arc::new(Enroller::new(handle.clone(), Arc::clone(&stop), settings, peer_address, client));
+        host.runtime.spawn(membership::server::serve(Arc::clone(&enroller), membership_requests));
+        host.runtime.spawn(enroller.run(is_new));
         Ok(RunningReplica {
             handle,
             data_dir,
@@ -521,13 +526,14 @@ impl RunningReplica {
         tracing::warn!("leadership transfer timed out after {TRANSFER_TIMEOUT:?}");
     }
 
-    /// Stops the replica. The caller must not send any further requests.
+    /// Stops the replica. The caller must not send any further requests. A change of identity is written back to
+    /// `settings` for the next start.
     ///
     /// # Errors
     ///
     /// Fails if the replica had a fatal error.
-    pub fn stop(self) -> Result<ReplicaEnd, ReplicaError> {
-        let RunningReplica { data_dir, stop, status, driver, applier: applier_thread, scrubber, .. } = self;
+    pub fn stop(self, settings: &mut ReplicaSettings) -> Result<ReplicaEnd, ReplicaError> {
+        let RunningReplica { data_dir, stop, driver, applier: applier_thread, scrubber, .. } = self;
         // Stop the driver first. Dropping its effects stops the applier, which syncs the databases.
         stop.ask();
         driver.thread().unpark();
@@ -548,13 +554,10 @@ impl RunningReplica {
         log::corruption::check_reports(&data_dir)?;
         match stop.cause() {
             Some(cause) => Err(ReplicaError::Poisoned(cause)),
-            // If the replica has a cluster by now, the join succeeded and only the response was lost.
-            None if stop.is_id_taken() && status.borrow().cluster.is_none() => {
-                log::forget(&data_dir)?;
-                tracing::info!("restarting with a new replica ID");
-                Ok(ReplicaEnd::Again)
-            }
             None if stop.restart_requested() => {
+                if let Some(enrollment) = stop.enrollment() {
+                    settings.enrollment = enrollment;
+                }
                 tracing::info!("restarting the replica");
                 Ok(ReplicaEnd::Again)
             }
@@ -693,16 +696,6 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
         };
         let _ = events.try_send(event);
     })
-}
-
-fn cluster_key(settings: &ReplicaSettings) -> Result<peer::ClusterKey, ReplicaError> {
-    match (&settings.cluster_key, &settings.peer_tls) {
-        (Some(key), _) => Ok(key.clone()),
-        (None, Some(certificates)) => Ok(peer::ClusterKey::for_mutual_tls(certificates)),
-        (None, None) => {
-            peer::ClusterKey::random().map_err(|source| ReplicaError::System { what: "random bytes", source })
-        }
-    }
 }
 
 /// Returns the handler for peers' HTTP streams. Fetches from the published snapshot extend its lifetime and are

@@ -70,12 +70,23 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
     Ok(replicas)
 }
 
-pub(super) fn read_token(path: &str) -> Result<Option<String>, String> {
-    if path.is_empty() {
-        return Ok(None);
+pub(super) fn parse_advertise(text: &str) -> Result<Option<String>, &'static str> {
+    let is_wildcard = text.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+    match text {
+        "" => Ok(None),
+        _ if is_address(text) && !is_wildcard && !text.contains('/') => Ok(Some(text.to_owned())),
+        _ => Err("must be an address that other replicas can connect to, such as db1.example:8124"),
     }
-    let token = std::fs::read_to_string(path).map_err(|error| format!("cannot read the file: {error}"))?;
-    Ok(Some(token.trim().to_owned()))
+}
+
+pub(crate) fn parse_seed(text: &str) -> Result<String, String> {
+    let is_valid = if text.contains("://") { text.parse::<d3b::client::Endpoint>().is_ok() } else { is_address(text) };
+    let hint = "must be a peer address such as db1.example:8124, or a replica's HTTP URL";
+    if is_valid { Ok(text.to_owned()) } else { Err(hint.to_owned()) }
+}
+
+pub(super) fn parse_join(text: &str) -> Result<Vec<String>, String> {
+    list(text).iter().map(|seed| parse_seed(seed)).collect()
 }
 
 pub(super) fn read_key(path: &str) -> Result<Option<ClusterKey>, String> {
@@ -95,7 +106,7 @@ pub(super) fn parse_retention(text: &str) -> Result<Duration, &'static str> {
     duration_with_unit(text).filter(|keep| keep.as_secs() > 0).ok_or("must be a duration such as 30d or 12h")
 }
 
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     duration_with_unit(text)
         .filter(|duration| !duration.is_zero() && *duration <= DURATION_MAX)
         .ok_or_else(|| "must be a duration greater than zero and up to 366 days, such as 50ms, 2s or 15min".to_owned())

@@ -172,7 +172,7 @@ fn wiped_majority_does_not_form_new_cluster() {
         let order = if survivor_first { [1, 2, 3] } else { [2, 3, 1] };
         order.into_iter().for_each(|id| cluster.replica_mut(id).start());
         for id in [2, 3] {
-            cluster.replica(id).wait_for_state("evicted");
+            cluster.replica(id).wait_for_log("has no quorum to admit it");
             cluster.replica(id).get("/readyz").expect_error(Code::NotReady);
         }
         cluster.replica(1).wait_no_quorum();

@@ -183,7 +183,8 @@ fn starts_on_leftovers_of_an_unformed_replica() {
     cluster.create("shop");
 }
 
-/// Replica 3's disk is wiped. It must never form a quorum with one other replica, regardless of start order.
+/// Replica 3's disk is wiped. It must never form a quorum with one other replica, regardless of start order, and
+/// returns under a new ID once the other two are running.
 #[test]
 fn wiped_disk_never_votes_again() {
     let mut cluster = Cluster::start();
@@ -197,12 +198,12 @@ fn wiped_disk_never_votes_again() {
         cluster.replica_mut(3).start();
     };
 
-    // It restarts while the others are running.
-    wipe(&mut cluster);
-    cluster.replica(3).wait_for_state("evicted");
-    cluster.replica(3).get("/readyz").expect_error(Code::NotReady);
+    // It restarts while one other replica is running.
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
     cluster.replica_mut(1).kill();
+    wipe(&mut cluster);
+    cluster.replica(3).wait_for_log("has no quorum to admit it");
+    cluster.replica(3).get("/readyz").expect_error(Code::NotReady);
     let check_no_quorum = |cluster: &Cluster, id: u32| {
         cluster.replica(id).wait_no_quorum();
         // The timeout covers several elections.
@@ -221,7 +222,8 @@ fn wiped_disk_never_votes_again() {
     cluster.replica_mut(2).wait_ready();
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 1);
     cluster.replica(2).run("shop", "INSERT INTO t VALUES(3)");
-    assert_eq!(cluster.replica(3).cluster_info().state, "evicted");
+    cluster.replica_mut(3).wait_ready();
+    assert_eq!(cluster.replica(3).cluster_info().replica, 4);
 }
 
 #[test]

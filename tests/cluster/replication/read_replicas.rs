@@ -79,8 +79,7 @@ fn role_never_changes_by_accident() {
         ChildProcess::spawn(command.args(["--listen", &format!("127.0.0.1:{}", free_port())]).args(flags))
     };
     wait_until("the read replica is unreachable", || !cluster.replica(1).cluster_info().replicas[1].reachable);
-    // The request it would send after losing its disk and restarting without the flag.
-    let add = json!({"id": 3, "disk": "ab".repeat(16), "peer": peer});
+    let add = json!({"id": 3, "disk": "ab".repeat(16), "peer": peer, "replaces": 2});
     let rejection = cluster.replica(1).post("/v1/cluster/replicas", &add).expect_error(Code::Precondition);
     assert!(rejection.detail.contains("replica 2 is a read replica"), "{rejection:?}");
     let _new = start_wiped("wiped", &["--reader"]);

@@ -142,13 +142,14 @@ impl AdminApi<'_> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             sqlite: d3b_engine::release::own().to_string(),
             execution: self.handle.parts().execution,
+            peer_port: self.handle.parts().peer_port,
         }
     }
 
     /// Describes this replica's state in one sentence.
     #[must_use]
     pub fn summary(self) -> String {
-        self.handle.status().summary()
+        self.handle.members().join_error().map_or_else(|| self.handle.status().summary(), |error| error.detail)
     }
 }
 

@@ -7,7 +7,7 @@ use d3b::{ApiError, Code, DiskId, ReplicaId, Slot};
 use d3b_paxos::types::{Change, ChangeError};
 
 use super::{Handle, stopping, unavailable};
-use d3b_driver::{DriverStatus, Event, MemberFailure, MemberRequest, MemberStatus, Phase, Unavailable};
+use d3b_driver::{DriverStatus, Event, JoinRequest, MemberFailure, MemberRequest, Phase, Unavailable};
 
 /// Delay before retrying a request that failed for a transient reason.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -41,17 +41,32 @@ impl MemberApi<'_> {
             );
         }
         let id = ReplicaId(id);
-        // A new replica at the address of an unreachable read replica is that replica with a wiped disk.
-        let status = self.handle.status();
-        let me = self.handle.replica();
-        let is_gone = |old: &&MemberStatus| old.is_reader && !old.reachable && old.id != id && old.id != me;
-        let wiped = status.members.iter().filter(is_gone).find(|old| old.peer == peer);
-        let replaces = replaces.map(ReplicaId).or(wiped.map(|old| old.id));
-        let change = Change::Add { id, disk, peer: peer.clone(), replaces };
+        let change = Change::Add { id, disk, peer: peer.clone(), replaces: replaces.map(ReplicaId) };
         let done = move |status: &DriverStatus| {
             status.members.iter().any(|member| member.id == id && member.peer == peer && member.disk == Some(disk))
         };
-        self.change_members(change, deadline, done).await
+        self.change_members(MemberRequest::Change(change), deadline, done).await
+    }
+
+    /// Adds an empty disk as a learner and returns its replica ID. Idempotent.
+    pub(crate) async fn join(self, request: JoinRequest, deadline: Instant) -> Result<ReplicaId, ApiError> {
+        if !crate::settings::is_address(&request.peer) {
+            return Err(ApiError::new(Code::BadRequest, format!("invalid peer address {:?}", request.peer)));
+        }
+        let disk = request.disk;
+        let find = |status: &DriverStatus| status.members.iter().find(|it| it.disk == Some(disk)).map(|it| it.id);
+        self.change_members(MemberRequest::Join(request), deadline, |status| find(status).is_some()).await?;
+        find(&self.handle.status()).ok_or_else(|| unavailable(Unavailable::NoQuorum))
+    }
+
+    pub(crate) fn set_join_error(self, error: ApiError) {
+        *self.handle.parts().join_error.lock().expect("mutex poisoned") = Some(error);
+    }
+
+    /// Returns why this replica has not been able to join a cluster, or `None` once it has one.
+    pub(crate) fn join_error(self) -> Option<ApiError> {
+        let is_forming = matches!(self.handle.parts().status.borrow().phase, Phase::Forming { .. });
+        is_forming.then(|| self.handle.parts().join_error.lock().expect("mutex poisoned").clone()).flatten()
     }
 
     /// Permanently removes a replica. Does nothing if it is not a member.
@@ -61,7 +76,7 @@ impl MemberApi<'_> {
     /// Returns `precondition` if too few reachable voters would remain. Also fails if the cluster is unavailable.
     pub async fn remove_replica(self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let done = move |status: &DriverStatus| status.members.iter().all(|member| member.id != id);
-        self.change_members(Change::Remove { id }, deadline, done).await
+        self.change_members(MemberRequest::Change(Change::Remove { id }), deadline, done).await
     }
 
     /// Voids a poison entry, so that every replica rejects it instead of applying it. Idempotent.
@@ -72,7 +87,7 @@ impl MemberApi<'_> {
     /// cluster is unavailable.
     pub async fn void(self, slot: Slot, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let done = move |status: &DriverStatus| status.voided.contains(slot);
-        self.change_members(Change::Void { slot }, deadline, done).await
+        self.change_members(MemberRequest::Change(Change::Void { slot }), deadline, done).await
     }
 
     /// Transfers leadership to the replica `to`, or to one chosen by the leader.
@@ -112,8 +127,9 @@ impl MemberApi<'_> {
     ///
     /// # Errors
     ///
-    /// Returns `not-ready` if the replica was removed or evicted from the cluster.
+    /// Returns `not-ready` if the replica was removed or evicted from the cluster, or has failed to join it.
     pub fn check_member(self) -> Result<(), ApiError> {
+        self.join_error().map_or(Ok(()), Err)?;
         let reason = match &self.handle.parts().status.borrow().phase {
             Phase::Evicted { reason } => reason.clone(),
             _ if self.handle.parts().removal.is_removed() => {
@@ -126,7 +142,7 @@ impl MemberApi<'_> {
 
     async fn change_members(
         self,
-        change: Change,
+        request: MemberRequest,
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
     ) -> Result<MembersChanged, ApiError> {
@@ -134,7 +150,7 @@ impl MemberApi<'_> {
             if !self.handle.status().members.is_empty() && done(&self.handle.status()) {
                 return Ok(self.changed(self.handle.status().configured_at));
             }
-            let failure = match self.send_request(MemberRequest::Change(change.clone()), deadline).await {
+            let failure = match self.send_request(request.clone(), deadline).await {
                 Ok(slot) => {
                     let adopted = |status: &DriverStatus| {
                         status.configured_at >= slot || matches!(status.phase, Phase::Evicted { .. })

@@ -160,6 +160,9 @@ pub(crate) struct Parts {
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) remote_transactions: Remote,
     pub(crate) http_address: String,
+    pub(crate) peer_port: u16,
+    /// Why a replica without a cluster has not been able to join one.
+    pub(crate) join_error: Mutex<Option<ApiError>>,
     /// Peer addresses set by the operator. They override those in the cluster configuration.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) certificates: Vec<Arc<Certificates>>,
@@ -452,8 +455,7 @@ fn unavailable(unavailable: Unavailable) -> ApiError {
                  replica's local data",
         ),
         Unavailable::Forming { .. } => ApiError::new(Code::NotReady, detail).with_hint(
-            "start every replica listed in --replicas at least once; to enter an existing cluster, use --join \
-             or d3bctl cluster add",
+            "start every replica listed in peer.replicas at least once; to enter an existing cluster, set peer.join",
         ),
         Unavailable::Evicted { .. } => ApiError::new(Code::NotReady, detail),
         Unavailable::Quarantined { .. } => ApiError::new(Code::Quarantined, detail)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::{ClusterInfo, OutOfServiceDatabase, ReplicaInfo};
-use d3b::{ApiError, Code, Slot};
+use d3b::{ApiError, Code, ReplicaId, Slot};
 
 use super::{Handle, unavailable};
 use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
@@ -25,11 +25,13 @@ impl Handle {
     pub fn cluster(&self) -> ClusterInfo {
         let parts = self.parts();
         let status = self.status();
+        let is_member = |id: &ReplicaId| status.members.iter().any(|member| member.id == *id);
         let replicas = status.members.iter().map(|member| {
             let me = member.id == parts.replica;
             let applied = if me { Some(status.applied) } else { member.applied };
             ReplicaInfo {
-                replaces: member.replaces.map(|id| id.0),
+                replaces: member.replaces.filter(is_member).map(|id| id.0),
+                replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
                 id: member.id.0,
                 http: if me { Some(parts.http_address.clone()) } else { parts.peers.http_of(member.id) },
@@ -85,6 +87,10 @@ impl Handle {
         self.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
         let slot = self.read_index(deadline).await?;
+        if !self.status().has_final_role(self.replica()) {
+            return Err(ApiError::new(Code::NotReady, "this replica is a learner and is still catching up")
+                .with_hint("d3bctl cluster status shows its progress"));
+        }
         // In a rolling restart, the operator stops the next replica as soon as this one is ready, so this one must be
         // voting by then.
         let mut status = self.parts().status.clone();

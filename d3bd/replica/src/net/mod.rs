@@ -2,7 +2,6 @@
 
 pub mod handshakes;
 pub mod http_client;
-pub(crate) mod join;
 pub(crate) mod peer;
 pub(crate) mod service;
 pub mod tls;

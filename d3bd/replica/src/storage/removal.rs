@@ -37,7 +37,11 @@ impl Removal {
         }
         let created = File::create(self.data_dir.join(FILE));
         self.is_removed.store(true, Ordering::Relaxed);
-        tracing::error!("this replica was removed from the cluster and no longer serves clients");
+        tracing::error!(
+            hint =
+                "stop it; to add it again, restart it with peer.join and either peer.rejoin or an empty data directory",
+            "this replica was removed from the cluster and no longer serves clients"
+        );
         if let Err(error) = created.and_then(|_| sync_directory(&self.data_dir)) {
             tracing::error!(%error, "cannot write the removal marker; do not restart this replica");
         }

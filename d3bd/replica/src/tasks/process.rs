@@ -6,14 +6,16 @@ use std::time::Instant;
 
 use d3b_paxos::types::{Now, Ticks};
 
+use crate::settings::Enrollment;
+
 /// Signals all of the replica's threads to stop, and records why.
 #[derive(Debug, Default)]
 pub(crate) struct Stop {
     asked: AtomicBool,
     /// Whether the replica should restart in the same process.
     restart: AtomicBool,
-    /// Whether it must pick a new ID on restart, because its ID is taken.
-    id_taken: AtomicBool,
+    /// The identity to restart with, if it changes.
+    enrollment: Mutex<Option<Enrollment>>,
     /// The first fatal error.
     fatal: Mutex<Option<String>>,
 }
@@ -34,9 +36,9 @@ impl Stop {
         self.ask();
     }
 
-    /// Requests an in-process restart with a new ID.
-    pub(crate) fn request_new_id(&self) {
-        self.id_taken.store(true, Ordering::Release);
+    /// Requests an in-process restart with a new identity. Only the first request counts.
+    pub(crate) fn request_enrollment(&self, enrollment: Enrollment) {
+        self.enrollment.lock().expect("mutex poisoned").get_or_insert(enrollment);
         self.request_restart();
     }
 
@@ -51,8 +53,8 @@ impl Stop {
         self.ask();
     }
 
-    pub(crate) fn is_id_taken(&self) -> bool {
-        self.id_taken.load(Ordering::Acquire)
+    pub(crate) fn enrollment(&self) -> Option<Enrollment> {
+        self.enrollment.lock().expect("mutex poisoned").clone()
     }
 
     pub(crate) fn cause(&self) -> Option<String> {

@@ -27,6 +27,8 @@ pub(super) enum ConnectionPurpose {
     Http,
     /// HTTP requests relayed for the dialer's clients.
     Relay,
+    /// One membership request. The dialer need not be a replica.
+    Membership,
 }
 
 /// This replica's identity and cluster key.
@@ -74,6 +76,9 @@ pub enum HandshakeError {
     /// The peer is not the replica that was dialed, or is not allowed to connect.
     #[error("unexpected peer: replica {0}")]
     Unexpected(ReplicaId),
+    /// The accepting side has no ID yet.
+    #[error("the replica at this address has an empty disk and is waiting to join the cluster")]
+    Unassigned,
     #[error("rejected by the peer: {0}")]
     Refused(String),
     /// The accepting side closed this handshake because too many were pending.
@@ -100,6 +105,7 @@ impl HandshakeError {
             | HandshakeError::Key
             | HandshakeError::Cluster { .. }
             | HandshakeError::Unexpected(_)
+            | HandshakeError::Unassigned
             | HandshakeError::Refused(_)
             | HandshakeError::Evicted
             | HandshakeError::TooManyConnections => false,
@@ -125,6 +131,7 @@ impl HandshakeError {
             HandshakeError::Key => "key",
             HandshakeError::Cluster { .. } => "cluster",
             HandshakeError::Unexpected(_) => "unexpected",
+            HandshakeError::Unassigned => "unassigned",
             HandshakeError::Refused(_) => "refused",
             HandshakeError::Evicted => "evicted",
             HandshakeError::TooManyConnections => "crowded",
@@ -247,7 +254,7 @@ pub(super) async fn connect(
     myself: &LocalIdentity,
     version: u8,
     purpose: ConnectionPurpose,
-    expected: ReplicaId,
+    expected: Option<ReplicaId>,
     limit: Duration,
 ) -> Result<VerifiedPeer, HandshakeError> {
     within(limit, async {
@@ -262,7 +269,7 @@ pub(super) async fn connect(
         };
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
         transcript.check(&key, b"accepts", &proof)?;
-        if replica != expected {
+        if expected.is_some_and(|expected| replica != expected) {
             return Err(HandshakeError::Unexpected(replica));
         }
         same_cluster(myself.cluster, cluster)?;
@@ -291,6 +298,10 @@ pub(super) async fn accept(
             Err(HandshakeError::Magic)
         } else if hello.version > myself.version {
             Err(HandshakeError::Version { theirs: hello.version, ours: myself.version })
+        } else if hello.purpose == ConnectionPurpose::Membership {
+            Ok(())
+        } else if myself.replica == ReplicaId::UNASSIGNED {
+            Err(HandshakeError::Unassigned)
         } else if !expected(hello.replica, hello.cluster) {
             Err(HandshakeError::Unexpected(hello.replica))
         } else {
@@ -351,7 +362,7 @@ mod tests {
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            connect(&mut stream, &one, 1, ConnectionPurpose::Messages, ReplicaId(expected), TIMEOUT).await
+            connect(&mut stream, &one, 1, ConnectionPurpose::Messages, Some(ReplicaId(expected)), TIMEOUT).await
         };
         tokio::join!(connecting, accepting)
     }

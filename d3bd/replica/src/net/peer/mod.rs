@@ -4,6 +4,7 @@
 //! the others open. Every connection starts with a handshake that authenticates both sides with the cluster key. If
 //! certificates are configured, all traffic runs over TLS.
 
+mod call;
 mod frame;
 mod handshake;
 mod key;
@@ -11,8 +12,8 @@ mod link;
 mod rejections;
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use tokio_util::either::Either;
 use crate::net::handshakes::Handshakes;
 use crate::net::tls::Certificates;
 use crate::storage::log::Durable;
+pub(crate) use call::{call, respond};
 use frame::FrameVersion;
 use handshake::{ConnectionPurpose, HandshakeError, LocalIdentity, VerifiedPeer};
 pub use key::{ClusterKey, KeyTooShort};
@@ -73,6 +75,8 @@ pub struct PeerConfig {
     pub on_stream: OnStream,
     /// Receives the streams on which peers relay client requests.
     pub relays: mpsc::Sender<PeerStream>,
+    /// Receives the streams that carry a membership request.
+    pub membership: mpsc::Sender<PeerStream>,
 }
 
 /// Timeouts after which a connection to an unresponsive peer is replaced.
@@ -133,6 +137,7 @@ pub type OnStream = Arc<dyn Fn(PeerStream) -> BoxFuture<'static, ()> + Send + Sy
 struct StreamHandlers {
     on_stream: OnStream,
     relays: mpsc::Sender<PeerStream>,
+    membership: mpsc::Sender<PeerStream>,
 }
 
 /// An event callback. Must not block.
@@ -156,6 +161,9 @@ struct NetworkState {
     outgoing: Mutex<BTreeMap<ReplicaId, Arc<Outgoing>>>,
     runtime: tokio::runtime::Handle,
     https: Mutex<BTreeMap<ReplicaId, String>>,
+    /// The IP address from which each peer last connected. It is dialed if the peer's host name does not lead to it, as
+    /// when a DNS cache still has the address of its previous container.
+    observed: Mutex<BTreeMap<ReplicaId, IpAddr>>,
     /// Number of message connections that each peer has opened. A peer uses only its latest one.
     incoming_counts: Mutex<BTreeMap<ReplicaId, u64>>,
     /// The latest known chosen configuration.
@@ -167,6 +175,8 @@ struct NetworkState {
 /// The link to one peer.
 struct Outgoing {
     address: String,
+    /// Whether the last connection used the peer's observed IP address instead of its host name.
+    prefers_observed: AtomicBool,
     /// The protocol version in use with this peer. Features of newer versions must not be sent.
     version: AtomicU8,
     queue: mpsc::UnboundedSender<Vec<u8>>,
@@ -236,8 +246,20 @@ impl Outgoing {
 
 /// Starts accepting connections and dialing the peers.
 pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
-    let PeerConfig { replica, version, listener, peers, key, tls, http_address, cluster, timeouts, on_stream, relays } =
-        config;
+    let PeerConfig {
+        replica,
+        version,
+        listener,
+        peers,
+        key,
+        tls,
+        http_address,
+        cluster,
+        timeouts,
+        on_stream,
+        relays,
+        membership,
+    } = config;
     let shared = Arc::new(NetworkState {
         replica,
         version,
@@ -249,18 +271,37 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         outgoing: Mutex::default(),
         runtime: runtime.clone(),
         https: Mutex::default(),
+        observed: Mutex::default(),
         incoming_counts: Mutex::default(),
         configuration: watch::Sender::new(None),
         warnings: Mutex::default(),
         events,
     });
-    runtime.spawn(accept_all(Arc::clone(&shared), listener, StreamHandlers { on_stream, relays }));
+    runtime.spawn(accept_all(Arc::clone(&shared), listener, StreamHandlers { on_stream, relays, membership }));
     let transport = PeerNetwork { shared };
     transport.connect_with(&peers);
     transport
 }
 
 impl PeerNetwork {
+    pub(crate) fn replica(&self) -> ReplicaId {
+        self.shared.replica
+    }
+
+    /// Returns the IP address from which each peer last connected.
+    pub(crate) fn observed(&self) -> BTreeMap<ReplicaId, IpAddr> {
+        self.shared.observed.lock().expect("mutex poisoned").clone()
+    }
+
+    /// Adopts the addresses that another replica has observed, for the peers that this one is not connected to.
+    pub(crate) fn suggest_addresses(&self, addresses: &BTreeMap<ReplicaId, IpAddr>) {
+        for (id, address) in addresses {
+            if self.shared.link(*id).is_some_and(|link| link.line().connection.is_none()) {
+                self.shared.observed.lock().expect("mutex poisoned").insert(*id, *address);
+            }
+        }
+    }
+
     /// Sets the list of peers, opening links to new ones and closing links to any not listed.
     pub fn connect_with(&self, peers: &BTreeMap<ReplicaId, String>) {
         let mut outgoing = self.shared.outgoing.lock().expect("mutex poisoned");
@@ -273,6 +314,7 @@ impl PeerNetwork {
             let (queue, waiting) = mpsc::unbounded_channel();
             let link = Outgoing {
                 address: address.clone(),
+                prefers_observed: AtomicBool::new(false),
                 version: AtomicU8::new(self.shared.version),
                 queue,
                 bytes: Arc::default(),
@@ -365,12 +407,43 @@ impl NetworkState {
 
     async fn connect(&self, to: ReplicaId, purpose: ConnectionPurpose) -> Result<PeerStream, HandshakeError> {
         let link = self.link(to).ok_or(HandshakeError::Unexpected(to))?;
+        let observed = self.observed.lock().expect("mutex poisoned").get(&to).copied();
+        let port = link.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let observed = observed.zip(port).filter(|_| link.address.parse::<SocketAddr>().is_err());
+        let Some(observed) = observed.map(|address| SocketAddr::from(address).to_string()) else {
+            return self.connect_at(to, purpose, &link, &link.address).await;
+        };
+        let prefers_observed = link.prefers_observed.load(Ordering::Relaxed);
+        if prefers_observed && let Ok(stream) = self.connect_at(to, purpose, &link, &observed).await {
+            return Ok(stream);
+        }
+        let by_name = self.connect_at(to, purpose, &link, &link.address).await;
+        if by_name.is_err()
+            && !prefers_observed
+            && let Ok(stream) = self.connect_at(to, purpose, &link, &observed).await
+        {
+            tracing::info!("connected to replica {to} at {observed}, because {} does not lead to it", link.address);
+            link.prefers_observed.store(true, Ordering::Relaxed);
+            return Ok(stream);
+        }
+        link.prefers_observed.store(false, Ordering::Relaxed);
+        by_name
+    }
+
+    /// Connects to `target`. The peer's certificate must be valid for the link's address in any case.
+    async fn connect_at(
+        &self,
+        to: ReplicaId,
+        purpose: ConnectionPurpose,
+        link: &Outgoing,
+        target: &str,
+    ) -> Result<PeerStream, HandshakeError> {
         let Timeouts { dial, silence } = self.timeouts;
         let stream = loop {
             tokio::select! {
                 // If both are ready, prefer the established connection.
                 biased;
-                stream = tokio::time::timeout(dial, TcpStream::connect(&link.address)) => {
+                stream = tokio::time::timeout(dial, TcpStream::connect(target)) => {
                     break stream.map_err(|_| HandshakeError::Silent)??;
                 }
                 // The peer just connected to this replica, so it is reachable. This attempt's packets were probably
@@ -390,7 +463,7 @@ impl NetworkState {
         };
         let version = link.version.load(Ordering::Relaxed);
         let myself = self.myself();
-        let result = handshake::connect(&mut stream, &myself, version, purpose, to, silence * 2).await;
+        let result = handshake::connect(&mut stream, &myself, version, purpose, Some(to), silence * 2).await;
         if let Err(HandshakeError::Version { theirs, .. }) = &result {
             // Use a mutually supported version for the next attempt.
             link.version.store(self.version.min(*theirs), Ordering::Relaxed);
@@ -526,12 +599,19 @@ async fn accept_one(
     let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
     let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed).await {
         Ok(known) => known,
+        // Members keep dialing the replica that had this address.
+        Err(HandshakeError::Unassigned) => return,
         Err(error) => return shared.warn(remote, Some(address), &error),
     };
     let subject = Subject::Replica(peer.replica);
+    if purpose == ConnectionPurpose::Messages {
+        shared.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
+    }
     let permit = match purpose {
         // Message connections are exempt from the limit, so that client load cannot block consensus.
         ConnectionPurpose::Messages => None,
+        // If the queue is full, the stream is closed and the client retries.
+        ConnectionPurpose::Membership => return drop(handlers.membership.try_send(stream)),
         ConnectionPurpose::Http | ConnectionPurpose::Relay => match permits.try_acquire_owned() {
             Ok(permit) => Some(permit),
             Err(_) => return shared.warn(subject, Some(address), &HandshakeError::TooManyConnections),
@@ -556,7 +636,7 @@ async fn serve_connection(
     stream: PeerStream,
     peer: VerifiedPeer,
     purpose: ConnectionPurpose,
-    StreamHandlers { on_stream, relays }: &StreamHandlers,
+    StreamHandlers { on_stream, relays, .. }: &StreamHandlers,
 ) -> Result<(), HandshakeError> {
     shared.note_claimed_address(peer.replica, peer.http);
     match purpose {
@@ -569,6 +649,7 @@ async fn serve_connection(
             let _ = relays.try_send(stream);
             Ok(())
         }
+        ConnectionPurpose::Membership => Ok(()),
         ConnectionPurpose::Messages => {
             let number = shared.count_connection(peer.replica);
             if let Some(outgoing) = shared.link(peer.replica) {

@@ -53,6 +53,7 @@ fn side_with(
         timeouts,
         on_stream: Arc::new(|_| Box::pin(std::future::ready(()))),
         relays: mpsc::channel(1).0,
+        membership: mpsc::channel(1).0,
     };
     let on_event = move |event| match event {
         PeerEvent::Dialed { .. } | PeerEvent::Removed => {}

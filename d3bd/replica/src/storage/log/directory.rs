@@ -4,9 +4,15 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
+use d3b::fs::sync_directory;
 use rustix::fs::FlockOperation;
 
 use super::{LogError, io};
+
+/// The prefix of subdirectories that hold the data of removed members.
+const REMOVED: &str = "removed-";
+/// The subdirectory that receives that data until all of it has been moved.
+const MOVING: &str = "removed-partial";
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
@@ -22,7 +28,7 @@ impl Directory {
         let failed = |doing| io(path, doing);
         std::fs::create_dir_all(path).map_err(failed("creating the directory"))?;
         let holds_log = || path.join(super::store::FILE).exists();
-        if !holds_log() {
+        if !holds_log() && !is_moving(path) {
             refuse_foreign(path)?;
         }
         let mut lock = OpenOptions::new()
@@ -40,6 +46,7 @@ impl Directory {
         }
         // The PID is informational, for operators and for the error above. On a full disk the file stays empty.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
+        finish_move(path).map_err(failed("moving a removed replica's data aside"))?;
         // Check after locking, because another process may have formatted a log here in the meantime.
         Ok(Directory { _lock: lock, fresh: !holds_log() })
     }
@@ -47,6 +54,47 @@ impl Directory {
     pub(super) fn is_fresh(&self) -> bool {
         self.fresh
     }
+}
+
+/// Moves all data into a new subdirectory, because the data directory itself may be a mount point. A move that is
+/// interrupted by a crash is completed at the next start.
+///
+/// # Errors
+///
+/// Fails if the directory is locked or a file cannot be renamed.
+pub(crate) fn move_aside(path: &Path) -> Result<(), LogError> {
+    let _lock = Directory::open(path)?;
+    let moved =
+        std::fs::create_dir(path.join(MOVING)).and_then(|()| sync_directory(path)).and_then(|()| finish_move(path));
+    moved.map_err(io(path, "moving a removed replica's data aside"))
+}
+
+/// Returns whether a crash interrupted [`move_aside`]. The remaining files must not be used.
+pub(super) fn is_moving(path: &Path) -> bool {
+    path.join(MOVING).exists()
+}
+
+fn finish_move(path: &Path) -> std::io::Result<()> {
+    if !is_moving(path) {
+        return Ok(());
+    }
+    let moving = path.join(MOVING);
+    for entry in std::fs::read_dir(path)?.collect::<Result<Vec<_>, _>>()? {
+        let name = entry.file_name();
+        if name != "lock" && name != "lost+found" && !name.to_string_lossy().starts_with(REMOVED) {
+            std::fs::rename(entry.path(), moving.join(name))?;
+        }
+    }
+    sync_directory(&moving)?;
+    sync_directory(path)?;
+    let target = path.join(format!("{REMOVED}{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")));
+    std::fs::rename(moving, &target)?;
+    tracing::warn!(
+        directory = %target.display(),
+        hint = "delete that directory once you no longer need it",
+        "this replica was removed from the cluster; moved its data aside to join as a new replica"
+    );
+    sync_directory(path)
 }
 
 /// Rejects a directory without a log unless it contains only leftovers of an interrupted first start.
@@ -67,9 +115,34 @@ fn refuse_foreign(path: &Path) -> Result<(), LogError> {
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         let temporary = name.starts_with(super::store::TEMPORARY) || name == format!("{}-sums", super::store::FILE);
-        if !OURS.contains(&name.as_str()) && !temporary {
+        if !OURS.contains(&name.as_str()) && !temporary && !name.starts_with(REMOVED) {
             return Err(LogError::NotOurs { path: path.to_owned(), entry: name });
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_move_is_completed_and_keeps_every_file() {
+        for moved_first in [super::super::store::FILE, "answered"] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path();
+            let files = [super::super::store::FILE, "answered", "removed"];
+            files.iter().for_each(|name| std::fs::write(path.join(name), name).unwrap());
+            std::fs::create_dir(path.join(MOVING)).unwrap();
+            std::fs::rename(path.join(moved_first), path.join(MOVING).join(moved_first)).unwrap();
+
+            assert_eq!(super::super::membership_of(path).unwrap(), None);
+            assert!(Directory::open(path).unwrap().is_fresh());
+            let mut entries = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+            let kept = entries.find(|entry| entry.is_dir()).unwrap();
+            assert!(!is_moving(path));
+            files.iter().for_each(|name| assert_eq!(std::fs::read_to_string(kept.join(name)).unwrap(), *name));
+            assert!(Directory::open(path).unwrap().is_fresh());
+        }
+    }
 }

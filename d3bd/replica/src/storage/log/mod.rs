@@ -28,6 +28,7 @@ use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, PersistId};
 
 pub use check::LogCheck;
+pub(crate) use directory::move_aside;
 pub use reader::LogReader;
 pub use recovery::Survivor;
 pub(crate) use reserve::Reserve;
@@ -168,7 +169,8 @@ pub fn open(
     lock(directory, replica, fresh_disk)?.start(on_durable)
 }
 
-/// Locks the data directory and opens the log, formatting the directory if it is empty. The log's threads are not
+/// Locks the data directory and opens the log, formatting the directory if it is empty. A log without a configuration has
+/// never voted, so it takes on the ID `replica`. The log's threads are not
 /// started yet, because a snapshot may have to be installed first.
 ///
 /// # Errors
@@ -240,35 +242,20 @@ impl Locked {
     }
 }
 
-/// Returns the ID of the replica that owns the log in `directory`, or `None` if there is no log.
+/// Returns the replica ID and the configuration stored in `directory`, or `None` if it has never belonged to a cluster.
 ///
 /// # Errors
 ///
 /// Fails if the log has an unsupported version or cannot be read.
-pub fn replica_of(directory: &Path) -> Result<Option<ReplicaId>, LogError> {
-    if !directory.join(store::FILE).exists() {
+pub fn membership_of(directory: &Path) -> Result<Option<(ReplicaId, Configuration)>, LogError> {
+    if !directory.join(store::FILE).exists() || directory::is_moving(directory) {
         return Ok(None);
     }
     // The log may be locked, so this read is not verified. If it fails, corruption is the more useful diagnosis.
-    store::replica_id(directory).map(Some).map_err(|error| match store::open_reader(directory, Access::Verified) {
+    store::membership(directory).map_err(|error| match store::open_reader(directory, Access::Verified) {
         Err(corrupt @ LogError::Corrupt { .. }) => corrupt,
         _ => error,
     })
-}
-
-/// Deletes the log, so that the data directory is treated as new. Only valid for a replica that has never belonged to a
-/// cluster.
-///
-/// # Errors
-///
-/// Fails if a file cannot be removed.
-pub fn forget(directory: &Path) -> Result<(), LogError> {
-    // Remove the checksum file last: it is the only one allowed in a directory without a log.
-    for suffix in ["-wal", "-shm", "", "-sums"] {
-        let path = directory.join(format!("{}{suffix}", store::FILE));
-        crate::storage::disk::remove_file(&path).map_err(io(&path, "removing the log"))?;
-    }
-    Ok(())
 }
 
 /// Opens a log read-only, whether or not its replica is running.

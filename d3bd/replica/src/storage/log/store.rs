@@ -81,9 +81,15 @@ impl Store {
         let path = directory.join(FILE);
         let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening the log"))?;
         check_version(directory, &connection)?;
-        check_replica(directory, &connection, replica)?;
+        let LogMeta { disk, configuration, .. } = read_identity(&connection)?;
+        let owner = check_replica(directory, &connection, replica);
+        if configuration.is_some() {
+            owner.clone()?;
+        }
         set_up(&connection)?;
-        let disk = read_identity(&connection)?.disk;
+        if owner.is_err() {
+            put(&connection, "replica", replica.to_string().as_bytes()).map_err(sqlite("writing the replica ID"))?;
+        }
         Ok(Store { path, connection, disk })
     }
 
@@ -373,6 +379,12 @@ fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
     let configuration = get_sealed(connection, disk, "configuration")?;
     let starts = get_sealed(connection, disk, "starts")?.unwrap_or_default();
     Ok(LogMeta { disk, configuration, promised, starts })
+}
+
+/// See [`super::membership_of`].
+pub(super) fn membership(directory: &Path) -> Result<Option<(ReplicaId, Configuration)>, LogError> {
+    let adopted = Store::inspect(directory)?.identity()?.configuration;
+    adopted.map(|adopted| Ok((replica_id(directory)?, adopted.configuration))).transpose()
 }
 
 /// Returns the ID of the replica that owns a log. Works while that replica is running.

@@ -179,10 +179,9 @@ fn rejects_directory_in_use() {
 }
 
 #[test]
-fn rejects_directory_of_other_replica_version_or_program() {
+fn rejects_directory_of_other_version_or_program() {
     let directory = tempfile::tempdir().unwrap();
     open_at(directory.path()).0.log.close();
-    assert!(fails(directory.path(), 2).contains("belongs to replica 1, but this is replica 2"));
     let connection = connect(directory.path());
     connection.execute("UPDATE meta SET value = '7' WHERE key = 'format'", []).unwrap();
     drop(connection);

@@ -10,6 +10,7 @@ use d3b_driver::{Effect, Event};
 use tokio::sync::watch;
 
 use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, EngineOrder, Work};
+use crate::membership::identity::addresses;
 use crate::net::peer::PeerNetwork;
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::log::{Durable, Log, LogReader};
@@ -104,7 +105,7 @@ impl EffectRunner {
             Effect::CheckDatabase { database } => self.repairer.readers.suspect(database),
             Effect::ServeRemains { database } => self.repairer.readers.allow_degraded_reads(database),
             Effect::Connect(configuration) => {
-                self.peers.connect_with(&crate::net::join::addresses(&configuration, &self.given_addresses));
+                self.peers.connect_with(&addresses(&configuration, &self.given_addresses, self.peers.replica()));
                 self.peers.set_configuration(configuration);
             }
             Effect::RestartWith(configuration) => {

@@ -1,0 +1,205 @@
+//! The startup task that finds a replica's place in the cluster.
+//!
+//! An empty disk obtains an ID, and the replica restarts in-process to use it. A member checks that it still is one, and
+//! looks up peers whose DNS records are out of date.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use d3b::{ApiError, Code, DiskId, ReplicaId};
+use d3b_driver::{DiskState, JoinRequest, Phase};
+
+use super::client::MembershipClient;
+use super::protocol::Description;
+use crate::api::Handle;
+use crate::settings::{Enrollment, ReplicaSettings};
+use crate::tasks::process::Stop;
+
+/// Delay between two rounds of requests.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// An obstacle is logged once it has lasted this long. Replicas that start together miss each other at first.
+const LOG_DELAY: Duration = Duration::from_secs(3);
+/// How long a member keeps looking up unreachable peers. DNS caches are assumed to have expired by then.
+const LOOKUP_PERIOD: Duration = Duration::from_secs(60);
+
+pub(crate) struct Enroller {
+    pub(super) handle: Handle,
+    pub(super) stop: Arc<Stop>,
+    /// This replica's peer address.
+    pub(super) address: String,
+    settings: ReplicaSettings,
+    disk: DiskId,
+    client: MembershipClient,
+    /// Whether a seed reported a cluster in the last round. True until the first round has finished.
+    sees_cluster: AtomicBool,
+}
+
+impl Enroller {
+    pub(crate) fn new(
+        handle: Handle,
+        stop: Arc<Stop>,
+        settings: ReplicaSettings,
+        address: String,
+        client: MembershipClient,
+    ) -> Enroller {
+        let disk = handle.status().disk;
+        Enroller { handle, stop, address, settings, disk, client, sees_cluster: AtomicBool::new(true) }
+    }
+
+    pub(super) fn disk_state(&self) -> DiskState {
+        match self.settings.enrollment {
+            _ if self.handle.members().cluster().is_some() || self.sees_cluster.load(Ordering::Acquire) => {
+                DiskState::InCluster
+            }
+            Enrollment::Unassigned => DiskState::Empty(self.disk),
+            Enrollment::Configured | Enrollment::Founder | Enrollment::Assigned { .. } | Enrollment::Removed => {
+                DiskState::Unknown
+            }
+        }
+    }
+
+    pub(crate) async fn run(self: Arc<Enroller>, is_empty: bool) {
+        if is_empty {
+            self.obtain_id().await;
+        }
+        self.confirm_membership(is_empty).await;
+    }
+
+    async fn obtain_id(&self) {
+        let seeds = self.seeds();
+        let mut obstacle = (String::new(), Instant::now());
+        let mut logged = String::new();
+        while self.handle.members().cluster().is_none() && !self.stop.asked() {
+            if let Err(error) = self.try_join(&seeds).await {
+                if obstacle.0 != error.detail {
+                    obstacle = (error.detail.clone(), Instant::now());
+                }
+                if obstacle.1.elapsed() >= LOG_DELAY && logged != error.detail {
+                    tracing::warn!(hint = error.hint.as_deref(), "{}", error.detail);
+                    logged.clone_from(&error.detail);
+                }
+                self.handle.members().set_join_error(error);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Makes one attempt. Returns the reason why the replica cannot join yet.
+    async fn try_join(&self, seeds: &[String]) -> Result<(), ApiError> {
+        let reports = self.client.describe_all(seeds).await;
+        let members = seeds.iter().zip(&reports).filter_map(|(seed, report)| Some((seed, report.as_ref().ok()?)));
+        let members = members.filter(|(_, report)| report.has_cluster());
+        let best = members.max_by_key(|(_, report)| (report.is_ready, report.cluster.epoch));
+        self.sees_cluster.store(best.is_some(), Ordering::Release);
+        let is_static = matches!(self.settings.enrollment, Enrollment::Configured | Enrollment::Founder);
+        let Some((seed, report)) = best else {
+            return if is_static { Ok(()) } else { Err(no_cluster(&reports)) };
+        };
+        self.note_addresses(report);
+        if is_static {
+            // A replica with an unused ID waits for `d3bctl cluster add`.
+            if !report.lists(self.disk) && self.handle.replica().0 < report.cluster.next_id {
+                self.stop.request_enrollment(Enrollment::Unassigned);
+            }
+            return Ok(());
+        }
+        if !report.is_ready {
+            let detail = format!(
+                "this replica has an empty disk, and cluster {} has no quorum to admit it",
+                report.cluster.cluster
+            );
+            return Err(ApiError::new(Code::NotReady, detail).with_hint(
+                "start the replicas that still have their disks; if a majority of the disks is lost, run d3bd recover on \
+                 a surviving replica, see d3b-recovery(7)",
+            ));
+        }
+        let request = JoinRequest { disk: self.disk, peer: self.address.clone(), id: self.settings.configured_id };
+        let id = self.client.join(seed, request).await.map_err(|error| ApiError {
+            hint: error.hint,
+            ..ApiError::new(Code::NotReady, format!("cannot join the cluster at {}: {}", self.address, error.detail))
+        })?;
+        if id == self.handle.replica() {
+            return Ok(());
+        }
+        let members = &report.cluster.replicas;
+        match members.iter().find(|member| member.peer == self.address && member.id != id.0) {
+            Some(old) => tracing::warn!(
+                "replica {} at this address has lost its disk; joined as replica {id}, which replaces it after catching up",
+                old.id
+            ),
+            None => tracing::info!(replica = %id, cluster = report.cluster.cluster, "joined the cluster"),
+        }
+        let members = members.iter().filter(|member| member.peer != self.address);
+        let members = members.map(|member| (ReplicaId(member.id), member.peer.clone())).collect();
+        self.stop.request_enrollment(Enrollment::Assigned { id, members });
+        Ok(())
+    }
+
+    /// A replica that is removed once its membership `is_confirmed` stays out until it is restarted.
+    async fn confirm_membership(&self, mut is_confirmed: bool) {
+        let started = Instant::now();
+        let mut foreign = None;
+        while !self.stop.asked() {
+            tokio::time::sleep(RETRY_DELAY).await;
+            let status = self.handle.status();
+            is_confirmed |= status.leader.is_some() && !matches!(status.phase, Phase::Evicted { .. });
+            let is_early = started.elapsed() < LOOKUP_PERIOD;
+            let may_rejoin = self.settings.rejoin && !is_confirmed;
+            let mut unreachable = self.handle.cluster().replicas.into_iter().filter(|member| !member.reachable);
+            let needs_lookup = is_early && unreachable.any(|member| member.peer.parse::<SocketAddr>().is_err());
+            if !may_rejoin && !needs_lookup {
+                if (is_confirmed && status.leader.is_some()) || !is_early {
+                    return;
+                }
+                continue;
+            }
+            let own = status.cluster.map(|cluster| cluster.to_string());
+            for report in self.client.describe_all(&self.seeds()).await.iter().flatten().filter(|it| it.has_cluster()) {
+                if own.as_ref() != Some(&report.cluster.cluster) {
+                    if own.is_some() && foreign.replace(report.peer.clone()).is_none() {
+                        tracing::error!(
+                            hint = "correct peer.join, or move the data directory aside to join that cluster",
+                            "the replica at {} belongs to another cluster, {}",
+                            report.peer,
+                            report.cluster.cluster
+                        );
+                    }
+                    continue;
+                }
+                self.note_addresses(report);
+                // A ready member proves that the cluster no longer needs this replica's vote.
+                if may_rejoin && report.is_ready && !report.lists(self.disk) {
+                    return self.stop.request_enrollment(Enrollment::Removed);
+                }
+            }
+        }
+    }
+
+    fn note_addresses(&self, report: &Description) {
+        self.handle.parts().peers.suggest_addresses(&report.observed);
+    }
+
+    /// Returns the addresses of the other replicas that are known from the settings or the data directory.
+    fn seeds(&self) -> Vec<String> {
+        let members = self.handle.cluster().replicas.into_iter().filter(|member| !member.is_reader());
+        let mut seeds = self.settings.join.clone();
+        seeds.extend(self.settings.given_addresses.values().cloned().chain(members.map(|member| member.peer)));
+        seeds.retain(|seed| *seed != self.address);
+        seeds.sort_unstable();
+        seeds.dedup();
+        seeds
+    }
+}
+
+fn no_cluster(reports: &[Result<Description, ApiError>]) -> ApiError {
+    let failure =
+        reports.first().and_then(|report| report.as_ref().err()).filter(|_| reports.iter().all(Result::is_err));
+    match failure {
+        Some(error) => ApiError::new(Code::NotReady, format!("this replica has an empty disk, and {}", error.detail))
+            .with_hint("start the other replicas, or correct peer.join"),
+        None => ApiError::new(Code::NotReady, "this replica has an empty disk, and no reachable replica has a cluster")
+            .with_hint("to create a new cluster, run d3bd init once; otherwise start the replicas that hold the data"),
+    }
+}

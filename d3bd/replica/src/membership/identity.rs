@@ -1,0 +1,178 @@
+//! Determines a replica's ID, role and peer addresses from its settings and its data directory.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, UdpSocket};
+
+use d3b::ReplicaId;
+use d3b::client::Endpoint;
+use d3b_paxos::types::Configuration;
+
+use crate::error::ReplicaError;
+use crate::net::peer::ClusterKey;
+use crate::settings::{Enrollment, ReplicaSettings};
+
+/// Sets the ID and the initial peers. The data directory takes precedence once it belongs to a cluster.
+///
+/// # Errors
+///
+/// Fails if the log is unreadable, or if a new read replica has no cluster to follow.
+pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError> {
+    let configured = settings.id;
+    let stored = crate::storage::log::membership_of(&settings.data_dir)?;
+    match (&stored, &settings.enrollment) {
+        (Some((id, formed)), _) => {
+            // The configured ID stays in the settings after its disk has been replaced.
+            let replaces = formed.members.get(id).and_then(|member| member.replaces);
+            let has_replaced = |old| old < *id && (!formed.members.contains_key(&old) || replaces == Some(old));
+            if settings.configured_id.is_none_or(has_replaced) {
+                settings.id = *id;
+            }
+        }
+        (None, Enrollment::Configured) if settings.join.is_empty() => {
+            if settings.is_reader && settings.replicas.len() < 2 {
+                let hint = "add --join with the peer address of any member";
+                return Err(ReplicaError::Reader { reason: "no cluster to follow is configured", hint });
+            }
+        }
+        (None, Enrollment::Founder) => {}
+        (None, Enrollment::Assigned { id, members }) => {
+            let address =
+                |(id, peer): (&ReplicaId, &String)| (*id, settings.given_addresses.get(id).unwrap_or(peer).clone());
+            settings.replicas = members.iter().map(address).collect();
+            settings.id = *id;
+        }
+        (None, Enrollment::Configured | Enrollment::Unassigned | Enrollment::Removed) => {
+            settings.enrollment = Enrollment::Unassigned;
+            settings.id = ReplicaId::UNASSIGNED;
+            settings.replicas.clear();
+        }
+    }
+    // In `peer.replicas`, the entry for the configured ID is this replica's address, whichever ID it has now.
+    let has_own_entry = settings.configured_id.is_some() || settings.join.is_empty();
+    let own = [Some(settings.id), has_own_entry.then_some(configured)];
+    let own = own.iter().flatten().find_map(|id| settings.given_addresses.get(id).cloned());
+    settings.advertise = settings.advertise.take().or(own);
+    if settings.id != configured && settings.given_addresses.is_empty() && stored.is_some() {
+        settings.replicas.clear();
+    }
+    Ok(())
+}
+
+/// Returns the address at which other replicas reach this one. `bound` is the address of the peer listener.
+pub(crate) fn own_address(settings: &ReplicaSettings, formed: Option<&Configuration>, bound: SocketAddr) -> String {
+    let recorded = formed.and_then(|formed| formed.members.get(&settings.id)).filter(|_| bound.ip().is_unspecified());
+    let known = settings.advertise.clone().or_else(|| recorded.map(|member| member.peer.clone()));
+    let address = known.unwrap_or_else(|| route_to(bound, &settings.join).to_string());
+    if address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
+        tracing::warn!(peers = address, "other replicas cannot connect to a wildcard address; set peer.advertise");
+    }
+    address
+}
+
+pub(crate) fn cluster_key(settings: &ReplicaSettings) -> Result<ClusterKey, ReplicaError> {
+    match (&settings.cluster_key, &settings.peer_tls) {
+        (Some(key), _) => Ok(key.clone()),
+        (None, Some(certificates)) => Ok(ClusterKey::for_mutual_tls(certificates)),
+        (None, None) => ClusterKey::random().map_err(|source| ReplicaError::System { what: "random bytes", source }),
+    }
+}
+
+/// Returns whether this is a read replica. The data directory is authoritative, regardless of the setting.
+///
+/// # Errors
+///
+/// Fails if `--reader` is set but the replica is, or will become, a voter.
+pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSettings) -> Result<bool, ReplicaError> {
+    let votes = log.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
+    let is_reader = log.disk.is_for_reader() && !votes;
+    if settings.is_reader && !is_reader {
+        let hint = "start it without --reader, or remove it from the cluster and rejoin with an empty data directory";
+        return Err(ReplicaError::Reader { reason: "the data directory belongs to a voter", hint });
+    }
+    Ok(is_reader)
+}
+
+/// Checks the settings against the cluster stored in the data directory, which takes precedence.
+///
+/// # Errors
+///
+/// Fails if the replica would run alone although the settings describe a multi-replica cluster.
+pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) -> Result<(), ReplicaError> {
+    let is_member = |id: &ReplicaId, address: &String| {
+        formed.members.iter().any(|(other, member)| other == id || member.peer == *address)
+    };
+    let non_members = settings.given_addresses.iter().filter(|(id, address)| !is_member(id, address));
+    let non_members: Vec<_> = non_members.map(|(id, _)| id).collect();
+    let listed = non_members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    // The last remaining replica of a larger cluster may keep its old settings. A replica with peers may have been down
+    // while they added members.
+    if formed.members.len() == 1 {
+        let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
+        // `d3bd init` also forms a cluster of one, but at the address that the other replicas use.
+        let is_founder = |peer| settings.advertise.as_ref() == Some(peer) || settings.join.contains(peer);
+        if !settings.join.is_empty() && formed.epoch.0 == 0 && !formed.members.values().any(|it| is_founder(&it.peer)) {
+            return Err(alone(format!("peer.join points to the cluster at {}", settings.join.join(", "))));
+        }
+        if non_members.iter().any(|id| **id >= formed.next_id) {
+            return Err(alone(format!("peer.replicas also lists replica {listed}")));
+        }
+    }
+    if !non_members.is_empty() {
+        tracing::warn!(
+            hint = "after the first start, this setting only overrides addresses; list the members with d3bctl \
+                 cluster status",
+            "peer.replicas lists replica {listed}, but the cluster in the data directory has no such member"
+        );
+    }
+    Ok(())
+}
+
+/// For a wildcard listener, returns the local address that is used to reach one of `seeds`.
+fn route_to(listening: SocketAddr, seeds: &[String]) -> SocketAddr {
+    if !listening.ip().is_unspecified() {
+        return listening;
+    }
+    let local_address = |seed: &String| {
+        let socket = UdpSocket::bind((listening.ip(), 0)).ok()?;
+        // Connecting a UDP socket sends nothing; it only performs a route lookup.
+        if seed.contains("://") {
+            socket.connect((seed.parse::<Endpoint>().ok()?.host(), 9)).ok()?;
+        } else {
+            socket.connect(seed).ok()?;
+        }
+        socket.local_addr().ok()
+    };
+    seeds.iter().find_map(local_address).map_or(listening, |own| SocketAddr::new(own.ip(), listening.port()))
+}
+
+/// Returns the addresses of the members that replica `me` connects to, which excludes a member that it replaces.
+/// Addresses set by the operator take precedence, because a replica may have moved.
+pub(crate) fn addresses(
+    configuration: &Configuration,
+    given: &BTreeMap<ReplicaId, String>,
+    me: ReplicaId,
+) -> BTreeMap<ReplicaId, String> {
+    let members = configuration.members.iter();
+    let mut all: BTreeMap<_, _> =
+        members.map(|(id, member)| (*id, given.get(id).unwrap_or(&member.peer).clone())).collect();
+    let own = all.remove(&me);
+    all.retain(|_, address| own.as_ref() != Some(address));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resolves_wildcard_listen_address() {
+        let check = |listening: &str, seed: Option<&str>, expected: &str| {
+            let seeds = Vec::from_iter(seed.map(str::to_owned));
+            assert_eq!(route_to(listening.parse().unwrap(), &seeds).to_string(), expected);
+        };
+        check("0.0.0.0:7", Some("http://127.0.0.1:8055"), "127.0.0.1:7");
+        check("127.0.0.2:7", Some("http://127.0.0.1:8055"), "127.0.0.2:7");
+        check("0.0.0.0:7", Some("127.0.0.1:8124"), "127.0.0.1:7");
+        check("0.0.0.0:7", None, "0.0.0.0:7");
+    }
+}

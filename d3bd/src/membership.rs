@@ -1,0 +1,126 @@
+//! `d3bd init` and `d3bd leave`. They contact running replicas on the peer port, with a replica's credentials.
+
+use std::time::{Duration, Instant};
+
+use d3b::{ApiError, Code};
+use d3b_replica::ReplicaSettings;
+use d3b_replica::membership::{Initialized, MembershipClient};
+
+use crate::config::Flags;
+use crate::config::parse::{parse_duration, parse_seed};
+use crate::daemon::{DaemonError, use_default_key};
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The arguments of `d3bd init` and `d3bd leave`.
+#[derive(Debug, clap::Args)]
+pub struct MembershipArguments {
+    /// Peer addresses; init defaults to peer.join, and leave to this replica's address
+    #[arg(value_name = "HOST:PORT", value_parser = parse_seed)]
+    addresses: Vec<String>,
+    /// How long to keep retrying
+    #[arg(long, value_name = "DURATION", default_value = "2min", value_parser = parse_duration)]
+    timeout: Duration,
+    /// Settings that provide the peer certificate or the cluster key.
+    #[command(flatten)]
+    pub flags: Flags,
+}
+
+/// An error from [`init`] or [`leave`].
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    #[error(transparent)]
+    Setup(#[from] DaemonError),
+    #[error("no address given (hint: pass peer addresses as arguments, or set {0})")]
+    NoAddress(&'static str),
+    /// The last attempt before the timeout failed with this error.
+    #[error("timed out: {}{}", .0.detail, .0.hint.as_ref().map(|hint| format!(" (hint: {hint})")).unwrap_or_default())]
+    TimedOut(Box<ApiError>),
+}
+
+/// Forms a cluster if all replicas are empty, and waits until they vote. Returns a message for the user.
+///
+/// # Errors
+///
+/// Fails if, until the timeout, a replica does not respond and no other one has a cluster, or a replica does not join.
+pub fn init(arguments: &MembershipArguments, settings: ReplicaSettings) -> Result<String, MembershipError> {
+    let addresses = if arguments.addresses.is_empty() { settings.join.clone() } else { arguments.addresses.clone() };
+    if addresses.is_empty() {
+        return Err(MembershipError::NoAddress("peer.join"));
+    }
+    let mut permitted = None;
+    retry(arguments.timeout, settings, async |client| {
+        let cluster = match client.init(&addresses, permitted).await? {
+            Initialized::Existing(cluster) => cluster,
+            Initialized::Permitted(disk) => {
+                permitted = Some(disk);
+                return Err(ApiError::new(Code::NotReady, "the first replica has not formed the cluster yet"));
+            }
+        };
+        if permitted.is_none() {
+            return Ok(format!("cluster {cluster} already exists; nothing was changed\n"));
+        }
+        for (address, report) in addresses.iter().zip(client.describe_all(&addresses).await) {
+            if !report?.is_ready {
+                let detail = format!("cluster {cluster} was created, but {address} has not joined it");
+                return Err(ApiError::new(Code::NotReady, detail).with_hint("check that replica's log"));
+            }
+        }
+        Ok(format!("created cluster {cluster}\n"))
+    })
+}
+
+/// Removes the members at the given addresses. Returns a message for the user.
+///
+/// # Errors
+///
+/// Fails if, until the timeout, the cluster has no quorum or would lose it.
+pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Result<String, MembershipError> {
+    let own = settings.advertise.as_ref().or(settings.replicas.get(&settings.id));
+    let is_wildcard =
+        |address: &&String| address.parse().is_ok_and(|it: std::net::SocketAddr| it.ip().is_unspecified());
+    let own = Vec::from_iter(own.filter(|address| !is_wildcard(address)).cloned());
+    let addresses = if arguments.addresses.is_empty() { &own } else { &arguments.addresses };
+    if addresses.is_empty() {
+        return Err(MembershipError::NoAddress("peer.advertise"));
+    }
+    let mut seeds: Vec<String> =
+        settings.join.iter().chain(settings.given_addresses.values()).chain(&own).chain(addresses).cloned().collect();
+    seeds.sort_unstable();
+    seeds.dedup();
+    let mut report = String::new();
+    let mut remaining = addresses.as_slice();
+    retry(arguments.timeout, settings, async |client| {
+        while let [address, rest @ ..] = remaining {
+            let removed = client.leave(&seeds, address).await?;
+            report.extend(removed.iter().map(|id| format!("removed replica {id} at {address}\n")));
+            if removed.is_empty() {
+                report.push_str(&format!("no member has the address {address}\n"));
+            }
+            remaining = rest;
+        }
+        Ok(std::mem::take(&mut report))
+    })
+}
+
+/// Repeats `attempt` until it succeeds or `timeout` has passed.
+fn retry(
+    timeout: Duration,
+    mut settings: ReplicaSettings,
+    mut attempt: impl AsyncFnMut(&MembershipClient) -> Result<String, ApiError>,
+) -> Result<String, MembershipError> {
+    use_default_key(&mut settings)?;
+    let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|source| DaemonError::System { what: "threads", source })?;
+    let deadline = Instant::now() + timeout;
+    let result = loop {
+        match runtime.block_on(attempt(&client)) {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            result => break result.map_err(|error| MembershipError::TimedOut(Box::new(error))),
+        }
+    };
+    // Do not wait for DNS lookups that have timed out.
+    runtime.shutdown_background();
+    result
+}
