@@ -2,6 +2,7 @@
 # Source this file from a bash script that runs as root. Requires mmdebstrap, iproute2, util-linux and Linux 5.14.
 #
 #   machine_setup [PACKAGE...]    Call once, first. Builds or reuses a root with systemd and these Debian packages.
+#                                 With --download-only among them, they are only put in apt's cache.
 #                                 Sets an EXIT trap that calls machine_cleanup; a script's own trap must call it too.
 #   machine_create NAME NUMBER    Defines NAME.example at 10.0.0.NUMBER, on a bridge with no route to the outside.
 #   machine_boot NAME...          Boots the machines concurrently and waits until systemd has finished starting up.
@@ -12,6 +13,7 @@
 #   machine_cut_power NAME        Kills every process at once. Unlike in a real power cut, unsynced writes survive.
 #   machine_mount NAME HOST_DIR DIR   Mounts a host directory read-only, from the next boot on.
 #   machine_base_tarball          Prints the path of a plain Debian root, for use as a container base image.
+#   machine_wait COMMAND...       Retries a command on the host until it succeeds, for up to two minutes.
 #   machine_cleanup               Kills all machines and deletes $MACHINE_DIR.
 #
 #   $MACHINE_DIR                  A temporary directory, which the script may also use.
@@ -150,7 +152,7 @@ machine_remove_cgroup() {
   machine_wait grep -qx 'populated 0' "$1/cgroup.events" && find "$1" -depth -type d -delete
 }
 
-machine_wait() { # machine_wait COMMAND...: retries for up to two minutes
+machine_wait() {
   local deadline=$((SECONDS + 120))
   until "$@"; do
     [ "$SECONDS" -lt "$deadline" ] || { echo "timed out: $*" >&2 && return 1; }
