@@ -118,13 +118,18 @@ fn removed_read_replica_stops_serving() {
     auth.send(1, &auth.root, "DELETE", "/v1/accounts/ann", &Value::Null).expect(200);
     restart(&mut auth, stopped);
     for id in [running, stopped] {
-        wait_until("the removed replica rejects reads", || get(&auth, id, stale).status == 503);
+        // It may restart in-process to adopt a configuration from before its removal.
+        auth.cluster.replica(id).wait_for_log("no longer serves clients");
+        wait_until("the removed replica rejects reads", || {
+            auth.cluster.replica(id).try_get(stale).is_some_and(|response| response.status == 503)
+        });
     }
 
     // The removal is remembered even if no member is reachable.
     auth.cluster.replica_mut(1).kill();
-    restart(&mut auth, stopped);
-    for id in [running, stopped] {
+    for id in [stopped, running] {
+        auth.cluster.kill_all();
+        restart(&mut auth, id);
         for path in [stale, "/v1/db/shop/media/cat", "/v1/db/shop/changes", "/v1/log", "/v1/tokens", "/readyz"] {
             let error = get(&auth, id, path).expect_error(Code::NotReady);
             assert!(error.detail.contains("was removed"), "{path}: {error:?}");
