@@ -19,8 +19,9 @@ use crate::tasks::process::Stop;
 
 /// Delay between two rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// An obstacle is logged once it has lasted this long. Replicas that start together miss each other at first.
-const LOG_DELAY: Duration = Duration::from_secs(3);
+/// An obstacle is logged once it has lasted this long. Replicas that start together miss each other at first, and the
+/// leader takes three seconds to conclude that a member is silent.
+const LOG_DELAY: Duration = Duration::from_secs(5);
 /// How long a member keeps looking up unreachable peers. DNS caches are assumed to have expired by then.
 const LOOKUP_PERIOD: Duration = Duration::from_secs(60);
 

@@ -93,9 +93,9 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     let change = if survivor.configuration.is_reader(survivor.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,
-        "Replica {} is now the only member of cluster {}. Start it as before{change}, then add replicas with \
-         empty data directories and IDs from {} up.",
-        survivor.replica, configuration.cluster, configuration.next_id
+        "Replica {} is now the only member of cluster {}. Start it as before{change}, then start the other \
+         replicas with empty data directories.",
+        survivor.replica, configuration.cluster
     )?;
     Ok(())
 }

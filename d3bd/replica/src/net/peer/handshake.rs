@@ -183,6 +183,8 @@ enum HandshakeResponse {
     },
     /// The requested version is unsupported. Carries the highest supported version.
     Newest(u8),
+    /// The accepting side has no ID yet.
+    Unassigned,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -265,6 +267,7 @@ pub(super) async fn connect(
         let (replica, cluster, http, nonce, proof) = match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
             HandshakeResponse::Hello { replica, cluster, http, nonce, proof } => (replica, cluster, http, nonce, proof),
             HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
+            HandshakeResponse::Unassigned => return Err(HandshakeError::Unassigned),
             HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
         };
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
@@ -310,6 +313,7 @@ pub(super) async fn accept(
         if let Err(error) = validation {
             let response = match error {
                 HandshakeError::Version { ours, .. } => HandshakeResponse::Newest(ours),
+                HandshakeError::Unassigned => HandshakeResponse::Unassigned,
                 _ => HandshakeResponse::Refused { reason: error.to_string() },
             };
             stream.write_all(&frame::encode(&response)).await?;

@@ -123,8 +123,8 @@ pub enum LogError {
         reason: String,
     },
     #[error(
-        "the log is corrupt: {reason} (hint: this replica must never vote again; replace it with a new ID and an empty data \
-         directory, see d3b-recovery(7))"
+        "the log is corrupt: {reason} (hint: this replica must never vote again; to replace it, move the data directory \
+         aside and start it again, see d3b-recovery(7))"
     )]
     Corrupt { reason: String },
     #[error("SQLite error while {doing}: {message}")]
