@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::DaemonSettings;
 use crate::systemd::{self, Notification};
-use crate::{default_key, reload, server, webhooks};
+use crate::{alerts, default_key, reload, server, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -162,6 +162,7 @@ async fn serve(
     let handle = replica.handle();
     let (sinks_sender, sinks) = watch::channel(Vec::new());
     let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(handle) / 2);
+    let alerts = AbortOnDropHandle::new(tokio::spawn(alerts::run(handle.clone(), sinks.clone())));
     let initial_admin = settings.http.initial_admin.clone();
     let _initial_admin = initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(handle.clone()))));
     let mut tasks = JoinSet::new();
@@ -182,6 +183,7 @@ async fn serve(
     };
     systemd::notify(Notification::Ready);
     let cause = signals.wait(replica).await;
+    drop(alerts);
     let _ = start_lame_duck.send(true);
     // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.is_restarting() {

@@ -1,6 +1,7 @@
 //! The `d3bd` daemon: the HTTP server, configuration and signal handling around one replica (`d3b_replica`), plus the
 //! demo cluster.
 
+mod alerts;
 mod api;
 mod auth;
 pub mod cert;

@@ -1,5 +1,7 @@
 //! Process logging to stderr, as text or JSON. Recent lines are also kept in memory for bug reports.
 
+mod recurring;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal as _, Write};
@@ -16,6 +18,8 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+use recurring::SuppressRepeats;
 
 /// Number of recent lines kept in memory.
 const LINES_MAX: usize = 1_000;
@@ -76,18 +80,19 @@ pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
         .with_writer(LogOutput)
         .with_target(false)
         .with_ansi(format == LogFormat::Text && io::stderr().is_terminal());
+    let repeats = SuppressRepeats::default();
     // journald adds its own timestamps.
     match format {
         LogFormat::Json => {
             let log = log.json().flatten_event(true).with_current_span(false).with_span_list(false);
             if *IS_JOURNAL {
-                log.without_time().finish().with(level).init();
+                log.without_time().finish().with(level).with(repeats).init();
             } else {
-                log.finish().with(level).init();
+                log.finish().with(level).with(repeats).init();
             }
         }
-        LogFormat::Text if *IS_JOURNAL => log.without_time().finish().with(level).init(),
-        LogFormat::Text => log.finish().with(level).init(),
+        LogFormat::Text if *IS_JOURNAL => log.without_time().finish().with(level).with(repeats).init(),
+        LogFormat::Text => log.finish().with(level).with(repeats).init(),
     }
     Ok(())
 }

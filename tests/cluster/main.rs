@@ -44,6 +44,7 @@ mod limits {
 
 mod operations {
     pub mod admin;
+    pub mod alerts;
     pub mod data_directory;
     pub mod diagnostics;
     pub mod history;

@@ -215,7 +215,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     fn run(&mut self, configuration: Configuration) -> Result<(), StorageError> {
         let me = self.local.me();
         if let Some(reason) = self.starts.outdated().cloned() {
-            tracing::error!(reason, "this replica is evicted");
+            tracing::error!(reason, "this replica is evicted (see d3b-recovery(7))");
             self.local.stage = Stage::Evicted(reason);
             return Ok(());
         }

@@ -119,7 +119,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// Permanently evicts this replica.
     pub(crate) fn leave(&mut self, reason: String) {
-        tracing::error!(reason, "this replica has been evicted");
+        tracing::error!(reason, "this replica has been evicted (see d3b-recovery(7))");
         self.end_active(Stage::Evicted(reason));
     }
 

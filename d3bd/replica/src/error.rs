@@ -106,7 +106,7 @@ pub(crate) fn io_error(error: std::io::Error) -> ApiError {
         _ => {
             // Nothing was proposed and another replica may succeed, so return `not-ready` rather than `internal`. Log
             // the error for the operator.
-            tracing::error!(%error, "local file I/O failed");
+            tracing::error!(%error, recurring = true, "local file I/O failed");
             ApiError::new(Code::NotReady, format!("file I/O failed on this replica: {error}"))
                 .with_hint("use another replica")
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use d3b::sink::StoredSink;
 use d3b::{ApiError, Client, Code, Identity};
@@ -51,8 +51,6 @@ const LINGER_DRAINING: Duration = Duration::from_millis(200);
 const BACKLOG_MAX: usize = 4_096;
 /// Backoff after an `accept` error that is not specific to one connection, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Minimum interval between log messages about such errors.
-const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A TCP, TLS or Unix socket stream. Using one type avoids compiling the serving code three times.
 type ClientStream = Either<PeerStream, UnixStream>;
@@ -130,17 +128,16 @@ pub async fn serve(
         tasks: JoinSet::new(),
     };
     let mut draining = pin!(draining(drain));
-    let mut logged = None;
     loop {
         tokio::select! {
             () = &mut draining => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, address)) => server.accept_tcp(stream, address),
-                Err(error) => pause_after(&error, &mut logged).await,
+                Err(error) => pause_after(&error).await,
             },
             accepted = accept_unix(unix.as_ref()) => match accepted {
                 Ok(stream) => server.connect_unix(stream),
-                Err(error) => pause_after(&error, &mut logged).await,
+                Err(error) => pause_after(&error).await,
             },
             Some(client) = server.acceptor.next() => server.connect_negotiated(client),
             Some(stream) = relayed.recv() => server.connect_tcp(stream, true),
@@ -164,16 +161,14 @@ async fn accept_unix(listener: Option<&UnixListener>) -> std::io::Result<tokio::
     }
 }
 
-/// Backs off after an `accept` error. `logged` is when such an error was last logged.
-async fn pause_after(error: &std::io::Error, logged: &mut Option<Instant>) {
+/// Backs off after an `accept` error.
+async fn pause_after(error: &std::io::Error) {
     use std::io::ErrorKind;
     if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::Interrupted) {
         return;
     }
-    if logged.is_none_or(|last| last.elapsed() >= ACCEPT_LOG_INTERVAL) {
-        *logged = Some(Instant::now());
-        tracing::warn!(%error, "failed to accept connection");
-    }
+    let hint = "raise the open file limit, or lower http.connections_max";
+    tracing::warn!(%error, hint, recurring = true, "failed to accept connection");
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 

@@ -132,7 +132,8 @@ impl Delivery {
         state.position = after;
         state.is_streaming = true;
         if has_gap {
-            tracing::warn!(sink = self.sink.id, db = %self.sink.db, "notified webhook receiver of a gap in the change stream");
+            let hint = "the receiver must reload its tables";
+            tracing::warn!(sink = self.sink.id, db = %self.sink.db, hint, "notified webhook receiver of a gap in the change stream");
         }
         self.update(|progress| {
             progress.next = after.slot;
@@ -206,7 +207,10 @@ impl Delivery {
         let db = &self.sink.db;
         let was_failing = self.progress.borrow().problem.is_some();
         match &error {
-            Some(error) if !was_failing => tracing::warn!(sink, %db, error, "webhook delivery failed; retrying"),
+            Some(error) if !was_failing => {
+                let hint = "fix the receiver, or remove the sink with `d3bctl sink remove`";
+                tracing::warn!(sink, %db, error, hint, "webhook delivery failed; retrying");
+            }
             None if was_failing => tracing::info!(sink, %db, "webhook delivery recovered"),
             Some(_) | None => {}
         }

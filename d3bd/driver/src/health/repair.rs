@@ -102,6 +102,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 attempts.is_stuck = true;
                 tracing::error!(
                     %database,
+                    recurring = true,
                     "cannot repair a corrupt database: no replica with a copy is reachable, or no majority \
                      agrees on its contents (see d3b-recovery(7))"
                 );
@@ -153,7 +154,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 self.fingerprints.record_chain(database, slot, chain);
             }
             (Err(failure), Some(attempts)) => {
-                tracing::warn!(%database, peer = %from, %failure, "database repair failed; will retry");
+                tracing::warn!(%database, peer = %from, %failure, recurring = true, "database repair failed; will retry (see d3b-recovery(7))");
                 let first = if self.local.upgrade.is_authoritative() { BACKOFF.0 } else { UPGRADE_BACKOFF };
                 let backoff = (first.0 << attempts.failed.min(16)).min(BACKOFF.1.0);
                 attempts.next_at = Some(Ticks(now.0 + backoff));

@@ -147,7 +147,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         {
             // There would be a gap between this snapshot and the log. The peer takes a newer snapshot once no replica
             // is downloading this one.
-            tracing::warn!(peer = %from, %slot, base = %quarantine.base, "offered snapshot ends before the start of the log");
+            tracing::warn!(peer = %from, %slot, base = %quarantine.base, recurring = true, "offered snapshot ends before the start of the log");
             return self.fail_rebuild();
         }
         catch_up.manifest = Some(manifest.digest);
@@ -160,7 +160,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let Some(rejected) = self.catch_up.as_ref().filter(|it| it.from == from && it.manifest.is_none()) else {
             return;
         };
-        tracing::warn!(peer = %from, reason, "peer cannot provide a snapshot");
+        tracing::warn!(peer = %from, reason, recurring = true, "peer cannot provide a snapshot");
         // An ordinary catch-up needs no action: the leader keeps reporting that this replica is behind, which triggers
         // a retry.
         if rejected.rebuild {
@@ -210,7 +210,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             }
             Ok(_) => *self.catch_up = None,
             Err(reason) => {
-                tracing::warn!(peer = %catch_up.from, reason, "failed to download a snapshot");
+                tracing::warn!(peer = %catch_up.from, reason, recurring = true, "failed to download a snapshot");
                 self.local.upgrade.cancel_install();
                 if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }

@@ -183,7 +183,7 @@ type MediaBytes = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// Logs the cause and returns a generic error, because the cause may reveal the bucket and account names.
 fn bucket_error(cause: ApiError) -> ApiError {
-    tracing::warn!(error = cause.detail, hint = cause.hint, "media bucket request failed");
+    tracing::warn!(error = cause.detail, hint = cause.hint, recurring = true, "media bucket request failed");
     ApiError::new(Code::NotReady, "media bucket request failed")
         .with_hint("retry later; see d3bctl status or this replica's log for the cause")
 }

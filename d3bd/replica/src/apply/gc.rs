@@ -134,7 +134,11 @@ impl ApplierParts {
             Ok(is_complete) => is_complete == Some(true),
             // Nothing may be deleted unless every database's references are known.
             Err(error) => {
-                tracing::warn!(error = with_causes(&error), "garbage collection of media files postponed");
+                tracing::warn!(
+                    error = with_causes(&error),
+                    recurring = true,
+                    "garbage collection of media files postponed"
+                );
                 return Ok(());
             }
         };

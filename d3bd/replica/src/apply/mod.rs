@@ -476,7 +476,14 @@ impl Applier {
         let waker = self.waker.clone();
         AbortOnDropHandle::new(runtime.spawn(async move {
             let Err(error) = fetcher.fetch(reference, &sources).await else { return waker.wake() };
-            tracing::warn!(%slot, digest = %reference.digest, %error, "failed to fetch a required file; will retry");
+            tracing::warn!(
+                %slot,
+                digest = %reference.digest,
+                %error,
+                hint = "start a replica that has the file, and check this replica's free disk space",
+                recurring = true,
+                "failed to fetch a required file; will retry"
+            );
             events.send(Event::FileUnavailable(slot));
             tokio::time::sleep(FETCH_RETRY).await;
         }))

@@ -57,7 +57,7 @@ impl Replays {
                 tracing::info!(%database, slot = %last, "database replayed from the log");
             } else {
                 let reason = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
-                tracing::error!(%database, reason, "database cannot be replayed from the log (see d3b-recovery(7))");
+                tracing::error!(%database, reason, recurring = true, "database cannot be replayed from the log (see d3b-recovery(7))");
                 let delay = self.failed.get(database).map_or(BACKOFF_MIN, |last| (last.delay * 2).min(BACKOFF_MAX));
                 self.failed.insert(*database, Backoff { delay, until: Instant::now() + delay });
             }

@@ -241,13 +241,7 @@ impl Term {
         let mut state = self.state();
         let describe =
             |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
-        let error = result.err().map(describe);
-        match (&state.errors[thread], &error) {
-            (None, Some(error)) => tracing::warn!(error, "continuous backup failed; will retry"),
-            (Some(_), None) => tracing::info!("continuous backup resumed"),
-            (None, None) | (Some(_), Some(_)) => {}
-        }
-        state.errors[thread] = error;
+        state.errors[thread] = result.err().map(describe);
         let is_whole =
             state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
         let reached = state.shipped.zip(state.complete).filter(|_| is_whole);

@@ -62,10 +62,7 @@ impl MediaMover {
             let Some(census) = (Instant::now() >= next).then(|| self.census()).flatten() else { continue };
             let reason = self.round(&census, started_at).err().filter(|_| !self.stop.asked());
             let text = reason.map(|it| it.hint.iter().fold(it.detail, |text, hint| format!("{text} ({hint})")));
-            let before = std::mem::replace(&mut *self.bucket.last_error(), text.clone());
-            if let (None, Some(reason)) = (before, text) {
-                tracing::warn!(reason, "failed to move media files; will retry");
-            }
+            *self.bucket.last_error() = text;
             next = Instant::now() + ROUND_MAX.min(self.bucket.grace / 3);
         }
     }

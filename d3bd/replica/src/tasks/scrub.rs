@@ -299,7 +299,8 @@ impl ScrubRound {
         if base > slot {
             tracing::error!(%slot, reason, "corrupt log entry is no longer needed; compacting the log past it");
         } else {
-            tracing::error!(%slot, reason, "corrupt log entry is still needed; this replica will stop when it reads the entry");
+            let hint = "replace this replica; see d3b-recovery(7)";
+            tracing::error!(%slot, reason, hint, "corrupt log entry is still needed; this replica will stop when it reads the entry");
         }
     }
 
@@ -425,7 +426,7 @@ impl ScrubRound {
         match result {
             Ok(()) => tracing::info!(%digest, "replaced a corrupt file with a peer's copy"),
             Err(error) => {
-                tracing::warn!(%digest, %error, "failed to fetch a replacement for a corrupt file");
+                tracing::warn!(%digest, %error, recurring = true, "failed to fetch a replacement for a corrupt file");
                 if attempts < ATTEMPTS_MAX && self.missing.len() < MISSING_MAX {
                     self.missing.insert(digest, attempts + 1);
                 }

@@ -8,9 +8,9 @@ use d3b::ReplicaId;
 
 use super::handshake::HandshakeError;
 
-/// Each distinct warning is logged at most once per interval.
-const INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of warnings about unauthenticated hosts per [`INTERVAL`]. They can use any number of addresses, and
+/// A warning is logged again only after it has been absent for this long.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of recent warnings about unauthenticated hosts. They can use any number of addresses, and
 /// must neither flood the log nor crowd out warnings about replicas.
 const UNAUTHENTICATED_MAX: usize = 32;
 
@@ -27,39 +27,52 @@ pub(super) enum Subject {
     Replica(ReplicaId),
 }
 
-/// The warnings logged within the last [`INTERVAL`].
+/// The failures that occurred within the last [`INTERVAL`].
 #[derive(Debug, Default)]
 pub(super) struct RecentWarnings {
     recent: BTreeMap<(Subject, &'static str), Instant>,
 }
 
 impl RecentWarnings {
-    /// Logs a warning unless the same one was logged within the last [`INTERVAL`].
+    /// Logs a warning unless the same failure occurred within the last [`INTERVAL`].
     pub(super) fn warn(&mut self, subject: Subject, address: Option<SocketAddr>, error: &HandshakeError) {
         if !self.is_due(subject, error.kind(), Instant::now()) {
             return;
         }
+        let hint = hint(error);
         match address {
-            Some(address) => tracing::warn!(peer = %subject, %address, %error, "peer connection rejected"),
-            None => tracing::warn!(peer = %subject, %error, "peer connection rejected"),
+            Some(address) => tracing::warn!(peer = %subject, %address, %error, hint, "peer connection rejected"),
+            None => tracing::warn!(peer = %subject, %error, hint, "peer connection rejected"),
         }
     }
 
     fn is_due(&mut self, subject: Subject, kind: &'static str, now: Instant) -> bool {
         self.recent.retain(|_, at| now.duration_since(*at) < INTERVAL);
+        if let Some(at) = self.recent.get_mut(&(subject, kind)) {
+            *at = now;
+            return false;
+        }
         let is_unauthenticated = |subject: &Subject| matches!(subject, Subject::Unauthenticated(_));
         let unauthenticated = self.recent.keys().filter(|(subject, _)| is_unauthenticated(subject)).count();
         if is_unauthenticated(&subject) && unauthenticated >= UNAUTHENTICATED_MAX {
             return false;
         }
         // The map stays small: there are few replicas and error kinds, and unauthenticated hosts are capped.
-        match self.recent.entry((subject, kind)) {
-            std::collections::btree_map::Entry::Occupied(_) => false,
-            std::collections::btree_map::Entry::Vacant(entry) => {
-                entry.insert(now);
-                true
-            }
+        self.recent.insert((subject, kind), now);
+        true
+    }
+}
+
+fn hint(error: &HandshakeError) -> Option<&'static str> {
+    match error {
+        HandshakeError::Tls(_) => Some(
+            "every replica needs an unexpired peer.tls.cert that is valid for its peer address and signed by a CA in \
+             the others' peer.tls.ca",
+        ),
+        HandshakeError::Cluster { .. } => {
+            Some("check the peer addresses, and that replica.data_dir is the right directory")
         }
+        _ => None,
     }
 }
 
@@ -77,6 +90,7 @@ mod tests {
         assert!(warnings.is_due(replica, "key", now));
         assert!(!warnings.is_due(replica, "key", now + INTERVAL / 2));
         assert!(warnings.is_due(replica, "length", now));
-        assert!(warnings.is_due(replica, "key", now + INTERVAL));
+        assert!(!warnings.is_due(replica, "key", now + INTERVAL));
+        assert!(warnings.is_due(replica, "key", now + INTERVAL * 2));
     }
 }

@@ -156,7 +156,7 @@ impl Snapshotter {
             let result = result.map_err(|error| with_causes(&error));
             match &result {
                 Ok((slot, _)) => tracing::info!(%slot, peer = %to, took = ?started_at.elapsed(), "took a snapshot"),
-                Err(reason) => tracing::warn!(peer = %to, reason, "failed to take a snapshot"),
+                Err(reason) => tracing::warn!(peer = %to, reason, recurring = true, "failed to take a snapshot"),
             }
             snapshotter.respond(to, result);
         };
