@@ -22,6 +22,7 @@ use crate::logging::LogFormat;
 use crate::server::{self, Addressing, CorsPolicy, Proxies};
 
 pub(crate) mod parse;
+pub(crate) mod paths;
 
 use parse::{
     list, parse_address, parse_advertise, parse_connections, parse_domain, parse_duration, parse_duration_or_none,
@@ -48,7 +49,7 @@ pub enum SettingSource {
 /// An invalid or unreadable configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration file {}", path.display())]
+    #[error("cannot read the configuration file {} (hint: {})", path.display(), paths::file_hint(source))]
     Read { path: PathBuf, source: std::io::Error },
     /// The file is not valid TOML. The source error has the line and column.
     #[error("invalid configuration file {}", path.display())]
@@ -348,6 +349,9 @@ impl Merged {
     ///
     /// Returns [`ConfigError::Value`] for an invalid value and [`ConfigError::Conflict`] for an invalid combination.
     pub fn settings(&self) -> Result<DaemonSettings, ConfigError> {
+        for setting in SETTINGS.iter().filter(|setting| setting.value == "FILE" && !self.get(setting.key).is_empty()) {
+            self.parse(setting.key, paths::check_file)?;
+        }
         let id: ReplicaId = self.parse("replica.id", str::parse)?;
         let peer_listen: SocketAddr = self.parse("peer.listen", parse_address)?;
         let mut replicas = self.parse("peer.replicas", parse_replicas)?;
@@ -501,7 +505,7 @@ impl Merged {
         }
         match directories::ProjectDirs::from("", "", "d3b") {
             Some(directories) => Ok(directories.data_dir().join(format!("replica-{id}"))),
-            None => conflict("cannot determine the default data directory: no home directory", "pass --data-dir"),
+            None => conflict("replica.data_dir has no default without a home directory", "set it, or pass --data-dir"),
         }
     }
 
@@ -598,7 +602,7 @@ fn line_and_column(text: &str, at: usize) -> (usize, usize) {
 fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let replica @ d3b_replica::ReplicaSettings { id, heartbeat, election_timeout, .. } = &settings.replica;
     if !replica.replicas.contains_key(id) && replica.join.is_empty() {
-        let reason = format!("--replicas does not include this replica (ID {id})");
+        let reason = format!("peer.replicas does not include this replica (ID {id})");
         return conflict(reason, "list every replica in the cluster, including this one");
     }
     if replica.rejoin && replica.join.is_empty() {
@@ -609,7 +613,10 @@ fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
     }
     if *election_timeout < *heartbeat * 3 {
         let reason = format!("election timeout {election_timeout:?} is too short for heartbeat interval {heartbeat:?}");
-        return conflict(reason, "use at least three heartbeat intervals; six are recommended");
+        return conflict(
+            reason,
+            "set paxos.election_timeout to at least three times paxos.heartbeat; six is recommended",
+        );
     }
     if settings.http.insecure { Ok(()) } else { check_exposure(settings) }
 }
@@ -621,13 +628,20 @@ fn conflict<T>(reason: impl Into<String>, hint: &str) -> Result<T, ConfigError> 
 /// Rejects unencrypted listeners on non-loopback addresses. `--insecure` skips this check.
 fn check_exposure(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let listeners = [
-        ("HTTP", settings.listen, settings.http.tls.is_some(), "--tls-cert"),
-        ("peers", settings.replica.peer_listen, settings.replica.peer_tls.is_some(), "--peer-tls-cert"),
+        ("http.listen", settings.listen, settings.http.tls.is_some(), "tls.cert (--tls-cert)"),
+        (
+            "peer.listen",
+            settings.replica.peer_listen,
+            settings.replica.peer_tls.is_some(),
+            "peer.tls.cert (--peer-tls-cert)",
+        ),
     ];
     let open = listeners.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted);
     let Some((what, address, _, flag)) = open else { return Ok(()) };
-    let hint = format!("pass a certificate with {flag} (see `d3bd cert`), listen on 127.0.0.1, or pass --insecure");
-    conflict(format!("{what} on {address} would be exposed to the network without encryption"), &hint)
+    let hint = format!(
+        "set {flag} to a certificate from `d3bd cert`, listen on 127.0.0.1, or set security.insecure (--insecure)"
+    );
+    conflict(format!("{what} = {address} would be exposed to the network without encryption"), &hint)
 }
 
 #[cfg(test)]

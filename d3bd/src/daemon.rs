@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::DaemonSettings;
+use crate::config::paths::diagnose_data_dir;
 use crate::systemd::{self, Notification};
 use crate::{alerts, default_key, reload, server, webhooks};
 
@@ -32,9 +33,11 @@ const WEBHOOK_CONNECTIONS_MAX: u64 = 2_048;
 pub enum DaemonError {
     #[error(transparent)]
     Replica(#[from] ReplicaError),
-    #[error("cannot listen on {address} (HTTP)")]
-    Listen { address: String, source: std::io::Error },
-    #[error("cannot create a cluster key to authenticate peers; give all replicas the same --cluster-key-file")]
+    #[error("replica.data_dir = {path:?}: {problem}")]
+    DataDir { path: PathBuf, problem: String },
+    #[error(
+        "cannot create a cluster key to authenticate peers; give all replicas the same peer.key_file (--cluster-key-file)"
+    )]
     ClusterKey(#[source] std::io::Error),
     /// An operating system resource could not be created.
     #[error("cannot set up {what}")]
@@ -82,6 +85,9 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let mut logged = false;
     let opened = loop {
         match OpenReplica::open(&mut settings.replica) {
+            Err(_) if let Some(problem) = diagnose_data_dir(&settings.replica.data_dir) => {
+                return Err(DaemonError::DataDir { path: settings.replica.data_dir.clone(), problem });
+            }
             Err(error) if d3b_replica::is_out_of_space(&settings.replica.data_dir) => {
                 if !std::mem::replace(&mut logged, true) {
                     tracing::error!(%error, "the disk is full; waiting for free space before starting");
@@ -142,7 +148,7 @@ enum StopCause {
 }
 
 fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
-    let failed = |source| DaemonError::Listen { address: address.to_string(), source };
+    let failed = |source| ReplicaError::Listen { what: "http.listen", address: address.to_string(), source };
     let listener = TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
     Ok(listener)
@@ -232,7 +238,9 @@ fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
     if is_stale {
         let _ = std::fs::remove_file(path);
     }
-    UnixListener::bind(path).map_err(|source| DaemonError::Listen { address: path.display().to_string(), source })
+    let failed =
+        |source| ReplicaError::Listen { what: "http.listen_unix", address: path.display().to_string(), source };
+    Ok(UnixListener::bind(path).map_err(failed)?)
 }
 
 struct Signals {

@@ -25,9 +25,9 @@ pub enum ReplicaError {
     Snapshot(#[from] snapshot::SnapshotInstallError),
     #[error("blob store error")]
     Blobs(#[source] std::io::Error),
-    #[error("cannot listen on {address} ({what})")]
+    #[error("cannot listen on {what} = {address} (hint: {})", listen_hint(source))]
     Listen {
-        /// `HTTP` or `peers`.
+        /// The setting's name.
         what: &'static str,
         address: String,
         source: std::io::Error,
@@ -61,6 +61,14 @@ impl ReplicaError {
     /// A thread could not be spawned.
     pub(crate) fn no_thread(source: std::io::Error) -> ReplicaError {
         ReplicaError::System { what: "a thread", source }
+    }
+}
+
+fn listen_hint(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => "stop the process that uses this address, or choose another",
+        std::io::ErrorKind::AddrNotAvailable => "use one of this host's own addresses, or 0.0.0.0 for all",
+        _ => "use a port above 1023, or for a Unix socket a short path in an existing, writable directory",
     }
 }
 

@@ -181,7 +181,7 @@ impl OpenReplica {
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;
         // The database and blob directories may have just been created.
         sync_directory(&settings.data_dir).map_err(directory)?;
-        let peers = listen("peers", settings.peer_listen)?;
+        let peers = listen("peer.listen", settings.peer_listen)?;
         settings.peer_listen = peers.local_addr().unwrap_or(settings.peer_listen);
         given.peer_listen = settings.peer_listen;
         Ok(OpenReplica {

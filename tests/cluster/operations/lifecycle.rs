@@ -1,8 +1,11 @@
 //! Daemon startup, shutdown and startup validation.
 
+use std::fs::Permissions;
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use d3b::Code;
 use d3b::api::DatabaseInfo;
@@ -13,6 +16,8 @@ use d3b_tests::raw::{connect, read_to_end};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rusqlite::Connection;
 use serde_json::json;
+
+use crate::security::tls::Authority;
 
 #[test]
 fn sigterm_transfers_leadership_and_drains_requests() {
@@ -163,6 +168,77 @@ fn rejects_contradictory_settings() {
     check(&["--heartbeat", "1s"], "election timeout");
     check(&["--colour", "blue"], "--colour");
     assert!(!directory.path().join("data").exists(), "no data directory may be created");
+}
+
+/// Subjects the command to file permissions even if it runs as root.
+fn enforce_permissions(command: &mut Command) {
+    const CAP_DAC_OVERRIDE: libc::c_ulong = 1;
+    const CAP_DAC_READ_SEARCH: libc::c_ulong = 2;
+    let drop_capabilities = || {
+        for capability in [CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH] {
+            // SAFETY: the call accesses no memory. It fails for other users, who do not have these capabilities.
+            unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability) };
+        }
+        Ok(())
+    };
+    // SAFETY: between fork and exec the closure only makes system calls and allocates nothing.
+    unsafe { command.pre_exec(drop_capabilities) };
+}
+
+#[test]
+fn startup_errors_name_setting_and_fix() {
+    let authority = Authority::new();
+    let expired = Authority::new();
+    expired.replace_node(&["localhost"], SystemTime::now() - Duration::from_secs(60));
+    let directory = authority.path("");
+    for (from, to) in [("node.crt", "expired.crt"), ("node.key", "expired.key"), ("ca.crt", "other-ca.crt")] {
+        std::fs::copy(expired.path(from), directory.join(to)).expect("failed to copy file");
+    }
+    std::fs::write(directory.join("short"), "secret\n").expect("failed to write file");
+    std::fs::create_dir(directory.join("locked")).expect("failed to create directory");
+    for (path, mode) in [("locked", 0o555), ("ca.key", 0)] {
+        std::fs::set_permissions(directory.join(path), Permissions::from_mode(mode)).expect("failed to set mode");
+    }
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to listen");
+    let taken = listener.local_addr().expect("expected an address");
+    for (flags, setting, fix) in [
+        ("--data-dir locked", "replica.data_dir", "chown"),
+        ("--data-dir locked/data", "replica.data_dir", "create the directory"),
+        ("--data-dir short", "replica.data_dir", "not a directory"),
+        (&format!("--listen {taken}"), "http.listen =", "stop the process"),
+        (&format!("--peer-listen {taken}"), "peer.listen =", "stop the process"),
+        ("--insecure --listen 192.0.2.1:8055", "http.listen =", "0.0.0.0"),
+        ("--listen-unix missing/socket", "http.listen_unix =", "writable directory"),
+        ("--listen 0.0.0.0:0", "http.listen =", "tls.cert"),
+        ("--cluster-key-file missing", "peer.key_file =", "is mounted"),
+        ("--cluster-key-file locked", "peer.key_file =", "is a directory"),
+        ("--backup-url s3://bucket --backup-credentials-file missing", "backup.credentials_file =", "is mounted"),
+        ("--tls-cert node.crt --tls-key ca.key", "tls.key =", "readable for user"),
+        ("--tls-cert node.crt --tls-key client.key", "tls.key =", "belongs to the certificate"),
+        ("--tls-cert node.crt --tls-key node.key --tls-ca short", "tls.ca =", "use a pem file"),
+        ("--tls-cert expired.crt --tls-key expired.key", "tls.cert =", "renew it"),
+        (
+            "--peer-tls-cert node.crt --peer-tls-key node.key --peer-tls-ca other-ca.crt",
+            "peer.tls.cert =",
+            "untrusted ca",
+        ),
+        (
+            "--peer-tls-cert client.crt --peer-tls-key client.key --peer-tls-ca ca.crt",
+            "peer.tls.cert =",
+            "both server and",
+        ),
+        ("--initial-admin ann", "auth.initial_password_file", "set both"),
+        ("--initial-admin a/b --initial-password-file short", "auth.initial_admin =", "account name"),
+        ("--initial-admin ann --initial-password-file short", "auth.initial_password_file =", "at least 8"),
+        ("--initial-admin ann --initial-password-file node.crt", "auth.initial_password_file =", "one line"),
+    ] {
+        let mut command = d3bd(&directory);
+        command.env("D3BD_REPLICA_DATA_DIR", "data").env("D3BD_HTTP_LISTEN", "127.0.0.1:0");
+        command.env("D3BD_PEER_LISTEN", format!("127.0.0.1:{}", free_port())).args(flags.split(' '));
+        enforce_permissions(&mut command);
+        let printed = startup_error(command);
+        assert!(printed.contains(setting) && printed.contains(fix), "{flags}: {printed}");
+    }
 }
 
 /// A joining replica whose ID was taken deletes its log and starts over. None of its other files may look foreign.
