@@ -222,10 +222,10 @@ fn regression_seeds() {
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("AnyValueInPhaseOne", 165),
     ("BallotReusedAfterRestart", 31),
-    ("CarelessManifest", 81),
+    ("CarelessManifest", 282),
     ("CarelessQuarantine", 35),
     ("NoPromiseCheck", 113),
-    ("ProposalsAfterConfiguration", 227),
+    ("ProposalsAfterConfiguration", 306),
     ("QuarantinedServesSnapshots", 71),
     ("ReadIndexWithoutQuorum", 1_121),
     ("ReadWithoutRound", 46),
