@@ -21,3 +21,7 @@ no_system_call_was_denied() {
   log=$(machine "$1" journalctl -u d3bd)
   ! grep 'status=31/SYS' <<<"$log"
 }
+
+corrupt_log() {
+  machine "$1" sh -c 'rm -f /var/lib/d3b/log.sqlite3-*; dd if=/dev/zero of=/var/lib/d3b/log.sqlite3 bs=4096 count=1 conv=notrunc status=none'
+}
