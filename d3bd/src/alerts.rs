@@ -25,6 +25,8 @@ struct Observed {
     cluster: ClusterInfo,
     measured: Measurements,
     sinks: Vec<StoredSink>,
+    /// Whether `peer.join` is set. A joining replica logs what it is waiting for itself.
+    joins: bool,
 }
 
 struct Rule {
@@ -40,9 +42,7 @@ struct Rule {
 
 const RULES: &[Rule] = &[
     Rule {
-        check: |Observed { cluster, .. }| {
-            (cluster.state == "forming" && cluster.replicas.len() > 1).then(|| unreachable(cluster))
-        },
+        check: |Observed { cluster, joins, .. }| (cluster.state == "forming" && !joins).then(|| unreachable(cluster)),
         delay: SHORT,
         is_error: false,
         message: "the cluster has not formed yet",
@@ -158,12 +158,12 @@ enum AlertState {
 }
 
 /// Evaluates the rules until the task is aborted.
-pub(crate) async fn run(handle: Handle, sinks: watch::Receiver<Vec<StoredSink>>) {
+pub(crate) async fn run(handle: Handle, sinks: watch::Receiver<Vec<StoredSink>>, joins: bool) {
     let mut states = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let sinks = sinks.borrow().clone();
-        let observed = Observed { cluster: handle.cluster(), measured: handle.admin().measurements(), sinks };
+        let observed = Observed { cluster: handle.cluster(), measured: handle.admin().measurements(), sinks, joins };
         for Rule { check, delay, is_error, message, hint, resolved } in RULES {
             let Some(detail) = check(&observed) else {
                 if let Some(AlertState::Logged) = states.remove(message) {

@@ -168,7 +168,8 @@ async fn serve(
     let handle = replica.handle();
     let (sinks_sender, sinks) = watch::channel(Vec::new());
     let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(handle) / 2);
-    let alerts = AbortOnDropHandle::new(tokio::spawn(alerts::run(handle.clone(), sinks.clone())));
+    let joins = !settings.replica.join.is_empty();
+    let alerts = AbortOnDropHandle::new(tokio::spawn(alerts::run(handle.clone(), sinks.clone(), joins)));
     let initial_admin = settings.http.initial_admin.clone();
     let _initial_admin = initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(handle.clone()))));
     let mut tasks = JoinSet::new();
