@@ -126,7 +126,7 @@ fn wait_for_stop_signal(signals: &mut Option<Signals>, pause: Duration) -> Resul
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))?;
     Ok(runtime.block_on(async {
-        let Some(Signals { terminate, interrupt }) = signals else {
+        let Some(Signals { terminate, interrupt, .. }) = signals else {
             tokio::time::sleep(pause).await;
             return false;
         };
@@ -189,7 +189,7 @@ async fn serve(
         None => signals.insert(Signals::catch().map_err(system_error("signal handlers"))?),
     };
     systemd::notify(Notification::Ready);
-    let cause = signals.wait(replica).await;
+    let cause = signals.wait(replica, &start_lame_duck).await;
     drop(alerts);
     let _ = start_lame_duck.send(true);
     // systemd kills a process that keeps running after it has reported that it is stopping.
@@ -247,22 +247,31 @@ fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
+    drain: Signal,
 }
 
 impl Signals {
     /// Installs handlers, so that these signals no longer kill the process.
     fn catch() -> std::io::Result<Signals> {
-        Ok(Signals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Signals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            drain: signal(SignalKind::user_defined1())?,
+        })
     }
 
     /// Waits until a stop signal arrives or the replica must exit.
-    async fn wait(&mut self, replica: &RunningReplica) -> StopCause {
+    async fn wait(&mut self, replica: &RunningReplica, lame_duck: &watch::Sender<bool>) -> StopCause {
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         let mut reported = String::new();
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return StopCause::Signal,
                 _ = self.interrupt.recv() => return StopCause::Signal,
+                _ = self.drain.recv() => {
+                    tracing::info!("SIGUSR1: sending clients to other replicas until the next restart");
+                    let _ = lame_duck.send(true);
+                }
                 _ = poll.tick() => {
                     if replica.should_stop() {
                         return StopCause::Replica;

@@ -88,3 +88,16 @@ fn serves_connections_in_accept_backlog() {
     drop(queued);
     assert!(replica.wait_for_exit().success());
 }
+
+#[test]
+fn sigusr1_sends_clients_away_without_stopping() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1);
+    let mut connection = BufReader::new(connect(replica.address()));
+    assert!(execute(&mut connection, WRITE));
+    replica.process().signal(libc::SIGUSR1);
+    wait_until("the readiness check fails", || replica.get("/readyz").status == 503);
+    assert!(!execute(&mut connection, WRITE));
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
+}
