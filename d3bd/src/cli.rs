@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use crate::cert::CertCommand;
 use crate::config::Flags;
 use crate::demo::DemoArguments;
+use crate::kubernetes::KubernetesCommand;
 use crate::membership::MembershipArguments;
 
 /// A replica of d3b, a RESTful distributed database server.
@@ -46,6 +47,9 @@ pub enum DaemonCommand {
     Log(LogArguments),
     /// Form a new cluster from one surviving replica after a majority is permanently lost
     Recover(RecoverArguments),
+    /// Lifecycle hooks for the Helm chart
+    #[command(subcommand)]
+    Kubernetes(KubernetesCommand),
 }
 
 /// The arguments of `d3bd recover`.

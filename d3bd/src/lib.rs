@@ -12,6 +12,7 @@ mod default_key;
 pub mod demo;
 mod encode;
 mod hrana;
+pub mod kubernetes;
 pub mod logging;
 pub mod membership;
 mod reload;

@@ -8,6 +8,7 @@ use clap::Parser as _;
 use d3b_replica::offline::{self, Confirmation, RecoverError};
 use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
+use d3bd::kubernetes::{self, KubernetesCommand};
 use d3bd::{cert, daemon, demo, logging, membership};
 
 /// Invalid flags, environment variables or configuration file.
@@ -75,6 +76,12 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
             let input = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
             let confirmation = Confirmation { yes, input, out: &mut std::io::stdout() };
             offline::recover(&settings(&flags)?.replica.data_dir, confirmation)?;
+        }
+        DaemonCommand::Kubernetes(KubernetesCommand::PreStop(flags)) => {
+            let settings = settings(&flags)?;
+            kubernetes::log_to_container();
+            logging::start(settings.log_format, settings.log_level.clone())?;
+            kubernetes::pre_stop(&settings)?;
         }
     }
     Ok(())
