@@ -9,7 +9,7 @@ use d3b::Code;
 use d3b::api::access::{CreatedToken, SessionInfo, TokenList};
 use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
-use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for};
+use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
 use ureq::SendBody;
 
@@ -512,4 +512,24 @@ fn manages_accounts_with_d3bctl() {
     check(&ann, &["-o", "line", "token", "create", "--note", "backup"], "", 0, "d3b_");
     check(&ann, &["-o", "csv", "token", "list"], "", 0, "backup");
     check(&root, &["-o", "table", "log", "list"], "", 0, "root");
+}
+
+/// The new replica has no accounts while it downloads the snapshot.
+#[test]
+fn learner_without_accounts_rejects_anonymous_membership_change() {
+    let options =
+        ClusterOptions::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
+    let mut auth = AuthCluster::with(options);
+    auth.sql(&auth.root, "shop", "CREATE TABLE big AS SELECT randomblob(10000000) AS x").expect(200);
+    wait_until("the log is compacted", || {
+        auth.sql(&auth.root, "shop", &format!("INSERT INTO big VALUES('{}')", "x".repeat(100_000))).expect(200);
+        auth.get(&auth.root, "/v1/log/2").status == 410
+    });
+    let id = auth.cluster.join();
+    let learner = auth.cluster.replica(id);
+    learner.wait_for_log("leader elected");
+    let response = learner.delete(&format!("/v1/cluster/replicas/{id}?timeout=1s"));
+    assert_ne!(response.status, 200);
+    let members = auth.get(&auth.root, "/v1/cluster").expect(200).json::<d3b::api::ClusterInfo>().replicas;
+    assert_eq!(members.len(), 2);
 }

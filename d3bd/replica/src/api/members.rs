@@ -53,6 +53,10 @@ impl MemberApi<'_> {
         if !crate::settings::is_address(&request.peer) {
             return Err(ApiError::new(Code::BadRequest, format!("invalid peer address {:?}", request.peer)));
         }
+        if request.peer.parse().is_ok_and(|address: std::net::SocketAddr| address.ip().is_unspecified()) {
+            return Err(ApiError::new(Code::BadRequest, "other replicas cannot connect to a wildcard address")
+                .with_hint("set peer.advertise"));
+        }
         let disk = request.disk;
         let find = |status: &DriverStatus| status.members.iter().find(|it| it.disk == Some(disk)).map(|it| it.id);
         self.change_members(MemberRequest::Join(request), deadline, |status| find(status).is_some()).await?;
@@ -96,6 +100,7 @@ impl MemberApi<'_> {
     ///
     /// Returns `precondition` if no replica takes over before the deadline. Also fails if the cluster is unavailable.
     pub async fn transfer(self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, ApiError> {
+        self.check_anonymous(deadline).await?;
         let before = self.handle.status().leader;
         let may_lead = |id| to.map_or(Some(id) != before, |to| id == to);
         if !self.handle.status().members.iter().any(|member| member.votes && may_lead(member.id)) {
@@ -140,12 +145,24 @@ impl MemberApi<'_> {
         Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))
     }
 
+    /// A new replica has no accounts until it has caught up, so it admits clients as if the cluster had none. Unlike a
+    /// write, a membership request carries no author for the leader to check. The read repeats the authorization.
+    async fn check_anonymous(self, deadline: Instant) -> Result<(), ApiError> {
+        let is_anonymous = super::client::current().is_some_and(|it| it.author.identity == d3b::Identity::Anyone);
+        let me = self.handle.replica();
+        if is_anonymous && !self.handle.status().members.iter().any(|member| member.id == me && member.votes) {
+            self.handle.read_index(deadline).await?;
+        }
+        Ok(())
+    }
+
     async fn change_members(
         self,
         request: MemberRequest,
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
     ) -> Result<MembersChanged, ApiError> {
+        self.check_anonymous(deadline).await?;
         loop {
             if !self.handle.status().members.is_empty() && done(&self.handle.status()) {
                 return Ok(self.changed(self.handle.status().configured_at));
