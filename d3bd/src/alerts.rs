@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use d3b::ReplicaId;
 use d3b::api::{ByteSize, ClusterInfo};
 use d3b::sink::StoredSink;
 use d3b_replica::{Handle, Measurements};
@@ -14,6 +15,8 @@ use tokio::sync::watch;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer than an election or a restart.
 const SHORT: Duration = Duration::from_secs(5);
+/// Longer than DNS caches keep the address of a previous container.
+const DNS_CACHE_MAX: Duration = Duration::from_secs(45);
 const LONG: Duration = Duration::from_secs(300);
 /// Three quarters of the changes that a database retains for its sinks.
 const SINK_BACKLOG_BYTES: u64 = 48 << 20;
@@ -25,7 +28,7 @@ struct Observed {
     cluster: ClusterInfo,
     measured: Measurements,
     sinks: Vec<StoredSink>,
-    /// Whether `peer.join` is set. A joining replica logs what it is waiting for itself.
+    /// Whether `peer.join` is set.
     joins: bool,
 }
 
@@ -42,12 +45,23 @@ struct Rule {
 
 const RULES: &[Rule] = &[
     Rule {
-        check: |Observed { cluster, joins, .. }| (cluster.state == "forming" && !joins).then(|| unreachable(cluster)),
+        check: |Observed { cluster, joins, .. }| (is_forming(cluster) && !joins).then(|| unreachable(cluster)),
         delay: SHORT,
         is_error: false,
         message: "the cluster has not formed yet",
         hint: "start every replica in peer.replicas; to enter an existing cluster, set peer.join instead",
         resolved: "no longer waiting for the cluster to form",
+    },
+    Rule {
+        check: |Observed { cluster, joins, .. }| {
+            let own = cluster.replicas.iter().find(|replica| replica.id == cluster.replica);
+            (is_forming(cluster) && *joins).then(|| own.map(|own| own.peer.clone()).unwrap_or_default())
+        },
+        delay: DNS_CACHE_MAX,
+        is_error: false,
+        message: "this replica has joined, but no member has connected to it",
+        hint: "check peer.advertise and the firewall; the members' logs show the connection error",
+        resolved: "a member has connected to this replica",
     },
     Rule {
         check: |Observed { cluster, .. }| {
@@ -139,6 +153,11 @@ const RULES: &[Rule] = &[
         resolved: "no sink's backlog is nearly full",
     },
 ];
+
+/// A replica without an ID logs what it is waiting for itself.
+fn is_forming(cluster: &ClusterInfo) -> bool {
+    cluster.state == "forming" && cluster.replica != ReplicaId::UNASSIGNED.0
+}
 
 fn unreachable(cluster: &ClusterInfo) -> String {
     let down = cluster.replicas.iter().filter(|replica| !replica.reachable && !replica.is_reader());
