@@ -76,10 +76,14 @@ pub fn init(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resul
 ///
 /// Fails if, until the timeout, the cluster has no quorum or would lose it.
 pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Result<String, MembershipError> {
-    let own = settings.advertise.as_ref().or(settings.replicas.get(&settings.id));
+    // With an assigned ID, the entry for the default ID in `peer.replicas` is another replica's address.
+    let has_own_entry = settings.configured_id.is_some() || settings.join.is_empty();
+    let listen = settings.peer_listen.to_string();
+    let own = settings.given_addresses.get(&settings.id).filter(|_| has_own_entry).unwrap_or(&listen);
+    let own = settings.advertise.as_ref().unwrap_or(own);
     let is_wildcard =
         |address: &&String| address.parse().is_ok_and(|it: std::net::SocketAddr| it.ip().is_unspecified());
-    let own = Vec::from_iter(own.filter(|address| !is_wildcard(address)).cloned());
+    let own = Vec::from_iter(Some(own).filter(|address| !is_wildcard(address)).cloned());
     let addresses = if arguments.addresses.is_empty() { &own } else { &arguments.addresses };
     if addresses.is_empty() {
         return Err(MembershipError::NoAddress("peer.advertise"));

@@ -151,6 +151,9 @@ impl OpenReplica {
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
         log.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
+        if settings.enrollment == Enrollment::Founder {
+            identity::mark_founder(&settings.data_dir).map_err(directory)?;
+        }
         given.is_reader = identity::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
         let options = d3b_engine::Options {

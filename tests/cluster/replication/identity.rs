@@ -130,6 +130,41 @@ fn lost_disk_heals_with_unchanged_settings() {
 }
 
 #[test]
+fn join_resumes_after_crash_with_configured_id() {
+    let mut cluster = Cluster::start();
+    wipe(&mut cluster, 2);
+    cluster.replica_mut(2).start();
+    cluster.replica(2).wait_for_log("joined as replica 4");
+    cluster.replica_mut(2).kill();
+    // Whatever the joiner has stored by now, return to the moment before its first configuration.
+    cluster.replica(2).open_log().execute("DELETE FROM meta WHERE key = 'configuration'", []).unwrap();
+    cluster.replica_mut(2).start();
+    wait_healed(&mut cluster);
+    assert_eq!(id(&cluster, 2), 4);
+}
+
+#[test]
+fn founder_restarts_before_others_join() {
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let address = peer(&cluster, 1);
+    let seed = address.replace("127.0.0.1", "localhost");
+    cluster.replica_mut(1).flags = ["--peer-listen", &address, "--join", &seed].map(str::to_owned).into();
+    cluster.replica_mut(1).start();
+    succeeded(&init(&cluster, "2min"));
+    cluster.replica_mut(1).kill();
+    cluster.replica_mut(1).start_ready();
+}
+
+#[test]
+fn leave_ignores_address_override_for_default_id() {
+    let cluster = Cluster::start();
+    let first = peer(&cluster, 1);
+    let flags = ["--peer-listen", &peer(&cluster, 3), "--join", &first, "--replicas", &format!("1={first}")];
+    let output = d3bd(cluster.directory()).arg("leave").args(flags).output().unwrap();
+    assert_eq!(succeeded(&output), format!("removed replica 3 at {}\n", peer(&cluster, 3)));
+}
+
+#[test]
 fn empty_majority_waits_for_recovery() {
     let mut cluster = start_initialized();
     cluster.replica(1).put("/v1/db/shop/file", b"").expect(201);

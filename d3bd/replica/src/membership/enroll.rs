@@ -100,8 +100,10 @@ impl Enroller {
         };
         self.note_addresses(report);
         if is_static {
-            // A replica with an unused ID waits for `d3bctl cluster add`.
-            if !report.lists(self.disk) && self.handle.replica().0 < report.cluster.next_id {
+            // A replica with an unused ID waits for `d3bctl cluster add`. After a crash during a join, the cluster lists
+            // this disk under another ID.
+            let id = self.handle.replica();
+            if report.disks.get(&id) != Some(&self.disk) && id.0 < report.cluster.next_id {
                 self.stop.request_enrollment(Enrollment::Unassigned);
             }
             return Ok(());

@@ -1,15 +1,21 @@
 //! Determines a replica's ID, role and peer addresses from its settings and its data directory.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
 
 use d3b::ReplicaId;
 use d3b::client::Endpoint;
+use d3b::fs::sync_directory;
 use d3b_paxos::types::Configuration;
 
 use crate::error::ReplicaError;
 use crate::net::peer::ClusterKey;
 use crate::settings::{Enrollment, ReplicaSettings};
+
+/// Marks a data directory whose cluster was formed by `d3bd init`.
+const FOUNDER_FILE: &str = "founder";
 
 /// Sets the ID and the initial peers. The data directory takes precedence once it belongs to a cluster.
 ///
@@ -92,6 +98,12 @@ pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSe
     Ok(is_reader)
 }
 
+/// Records that the replica forms a cluster of one on purpose, although `peer.join` is set.
+pub(crate) fn mark_founder(data_dir: &Path) -> std::io::Result<()> {
+    File::create(data_dir.join(FOUNDER_FILE))?;
+    sync_directory(data_dir)
+}
+
 /// Checks the settings against the cluster stored in the data directory, which takes precedence.
 ///
 /// # Errors
@@ -108,9 +120,11 @@ pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) 
     // while they added members.
     if formed.members.len() == 1 {
         let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
-        // `d3bd init` also forms a cluster of one, but at the address that the other replicas use.
-        let is_founder = |peer| settings.advertise.as_ref() == Some(peer) || settings.join.contains(peer);
-        if !settings.join.is_empty() && formed.epoch.0 == 0 && !formed.members.values().any(|it| is_founder(&it.peer)) {
+        // The first replica of a growing cluster may have the same `peer.join` as the others.
+        let is_seed = |peer| settings.advertise.as_ref() == Some(peer) || settings.join.contains(peer);
+        let is_first =
+            settings.data_dir.join(FOUNDER_FILE).exists() || formed.members.values().any(|it| is_seed(&it.peer));
+        if !settings.join.is_empty() && formed.epoch.0 == 0 && !is_first {
             return Err(alone(format!("peer.join points to the cluster at {}", settings.join.join(", "))));
         }
         if non_members.iter().any(|id| **id >= formed.next_id) {
@@ -136,13 +150,16 @@ fn route_to(listening: SocketAddr, seeds: &[String]) -> SocketAddr {
         let socket = UdpSocket::bind((listening.ip(), 0)).ok()?;
         // Connecting a UDP socket sends nothing; it only performs a route lookup.
         if seed.contains("://") {
-            socket.connect((seed.parse::<Endpoint>().ok()?.host(), 9)).ok()?;
+            socket.connect((seed.parse::<Endpoint>().ok()?.host().trim_matches(['[', ']']), 9)).ok()?;
         } else {
             socket.connect(seed).ok()?;
         }
-        socket.local_addr().ok()
+        Some(socket.local_addr().ok()?.ip().to_canonical())
     };
-    seeds.iter().find_map(local_address).map_or(listening, |own| SocketAddr::new(own.ip(), listening.port()))
+    // The seeds may include this host's own name, which Debian maps to a loopback address.
+    let mut routes = seeds.iter().filter_map(local_address).peekable();
+    let first = routes.peek().copied();
+    routes.find(|ip| !ip.is_loopback()).or(first).map_or(listening, |ip| SocketAddr::new(ip, listening.port()))
 }
 
 /// Returns the addresses of the members that replica `me` connects to, which excludes a member that it replaces.
@@ -174,5 +191,9 @@ mod tests {
         check("127.0.0.2:7", Some("http://127.0.0.1:8055"), "127.0.0.2:7");
         check("0.0.0.0:7", Some("127.0.0.1:8124"), "127.0.0.1:7");
         check("0.0.0.0:7", None, "0.0.0.0:7");
+        if UdpSocket::bind("[::1]:0").is_ok() {
+            check("[::]:7", Some("127.0.0.1:8124"), "127.0.0.1:7");
+            check("[::]:7", Some("http://[::1]:8055"), "[::1]:7");
+        }
     }
 }
