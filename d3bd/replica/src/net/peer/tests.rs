@@ -164,7 +164,7 @@ fn closing_superseded_connection_is_not_a_reset() {
     let connect = async || {
         let mut stream = TcpStream::connect(&peers[&ReplicaId(1)]).await.unwrap();
         let limit = Duration::from_secs(60);
-        handshake::connect(&mut stream, &identity, VERSION, ConnectionPurpose::Messages, ReplicaId(1), limit)
+        handshake::connect(&mut stream, &identity, VERSION, ConnectionPurpose::Messages, Some(ReplicaId(1)), limit)
             .await
             .unwrap();
         stream.write_all(&frame::encode(&held())).await.unwrap();
