@@ -98,7 +98,7 @@ impl Enroller {
         let Some((seed, report)) = best else {
             return if is_static { Ok(()) } else { Err(no_cluster(&reports)) };
         };
-        self.note_addresses(report);
+        reports.iter().flatten().for_each(|report| self.note_addresses(report));
         if is_static {
             // A replica with an unused ID waits for `d3bctl cluster add`. After a crash during a join, the cluster lists
             // this disk under another ID.

@@ -36,7 +36,7 @@ pub struct Description {
     pub(super) disk: DiskState,
     /// Each member's disk ID.
     pub(super) disks: BTreeMap<ReplicaId, DiskId>,
-    /// The IP address from which each member last connected.
+    /// The IP address from which each member last connected, and the one at which this replica was reached.
     pub(super) observed: BTreeMap<ReplicaId, IpAddr>,
 }
 

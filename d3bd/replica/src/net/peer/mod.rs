@@ -12,6 +12,7 @@ mod link;
 mod rejections;
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -578,6 +579,10 @@ async fn accept_one(
     if let Err(error) = prepare(&stream, UNACKNOWLEDGED_MAX) {
         return shared.warn(remote, Some(address), &error.into());
     }
+    // A caller that came through a load balancer learns this replica's own IP address from the response.
+    if let Ok(local) = stream.local_addr() {
+        shared.observed.lock().expect("mutex poisoned").insert(shared.replica, local.ip().to_canonical());
+    }
     let secured = match &shared.tls {
         None => Ok(Either::Left(stream)),
         Some(tls) => {
@@ -601,6 +606,8 @@ async fn accept_one(
         Ok(known) => known,
         // Members keep dialing the replica that had this address.
         Err(HandshakeError::Unassigned) => return,
+        // The dialer hung up, for example because it expected another replica here. It logs the reason.
+        Err(HandshakeError::Frame(frame::FrameError::Io(error))) if error.kind() == ErrorKind::UnexpectedEof => return,
         Err(error) => return shared.warn(remote, Some(address), &error),
     };
     let subject = Subject::Replica(peer.replica);
