@@ -46,10 +46,9 @@ machine_cached() { # machine_cached NAME COMMAND...: prints the entry's path; if
 }
 
 machine_build_base() {
-  # The package lists are kept for the next layers. Naming the mirror leaves out the update suites.
+  # The package lists are kept for the next layers.
   unshare --mount mmdebstrap --mode=root --variant=apt --format=directory --skip=cleanup/apt/lists \
-    --dpkgopt=force-unsafe-io --aptopt='Acquire::Languages "none"' "$machine_suite" "$1" \
-    "deb http://deb.debian.org/debian $machine_suite main"
+    --dpkgopt=force-unsafe-io --aptopt='Acquire::Languages "none"' "$machine_suite" "$1"
 }
 
 machine_build_tarball() { tar -C "$1" --exclude='./var/lib/apt/lists/*' --exclude=./usr/share/{doc,locale,man}/'*' -cf "$2" .; }
