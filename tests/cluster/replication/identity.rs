@@ -251,7 +251,11 @@ fn join_is_rejected_for_live_address_used_id_or_wrong_key() {
 /// Host names under `.invalid` never resolve, like those of new containers behind a DNS cache.
 #[test]
 fn replicas_connect_although_their_names_do_not_resolve() {
-    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    // The others reach the first replica at an address that the cluster does not list, as through a load balancer.
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let listed = format!("1={}", peer(&cluster, 1).replace("127.0.0.1", "first.invalid"));
+    cluster.replica_mut(1).change_flag("--replicas", &listed);
+    cluster.start_all();
     let _joiners = ["a", "b"].map(|name| {
         let port = free_port();
         let listen = format!("127.0.0.1:{port}");

@@ -76,8 +76,8 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
             Err(error) => {
                 match &error {
                     HandshakeError::Frame(error) => tracing::debug!(peer = %to, %error, "cannot connect"),
-                    // Usually the peer is about to restart with its ID. The driver reports it if that takes long.
-                    HandshakeError::Unassigned => {}
+                    // A new replica has the address. The driver reports this once if it lasts.
+                    HandshakeError::Unassigned | HandshakeError::Unexpected(_) => {}
                     error => shared.warn(Subject::Replica(to), None, error),
                 }
                 if !error.is_silence() {
