@@ -30,7 +30,7 @@ class Client:
         response = self.connection.getresponse()
         body = response.read()
         if response.status != 200:
-            raise OSError(f"{response.status} {json.loads(body).get('code')}")
+            raise OSError(f"{response.status} {json.loads(body).get('detail')}")
         return json.loads(body)
 
 
