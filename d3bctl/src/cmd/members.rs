@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use d3b::ReplicaId;
 use d3b::api::{AddReplica, ClusterInfo, MembersChanged, TransferRequest};
-use d3b::client::{Endpoint, Method, Request};
+use d3b::client::{ClientError, Endpoint, Method, Request};
 
 use super::{confirm, wait_until};
 use crate::cli::Format;
@@ -22,14 +22,17 @@ pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, 
     let invalid = |cause: String| Exit::Usage.with_hint(cause, hint);
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| invalid(error.to_string()))?;
     let probe = session.quick(Request::get(&["v1", "cluster"]));
-    let describe = || -> Result<ClusterInfo> { Ok(session.client.only(&endpoint).send(&probe)?.json()?) };
-    let mut fresh = describe()?;
-    if fresh.replica == ReplicaId::UNASSIGNED.0 {
-        fresh = wait_until(session.settings.wait(), || match describe() {
-            Ok(fresh) if fresh.replica != ReplicaId::UNASSIGNED.0 => Ok(fresh),
-            _ => Err(format!("{endpoint} has not been able to join; check its log")),
-        })?;
-    }
+    // A replica with `--join` restarts its listener once the cluster has assigned its ID.
+    let fresh = wait_until(session.settings.wait(), || {
+        let response = session.client.only(&endpoint).send(&probe).and_then(|response| response.json::<ClusterInfo>());
+        match response {
+            Ok(fresh) if fresh.replica == ReplicaId::UNASSIGNED.0 => {
+                Err(format!("{endpoint} has not joined; check its log"))
+            }
+            Err(error @ ClientError::Unreachable(_)) => Err(error.to_string()),
+            response => Ok(response),
+        }
+    })??;
     if fresh.replica != id {
         return Err(invalid(format!("{endpoint} is replica {}, not {id}", fresh.replica)));
     }

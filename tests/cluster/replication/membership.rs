@@ -251,6 +251,15 @@ fn replaces_replica_that_lost_its_disk() {
 }
 
 #[test]
+fn cluster_replace_waits_for_joining_replica() {
+    let mut cluster = Cluster::start();
+    let new = cluster.join();
+    run(operator(&cluster, 1).args(["cluster", "replace", "3", "4", &cluster.replica(new).url("")]));
+    let members = cluster.replica(1).cluster_info().replicas;
+    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 4]);
+}
+
+#[test]
 fn rejects_removal_that_would_lose_quorum() {
     let mut cluster = Cluster::start();
     let dead = cluster.follower();
