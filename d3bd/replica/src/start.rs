@@ -301,12 +301,13 @@ impl OpenReplica {
             rate,
             refused: Arc::default(),
         };
+        let joins = !matches!(settings.enrollment, Enrollment::Configured | Enrollment::Founder);
         let start = Start {
             settings: core_settings(&settings, disk)?,
             execution: execution(),
             sqlite: d3b_engine::release::own(),
             upgrade_marker,
-            joins: !matches!(settings.enrollment, Enrollment::Configured | Enrollment::Founder),
+            joins,
             replicas: settings.replicas.clone(),
             configuration,
             commit_durable,
@@ -400,6 +401,7 @@ impl OpenReplica {
             remote_transactions: Remote::new(connect(&peers)),
             http_address,
             peer_port: bound.port(),
+            joins,
             join_error: Mutex::default(),
             given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),

@@ -266,6 +266,11 @@ impl Authenticator {
     /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>> {
         self.handle.members().check_member()?;
+        let accounts = self.handle.accounts().await?;
+        if !accounts.by_name.is_empty() {
+            return Ok(accounts);
+        }
+        self.handle.members().wait_for_accounts().await?;
         self.handle.accounts().await
     }
 

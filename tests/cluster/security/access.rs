@@ -516,7 +516,7 @@ fn manages_accounts_with_d3bctl() {
 
 /// The new replica has no accounts while it downloads the snapshot.
 #[test]
-fn learner_without_accounts_rejects_anonymous_membership_change() {
+fn learner_without_accounts_rejects_anonymous_clients() {
     let options =
         ClusterOptions::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut auth = AuthCluster::with(options);
@@ -528,8 +528,8 @@ fn learner_without_accounts_rejects_anonymous_membership_change() {
     let id = auth.cluster.join();
     let learner = auth.cluster.replica(id);
     learner.wait_for_log("leader elected");
-    let response = learner.delete(&format!("/v1/cluster/replicas/{id}?timeout=1s"));
-    assert_ne!(response.status, 200);
+    assert_ne!(learner.get("/v1/requests").status, 200);
+    assert_ne!(learner.delete(&format!("/v1/cluster/replicas/{id}?timeout=1s")).status, 200);
     let members = auth.get(&auth.root, "/v1/cluster").expect(200).json::<d3b::api::ClusterInfo>().replicas;
     assert_eq!(members.len(), 2);
 }

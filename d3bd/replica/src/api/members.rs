@@ -11,6 +11,8 @@ use d3b_driver::{DriverStatus, Event, JoinRequest, MemberFailure, MemberRequest,
 
 /// Delay before retrying a request that failed for a transient reason.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a request to a joining replica waits for it to catch up.
+const ACCOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Changes the membership and the leader.
 #[derive(Clone, Copy)]
@@ -100,7 +102,6 @@ impl MemberApi<'_> {
     ///
     /// Returns `precondition` if no replica takes over before the deadline. Also fails if the cluster is unavailable.
     pub async fn transfer(self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, ApiError> {
-        self.check_anonymous(deadline).await?;
         let before = self.handle.status().leader;
         let may_lead = |id| to.map_or(Some(id) != before, |to| id == to);
         if !self.handle.status().members.iter().any(|member| member.votes && may_lead(member.id)) {
@@ -145,13 +146,25 @@ impl MemberApi<'_> {
         Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))
     }
 
-    /// A new replica has no accounts until it has caught up, so it admits clients as if the cluster had none. Unlike a
-    /// write, a membership request carries no author for the leader to check. The read repeats the authorization.
-    async fn check_anonymous(self, deadline: Instant) -> Result<(), ApiError> {
-        let is_anonymous = super::client::current().is_some_and(|it| it.author.identity == d3b::Identity::Anyone);
+    /// Waits until a joining replica has the cluster's accounts. Until then it has none, and would admit clients as if the
+    /// cluster had none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica has not joined yet, or does not catch up in time.
+    pub async fn wait_for_accounts(self) -> Result<(), ApiError> {
         let me = self.handle.replica();
-        if is_anonymous && !self.handle.status().members.iter().any(|member| member.id == me && member.votes) {
-            self.handle.read_index(deadline).await?;
+        let is_behind = {
+            let status = self.handle.parts().status.borrow();
+            let votes = status.members.iter().any(|member| member.id == me && member.votes);
+            if status.cluster.is_some() {
+                !votes && status.applied < status.configured_at
+            } else {
+                self.handle.parts().joins
+            }
+        };
+        if is_behind {
+            self.handle.read_index(Instant::now() + ACCOUNTS_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -162,7 +175,6 @@ impl MemberApi<'_> {
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
     ) -> Result<MembersChanged, ApiError> {
-        self.check_anonymous(deadline).await?;
         loop {
             if !self.handle.status().members.is_empty() && done(&self.handle.status()) {
                 return Ok(self.changed(self.handle.status().configured_at));

@@ -161,6 +161,8 @@ pub(crate) struct Parts {
     pub(crate) remote_transactions: Remote,
     pub(crate) http_address: String,
     pub(crate) peer_port: u16,
+    /// Whether an empty disk joins a cluster instead of forming one.
+    pub(crate) joins: bool,
     /// Why a replica without a cluster has not been able to join one.
     pub(crate) join_error: Mutex<Option<ApiError>>,
     /// Peer addresses set by the operator. They override those in the cluster configuration.
