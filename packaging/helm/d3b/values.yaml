@@ -79,6 +79,8 @@ ingress:
   tlsSecret: ""
   annotations:
     nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+    # Database and media uploads exceed the default limit.
+    nginx.ingress.kubernetes.io/proxy-body-size: "0"
 
 # Requires the Prometheus Operator.
 serviceMonitor:
@@ -106,7 +108,9 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
-# By default, pods prefer separate nodes.
+# Pods prefer separate nodes and zones. Set this in production, so that a node never holds two voters.
+requireSeparateNodes: false
+# Merged with the default anti-affinity.
 affinity: {}
 
 # These defaults meet the restricted Pod Security Standard.

@@ -5,7 +5,7 @@ storage: {size: 1Ti, className: fast}
 admin: {name: ann, existingSecret: ann}
 tls: {source: cert-manager, days: 90, extraNames: [db.example]}
 backup: {url: "s3://backups/d3b", endpoint: "https://s3.example", region: eu-west-1, credentialsSecret: s3, encryptionSecret: key}
-settings: {log.format: json, repair.auto: true, http.connections_max: 1000000, http.shutdown_delay: 10s}
+settings: {log.format: json, repair.auto: true, http.connections_max: 1000000, http.shutdown_delay: 10s, peer.listen: "[::]:8124"}
 extraEnv: [{name: HTTPS_PROXY, value: "http://proxy.example:3128"}]
 service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
 ingress: {enabled: true, className: nginx, host: db.example, tlsSecret: public}
@@ -17,4 +17,7 @@ priorityClassName: databases
 nodeSelector: {disk: ssd}
 tolerations: [{key: databases, operator: Exists}]
 topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {}}]
-affinity: {nodeAffinity: {}}
+requireSeparateNodes: true
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: disk, operator: Exists}]}]}

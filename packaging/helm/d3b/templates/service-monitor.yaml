@@ -28,5 +28,8 @@ spec:
           secret: {name: {{ include "d3b.tlsSecret" . | quote }}, key: ca.crt}
       # A pod's address changes when it restarts.
       relabelings:
-        - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+        - action: replace
+          sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
+          separator: /
+          targetLabel: instance
 {{- end }}

@@ -3,6 +3,10 @@
 {{- if and (not $backup.url) (or $backup.endpoint $backup.credentialsSecret $backup.encryptionSecret) }}
 {{- fail "backup settings are present, but backup.url is empty; set it to s3://BUCKET/PREFIX" }}
 {{- end }}
+{{- $settings := dict "http.listen" "0.0.0.0:8055" "peer.listen" "0.0.0.0:8124" "http.shutdown_delay" "5s" }}
+{{- range $key, $value := .Values.settings }}
+{{- $_ := set $settings $key $value }}
+{{- end }}
 {{- /* The read replicas' StatefulSet exists even at size 0, so that their pods can tell a scale-down from an uninstall. */}}
 {{- range $component := list "voter" "reader" }}
 {{- $isReader := eq $component "reader" }}
@@ -43,20 +47,14 @@ spec:
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints: {{ toJson . }}
       {{- end }}
-      {{- if .Values.affinity }}
-      affinity: {{ toJson .Values.affinity }}
-      {{- else }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    {{- include "d3b.selector" . | nindent 20 }}
-                    app.kubernetes.io/component: {{ $component }}
+      {{- $pods := dict "matchLabels" (set (include "d3b.selector" . | fromYaml) "app.kubernetes.io/component" $component) }}
+      {{- $node := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pods) }}
+      {{- $zone := dict "weight" 50 "podAffinityTerm" (dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $pods) }}
+      {{- $spread := dict "preferredDuringSchedulingIgnoredDuringExecution" (list $node $zone) }}
+      {{- if .Values.requireSeparateNodes }}
+      {{- $_ := set $spread "requiredDuringSchedulingIgnoredDuringExecution" (list $node.podAffinityTerm) }}
       {{- end }}
+      affinity: {{ merge (deepCopy .Values.affinity) (dict "podAntiAffinity" $spread) | toJson }}
       containers:
         - name: d3bd
           {{- include "d3b.container" . | nindent 10 }}
@@ -70,13 +68,8 @@ spec:
             # A subdirectory, because a new volume may contain lost+found.
             - {name: D3BD_REPLICA_DATA_DIR, value: /var/lib/d3b/data}
             - {name: D3BD_REPLICA_READER, value: {{ quote $isReader }}}
-            - {name: D3BD_HTTP_LISTEN, value: "0.0.0.0:8055"}
-            {{- if not (hasKey .Values.settings "http.shutdown_delay") }}
-            - {name: D3BD_HTTP_SHUTDOWN_DELAY, value: 5s}
-            {{- end }}
             - {name: D3BD_TLS_CERT, value: /etc/d3b/tls/tls.crt}
             - {name: D3BD_TLS_KEY, value: /etc/d3b/tls/tls.key}
-            - {name: D3BD_PEER_LISTEN, value: "0.0.0.0:8124"}
             - {name: D3BD_PEER_ADVERTISE, value: "$(POD_NAME).{{ include "d3b.podDomain" . }}:8124"}
             - name: D3BD_PEER_JOIN
               value: {{ $name }}-join.{{ include "d3b.domain" . }}:8124,{{ include "d3b.peers" (list . 3) }}
@@ -98,7 +91,7 @@ spec:
             {{- with $backup.region }}
             - {name: AWS_REGION, value: {{ quote . }}}
             {{- end }}
-            {{- range $key, $value := .Values.settings }}
+            {{- range $key, $value := $settings }}
             - {name: D3BD_{{ $key | replace "." "_" | upper }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
             # For `kubectl exec POD -- d3bctl`.

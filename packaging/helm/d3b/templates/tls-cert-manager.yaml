@@ -8,6 +8,9 @@ metadata:
     {{- include "d3b.labels" . | nindent 4 }}
 spec:
   secretName: {{ include "d3b.tlsSecret" . }}
+  secretTemplate:
+    labels:
+      {{- include "d3b.selector" . | nindent 6 }}
   commonName: {{ $name }}
   dnsNames: {{ include "d3b.certificateNames" . }}
   ipAddresses: [127.0.0.1]
@@ -35,6 +38,9 @@ metadata:
 spec:
   isCA: true
   secretName: {{ $name }}-ca
+  secretTemplate:
+    labels:
+      {{- include "d3b.selector" . | nindent 6 }}
   commonName: {{ $name }} cluster CA
   duration: {{ mul 7300 24 }}h
   # With a new key, pods would reject each other until all of them had the new CA certificate.
