@@ -11,9 +11,9 @@ use crate::membership::MembershipArguments;
 /// A replica of d3b, a RESTful distributed database server.
 ///
 /// With no arguments, d3bd runs a single-node cluster on this machine in a default data directory. To run several
-/// replicas, give each its own --id, --data-dir, --listen and --peer-listen, and all of them the same --replicas. They
-/// use Multi-Paxos to agree on one log of SQL operations and apply it to many SQLite databases. Options may come before
-/// or after the command.
+/// replicas, give each its own --data-dir, --listen, --peer-listen and --advertise, give all of them the same --join, and
+/// run `d3bd init` once. They use Multi-Paxos to agree on one log of SQL operations and apply it to many SQLite
+/// databases. Options may come before or after the command.
 #[derive(Debug, clap::Parser)]
 #[command(name = "d3bd", version, max_term_width = 100, args_conflicts_with_subcommands = true)]
 pub struct DaemonCli {

@@ -96,7 +96,15 @@ pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resu
     let mut remaining = addresses.as_slice();
     retry(arguments.timeout, settings, async |client| {
         while let [address, rest @ ..] = remaining {
-            let removed = client.leave(&seeds, address).await?;
+            let mut address = address.clone();
+            // The cluster may list this replica under another address than its settings do.
+            if arguments.addresses.is_empty()
+                && let Ok(own) = client.describe(&address).await
+                && let Some(listed) = own.cluster.replicas.iter().find(|member| member.id == own.cluster.replica)
+            {
+                address.clone_from(&listed.peer);
+            }
+            let removed = client.leave(&seeds, &address).await?;
             report.extend(removed.iter().map(|id| format!("removed replica {id} at {address}\n")));
             if removed.is_empty() {
                 report.push_str(&format!("no member has the address {address}\n"));

@@ -271,3 +271,24 @@ fn replicas_connect_although_their_names_do_not_resolve() {
         members.iter().all(|member| member.http.as_ref().is_some_and(reaches_all))
     });
 }
+
+#[test]
+fn wrong_addresses_are_explained_and_can_be_corrected() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let http = cluster.replica(1).address().to_string();
+    let refused = d3bd(cluster.directory()).args(["init", "--timeout", "1ms", &http]).output().unwrap();
+    let printed = String::from_utf8_lossy(&refused.stderr);
+    assert!(printed.contains("this is not a replica's peer port"), "{printed}");
+
+    let number = cluster.join();
+    cluster.wait_ready();
+    let listed = peer(&cluster, number);
+    let renamed = listed.replace("127.0.0.1", "localhost");
+    let replica = cluster.replica_mut(number);
+    replica.kill();
+    replica.flags.extend(["--advertise".to_owned(), renamed]);
+    replica.start_ready();
+    replica.wait_for_log(&format!("the other replicas connect to this one at {listed}"));
+    let left = d3bd(cluster.directory()).arg("leave").args(&cluster.replica(number).flags).output().unwrap();
+    assert_eq!(succeeded(&left), format!("removed replica 2 at {listed}\n"));
+}

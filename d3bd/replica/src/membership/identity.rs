@@ -131,6 +131,17 @@ pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) 
             return Err(alone(format!("peer.replicas also lists replica {listed}")));
         }
     }
+    let listed_at =
+        formed.members.get(&settings.id).map(|own| settings.given_addresses.get(&settings.id).unwrap_or(&own.peer));
+    if let (Some(listed), Some(advertised)) = (listed_at, &settings.advertise)
+        && listed != advertised
+        && formed.members.len() > 1
+    {
+        tracing::warn!(
+            hint = "to change the address, run d3bd leave, and restart with an empty data directory",
+            "peer.advertise is {advertised}, but the other replicas connect to this one at {listed}"
+        );
+    }
     if !non_members.is_empty() {
         tracing::warn!(
             hint = "after the first start, this setting only overrides addresses; list the members with d3bctl \

@@ -41,7 +41,15 @@ pub(crate) async fn call<Q: Serialize, R: DeserializeOwned>(
         http: String::new(),
         key: key.clone(),
     };
-    handshake::connect(&mut stream, &myself, VERSION, ConnectionPurpose::Membership, None, handshake::TIMEOUT).await?;
+    let purpose = ConnectionPurpose::Membership;
+    match handshake::connect(&mut stream, &myself, VERSION, purpose, None, handshake::TIMEOUT).await {
+        // An HTTP response or a TLS alert, read as a frame length.
+        Err(HandshakeError::Frame(frame::FrameError::TooLong { .. })) => {
+            let reason = "this is not a replica's peer port, or it requires peer.tls";
+            return Err(std::io::Error::other(reason).into());
+        }
+        result => result?,
+    };
     write(&mut stream, request).await?;
     read(&mut stream).await
 }
