@@ -31,13 +31,35 @@ const SCHEMA: &str = "SELECT type, name, tbl_name, sql FROM sqlite_schema \
         AND rtrim(name, replace(name, '_', '')) = ?1 || '_' COLLATE NOCASE)) ORDER BY rowid";
 const SCHEMA_COLUMNS: usize = 4;
 
+/// Lists each column's table, name and `hidden` flag, and whether the table has a rowid that this column does not
+/// alias. A primary key aliases the rowid exactly if it has no index.
+const COLUMNS: &str = "SELECT s.name, c.name, c.hidden, \
+        s.name NOT IN (SELECT name FROM temp.pragma_table_list WHERE wr) \
+        AND (c.pk = 0 OR EXISTS (SELECT 1 FROM temp.pragma_index_list(s.name) WHERE origin = 'pk')) \
+    FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
+    WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
+
 /// A table whose rows are dumped.
 struct DumpedTable {
     name: String,
-    /// The non-generated columns.
+    /// The non-generated columns, preceded by the rowid if no column aliases it.
     columns: Vec<String>,
-    /// Whether the table has generated columns, in which case INSERTs must list the others.
-    generated: bool,
+    /// Whether `columns` differs from the declared columns, in which case INSERTs must list them.
+    lists_columns: bool,
+}
+
+impl DumpedTable {
+    /// `rows` are the table's rows from [`COLUMNS`].
+    fn new(name: &str, rows: &[Vec<Value>]) -> DumpedTable {
+        // Full-text indexes, R*Trees and applications can all refer to implicit rowids, and the schema does not always
+        // show that. A rowid whose three names are all taken by columns cannot be read.
+        let has_implicit_rowid = !name.starts_with("sqlite_") && rows.iter().all(|row| row[3] == Value::Integer(1));
+        let is_free = |alias: &&str| !rows.iter().any(|row| text(&row[1]).eq_ignore_ascii_case(alias));
+        let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| has_implicit_rowid);
+        let stored = rows.iter().filter(|row| row[2] == Value::Integer(0)).map(|row| text(&row[1]));
+        let columns: Vec<String> = rowid.into_iter().chain(stored).map(str::to_owned).collect();
+        DumpedTable { name: name.to_owned(), lists_columns: rowid.is_some() || columns.len() < rows.len(), columns }
+    }
 }
 
 /// The objects and tables to dump.
@@ -69,8 +91,6 @@ fn schema_query(table: Option<&str>) -> String {
 
 impl DumpPlan {
     fn make(session: &Session, arguments: &TableArguments) -> Result<DumpPlan> {
-        const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
-            WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
         let TableArguments { db, table } = arguments;
         let schema = select(session, db, &schema_query(table.as_deref()))?;
         if let Some(table) = table
@@ -78,20 +98,12 @@ impl DumpPlan {
         {
             return Err(CliError::no_such_table(arguments));
         }
-        let mut columns: BTreeMap<String, (Vec<String>, bool)> = BTreeMap::new();
+        let mut columns: BTreeMap<String, Vec<Vec<Value>>> = BTreeMap::new();
         for row in select(session, db, COLUMNS)? {
-            let (names, generated) = columns.entry(text(&row[0]).to_owned()).or_default();
-            if row[2] == Value::Integer(0) {
-                names.push(text(&row[1]).to_owned());
-            } else {
-                *generated = true;
-            }
+            columns.entry(text(&row[0]).to_owned()).or_default().push(row);
         }
         let names = schema.iter().filter(|object| text(&object[0]) == "table").map(|object| text(&object[1]));
-        let tables = names.filter_map(|name| {
-            let (columns, generated) = columns.remove(name)?;
-            Some(DumpedTable { name: name.to_owned(), columns, generated })
-        });
+        let tables = names.filter_map(|name| Some(DumpedTable::new(name, columns.get(name)?)));
         let mut tables: Vec<DumpedTable> = tables.collect();
         // Dump SQLite's own tables last: inserts into AUTOINCREMENT tables change `sqlite_sequence`, and ANALYZE
         // creates `sqlite_stat1`.
@@ -255,7 +267,7 @@ impl DumpWriter<'_> {
             self.insert.push_str(",\n");
         } else {
             self.insert = format!("INSERT INTO {}", quoted_name(&table.name));
-            if table.generated {
+            if table.lists_columns {
                 let columns: Vec<String> = table.columns.iter().map(|column| quoted_name(column)).collect();
                 self.insert.push_str(&format!("({})", columns.join(", ")));
             }

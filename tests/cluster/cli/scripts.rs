@@ -158,6 +158,42 @@ fn loads_sqlite3_and_d3b_dumps() {
 }
 
 #[test]
+fn dump_preserves_rowids() {
+    let cluster = one_replica();
+    let tables = [
+        "(id TEXT PRIMARY KEY, body)",
+        "(id, body)",
+        "(id INT PRIMARY KEY, body)",
+        "(id INTEGER PRIMARY KEY DESC, body)",
+        "(id INTEGER, body, PRIMARY KEY(id, body))",
+        "(id, body, RowID, oid AS (1))",
+        "(id INTEGER PRIMARY KEY, body)",
+    ];
+    let mut schema = String::new();
+    for (n, columns) in tables.iter().enumerate() {
+        schema.push_str(&format!(
+            "CREATE TABLE t{n}{columns}; INSERT INTO t{n}(id, body) VALUES(10, 'apple'), (20, 'pear'), (30, 'plum');
+            DELETE FROM t{n} WHERE id = 10;
+            CREATE VIRTUAL TABLE f{n} USING fts5(body, content=''); INSERT INTO f{n}(rowid, body) SELECT _rowid_, body FROM t{n};"
+        ));
+    }
+    schema.push_str("CREATE VIRTUAL TABLE e USING fts5(body, content=t0); INSERT INTO e(e) VALUES('rebuild');");
+    reset(&cluster, &schema);
+    let text = ctl(&cluster, 0, &["dump", "shop"], "").out;
+    assert!(text.contains("INSERT INTO t6 VALUES"), "{text}");
+    ctl(&cluster, 0, &["create", "copy"], "");
+    ctl(&cluster, 0, &["shell", "copy"], &text);
+    reset(&cluster, &text);
+    for db in ["copy", "shop"] {
+        assert_eq!(cluster.replica(1).value(db, "SELECT body FROM e('pear')"), "pear");
+        for n in 0..tables.len() {
+            let found = format!("SELECT t.body FROM f{n}('pear') f JOIN t{n} t ON t._rowid_ = f.rowid");
+            assert_eq!(cluster.replica(1).value(db, &found), "pear", "{db} {n}");
+        }
+    }
+}
+
+#[test]
 fn dump_is_independent_of_encoding() {
     let cluster = one_replica();
     let table = "CREATE TABLE t(x); INSERT INTO t VALUES('Anna'), (''), (char(235, 128512)), (char(97, 0, 13, 10))";
