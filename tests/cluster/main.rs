@@ -29,6 +29,7 @@ mod cli {
     pub mod demo;
     pub mod examples;
     pub mod login;
+    pub mod migrate;
     pub mod scripts;
     pub mod shell;
 }

@@ -13,7 +13,13 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("list", &["d3bctl list"]),
     ("info", &["d3bctl info shop"]),
     ("schema", &["d3bctl schema shop users"]),
-    ("migrate", &["d3bctl migrate shop migrations   # with 0001_users.sql, 0002_orders.sql"]),
+    (
+        "migrate",
+        &[
+            "d3bctl migrate shop migrations   # with 0001_users.sql, 0002_orders.sql",
+            "d3bctl migrate shop migrations --status",
+        ],
+    ),
     (
         "query",
         &[

@@ -72,9 +72,19 @@ pub enum ImportFormat {
 pub struct Migrate {
     /// Database name
     pub db: String,
-    /// Migrations directory; file names start with a number and end with .sql
+    /// Directory of numbered .sql files, or one created by Diesel, sqlx, golang-migrate, Drizzle, Prisma or D1
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub directory: PathBuf,
+    /// Show the state of each migration without changing anything
+    #[arg(long)]
+    pub status: bool,
+    /// Record all migrations up to and including NAME as applied, and run none; if NAME was edited after it was
+    /// applied, only accept that edit
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["status", "ignore_missing"])]
+    pub baseline: Option<String>,
+    /// Continue even if an applied migration has no file
+    #[arg(long)]
+    pub ignore_missing: bool,
 }
 
 #[derive(Debug, Args)]

@@ -329,7 +329,7 @@ fn sql_file_is_atomic() {
     assert!(wrong.errors.contains("3-wrong.sql line 2: "), "{wrong:?}");
     write("m/3-wrong.sql", "INSERT INTO users VALUES(3);");
     let done = ctl(&cluster, 0, &["-o", "csv", "migrate", "shop", "m"], "").out;
-    assert!(done.contains("2-more.sql,present,\r\n3-wrong.sql,applied,"), "{done}");
+    assert!(done.contains("2-more.sql,present,,\r\n3-wrong.sql,applied,"), "{done}");
     write("m/1-users.sql", "CREATE TABLE other(id);");
     let changed = ctl(&cluster, 1, &["migrate", "shop", "m"], "");
     assert!(changed.errors.contains("1-users.sql has changed"), "{changed:?}");

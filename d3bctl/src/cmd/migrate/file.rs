@@ -1,0 +1,206 @@
+//! Reads one migration file: its checksum, and where its down migration starts.
+
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::path::Path;
+
+use d3b::script::{ScriptControl, ScriptReader, ScriptSetting};
+use d3b::{Hasher, sql};
+
+use crate::error::{Exit, Result, at};
+use crate::transfer::InputFile;
+
+/// Longer lines are read in chunks.
+const CHUNK_BYTES_MAX: u64 = 64 << 10;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// A migration that is ready to send.
+pub(super) struct MigrationFile {
+    /// The file, cut off before its down migration.
+    pub up: InputFile,
+    pub sha256: String,
+    pub down_line: Option<usize>,
+}
+
+impl MigrationFile {
+    /// # Errors
+    ///
+    /// Fails on I/O errors, or if it is unclear which statements belong to the up migration.
+    pub fn open(path: &Path) -> Result<MigrationFile> {
+        let mut up = InputFile::open(path)?;
+        let mut sections = Sections::default();
+        let sha256 = scan(&up, |chunk, offset| sections.push(chunk, offset)).map_err(at(path))?;
+        if let Some((line, cause, hint)) = sections.error {
+            return Err(Exit::Rejected.with_hint(format!("{} line {line}: {cause}", path.display()), hint));
+        }
+        up.length = sections.down.map_or(up.length, |down| down.offset);
+        Ok(MigrationFile { up, sha256, down_line: sections.down.map(|down| down.line) })
+    }
+
+    /// Returns true unless the file has statements that do not work inside a transaction. Most migration tools wrap a
+    /// file in one, and deferred foreign keys depend on that.
+    pub fn needs_transaction(&self) -> io::Result<bool> {
+        let fits = |statement: &str| match ScriptControl::of(statement) {
+            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, _)) => false,
+            Some(ScriptControl::Set(..) | ScriptControl::Get(_)) => true,
+            Some(_) => false,
+            None => !sql::is_vacuum(statement),
+        };
+        let mut statements = ScriptReader::new(BufReader::new(self.up.rewound()?.take(self.up.length)));
+        Ok(statements.all(|statement| statement.is_ok_and(|statement| fits(&statement.sql))))
+    }
+}
+
+/// Returns a file's SHA-256, computed with LF line endings and without a byte order mark.
+pub(super) fn checksum(path: &Path) -> Result<String> {
+    scan(&InputFile::open(path)?, |_, _| {}).map_err(at(path))
+}
+
+/// Computes the [`checksum`], and passes each normalized line or chunk to `visit` with its offset in the file.
+fn scan(file: &InputFile, mut visit: impl FnMut(&[u8], u64)) -> io::Result<String> {
+    let mut reader = BufReader::new(file.rewound()?.take(file.length));
+    let mut hasher = Hasher::new();
+    let mut chunk = Vec::new();
+    let mut offset = 0;
+    while reader.by_ref().take(CHUNK_BYTES_MAX).read_until(b'\n', &mut chunk)? > 0 {
+        if chunk.ends_with(b"\r") {
+            reader.by_ref().take(1).read_to_end(&mut chunk)?;
+        }
+        let length = chunk.len() as u64;
+        if chunk.ends_with(b"\r\n") {
+            chunk.remove(chunk.len() - 2);
+        }
+        let text = chunk.strip_prefix(BYTE_ORDER_MARK).filter(|_| offset == 0).unwrap_or(&chunk);
+        hasher.update(text);
+        visit(text, offset);
+        offset += length;
+        chunk.clear();
+    }
+    Ok(hasher.finish().to_string())
+}
+
+#[derive(Clone, Copy)]
+struct Position {
+    line: usize,
+    offset: u64,
+}
+
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum LexerState {
+    #[default]
+    Code,
+    /// Holds the closing quote.
+    Quotes(u8),
+    LineComment,
+    BlockComment,
+}
+
+/// Finds section markers, ignoring lines inside strings and block comments.
+#[derive(Default)]
+struct Sections {
+    state: LexerState,
+    /// The number of lines started so far.
+    line: usize,
+    is_mid_line: bool,
+    /// The previous byte, if it could start `--`, `/*` or `*/`.
+    previous: u8,
+    has_sql: bool,
+    in_statement: bool,
+    /// Whether an up marker precedes all SQL.
+    has_up: bool,
+    down: Option<Position>,
+    /// The first error's line, cause and hint.
+    error: Option<(usize, &'static str, &'static str)>,
+}
+
+impl Sections {
+    fn push(&mut self, chunk: &[u8], offset: u64) {
+        if !self.is_mid_line {
+            self.line += 1;
+            if self.state == LexerState::Code
+                && self.error.is_none()
+                && let Some(marker) = Marker::of(chunk)
+            {
+                self.mark(marker, offset);
+            }
+        }
+        self.is_mid_line = !chunk.ends_with(b"\n");
+        for (index, byte) in chunk.iter().enumerate() {
+            self.lex(*byte, chunk.get(index + 1).copied());
+        }
+    }
+
+    fn mark(&mut self, marker: Marker, offset: u64) {
+        let line = self.line;
+        match marker {
+            Marker::Up if self.down.is_some() => {
+                self.error = Some((line, "the up migration follows the down migration", "move it to the top"));
+            }
+            Marker::Up => self.has_up |= !self.has_sql,
+            _ if self.down.is_some() => {}
+            Marker::PlainDown if self.in_statement && !self.has_up => {}
+            Marker::PlainDown if self.in_statement || !self.has_up => {
+                let hint = "to skip the rest of the file, write \"-- migrate:down\"; to run it, reword the comment";
+                self.error = Some((line, "cannot tell whether this comment starts a down migration", hint));
+            }
+            Marker::Down | Marker::PlainDown => self.down = Some(Position { line, offset }),
+        }
+    }
+
+    fn lex(&mut self, byte: u8, next: Option<u8>) {
+        let previous = std::mem::replace(&mut self.previous, byte);
+        self.state = match (self.state, previous, byte) {
+            (LexerState::Code, b'-', b'-') => LexerState::LineComment,
+            (LexerState::Code, b'/', b'*') => {
+                self.previous = 0;
+                LexerState::BlockComment
+            }
+            (LexerState::Code, _, b'#') if !self.in_statement => LexerState::LineComment,
+            (LexerState::Code, ..) => {
+                if !byte.is_ascii_whitespace() && !matches!((byte, next), (b'-', Some(b'-')) | (b'/', Some(b'*'))) {
+                    self.has_sql = true;
+                    self.in_statement = byte != b';';
+                }
+                match byte {
+                    b'\'' | b'"' | b'`' => LexerState::Quotes(byte),
+                    b'[' => LexerState::Quotes(b']'),
+                    _ => LexerState::Code,
+                }
+            }
+            (LexerState::Quotes(end), ..) if byte == end => LexerState::Code,
+            (LexerState::LineComment, _, b'\n') | (LexerState::BlockComment, b'*', b'/') => {
+                self.previous = 0;
+                LexerState::Code
+            }
+            (state, ..) => state,
+        };
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Marker {
+    Up,
+    Down,
+    /// A down marker that could also be an ordinary comment.
+    PlainDown,
+}
+
+impl Marker {
+    /// Recognizes the markers of goose, sql-migrate, dbmate, node-sqlite, node-pg-migrate, Play, MyBatis and tern.
+    fn of(line: &[u8]) -> Option<Marker> {
+        let line = line.trim_ascii_start();
+        let comment = line.strip_prefix(b"--").or_else(|| line.strip_prefix(b"#"))?;
+        let comment = String::from_utf8_lossy(comment).to_ascii_lowercase();
+        let words: Vec<&str> =
+            comment.split([' ', '\t', '\r', '\n', '-', ':']).filter(|word| !word.is_empty()).collect();
+        let is_dbmate = |marker| comment.split_whitespace().next() == Some(marker);
+        match words[..] {
+            ["+goose" | "+migrate" | "migrate", "up", ..] | ["up" | "!ups"] | ["up", "migration"] => Some(Marker::Up),
+            ["+goose" | "+migrate", "down", ..]
+            | ["!downs" | "//@undo"]
+            | ["create", "above", "/", "drop", "below"] => Some(Marker::Down),
+            _ if is_dbmate("migrate:down") => Some(Marker::Down),
+            ["down"] | ["down", "migration"] | ["migrate", "down", ..] => Some(Marker::PlainDown),
+            _ => None,
+        }
+    }
+}
