@@ -3,7 +3,7 @@
 use d3b::Code;
 use d3b::api::{DatabaseChange, DatabaseInfo, Schema};
 use d3b_tests::sample::{SHOP, database_bytes, dump};
-use d3b_tests::{Cluster, Http};
+use d3b_tests::{Cluster, ClusterOptions, Http};
 use serde_json::json;
 
 #[test]
@@ -95,4 +95,25 @@ fn exactly_one_concurrent_upload_creates_database() {
     assert!((0..4).contains(&content("replaced")));
     assert_eq!(cluster.replica(1).databases().iter().filter(|info| info.name == "replaced").count(), 1);
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn pooled_readers_use_new_statistics() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(a, b)");
+    replica.run("shop", "CREATE INDEX by_a ON t(a)");
+    replica.run("shop", "CREATE INDEX by_b ON t(b)");
+    replica.run(
+        "shop",
+        "WITH s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 500) INSERT INTO t SELECT i, 1 FROM s",
+    );
+    for (analyze, index) in [("ANALYZE", "by_a"), ("analyze t", "by_b"), ("/* all */ ANALYZE main", "by_a")] {
+        replica.run("shop", analyze);
+        // EXPLAIN does not check the schema version by itself.
+        replica.run("shop", "SELECT count(*) FROM t WHERE a = 1 AND b = 1");
+        let plan = replica.run("shop", "EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1").to_string();
+        assert!(plan.contains(index), "after {analyze}: {plan}");
+        replica.run("shop", "UPDATE t SET a = b, b = a");
+    }
 }

@@ -13,7 +13,7 @@ use rusqlite::StatementStatus;
 use rusqlite::types::ValueRef;
 
 use crate::database::Database;
-use crate::database::{alter_column, changes};
+use crate::database::{alter_column, changes, create_reserved};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -89,6 +89,8 @@ pub(crate) fn run(
             }
             check_created(database, &statement.sql)?;
             check_full_text(database)?;
+        } else if text::first_word(&statement.sql).eq_ignore_ascii_case("ANALYZE") {
+            publish_statistics(database)?;
         }
     }
     if vector_index::take_changed() || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
@@ -96,6 +98,18 @@ pub(crate) fn run(
     }
     check_expectation(statement, &result)?;
     Ok(result)
+}
+
+/// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
+/// reopen a pooled connection.
+pub(super) fn publish_statistics(database: &mut Database) -> Result<(), OperationError> {
+    database.guard.set(Mode::Internal);
+    // The schema version is a 32-bit field in the file header.
+    let version = (database.schema_version()? as i32).wrapping_add(1);
+    match create_reserved(&database.connection, &format!("PRAGMA schema_version={version}")) {
+        Ok(()) => Ok(()),
+        Err(error) => Err(rejection(error, &database.guard)?.into()),
+    }
 }
 
 fn step(
