@@ -255,10 +255,6 @@ impl Guard {
         *lock(&self.shared.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
     }
 
-    pub fn is_virtual(&self, table: &str) -> bool {
-        lock(&self.shared.virtual_tables).contains(&table.to_ascii_lowercase())
-    }
-
     /// Whether a statement prepared since the last call uses a virtual table, directly or through a view or trigger.
     pub fn take_used_virtual(&self) -> bool {
         self.shared.used_virtual.swap(false, Ordering::Relaxed)

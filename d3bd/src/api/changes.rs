@@ -272,7 +272,7 @@ impl EntryEncoder<'_> {
     }
 
     /// Writes a row as a JSON object. `table` indexes the entry's tables.
-    pub(crate) fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
+    fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
         let stored =
             values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
         let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();

@@ -164,7 +164,7 @@ mod tests {
             old: None,
             new: Some(vec![Value::Integer(n), Value::Text("x".repeat(*length))]),
         });
-        let tables = vec![ChangedTable { name: "t".to_owned(), columns }];
+        let tables = vec![ChangedTable { name: "t".to_owned(), columns, booleans: Vec::new() }];
         let changes = Changes { tables, rows: rows.collect(), ..Changes::default() };
         ChangedEntry { slot: Slot(slot), time_ms: 5, account: None, changes }
     }

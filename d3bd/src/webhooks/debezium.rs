@@ -1,8 +1,8 @@
 //! Encodes changes as Debezium events, in schemaless JSON.
 
-use d3b::DatabaseName;
 use d3b::json::{Integers, NonJsonValues, Style};
-use d3b_replica::ChangedEntry;
+use d3b::{DatabaseName, Value};
+use d3b_replica::{ChangedEntry, ChangedTable};
 use data_encoding::BASE64;
 use serde_json::json;
 
@@ -50,7 +50,7 @@ pub(super) fn write(
     for (member, values) in [("{\"before\":", &row.old), (",\"after\":", &row.new)] {
         out.extend_from_slice(member.as_bytes());
         match values {
-            Some(values) => encoder.write_values(out, row.table, values),
+            Some(values) => write_row(out, &entry.changes.tables[row.table], values),
             None => out.extend_from_slice(b"null"),
         }
     }
@@ -58,4 +58,23 @@ pub(super) fn write(
     let time_ms = entry.time_ms;
     let rest = format!(",\"source\":{source},\"op\":\"{op}\",\"ts_ms\":{time_ms},\"transaction\":null}}");
     out.extend_from_slice(rest.as_bytes());
+}
+
+/// Writes a row as a JSON object. Flink reads a number in a BOOLEAN field as false, so those become `true` or `false`.
+fn write_row(out: &mut Vec<u8>, table: &ChangedTable, values: &[Value]) {
+    out.push(b'{');
+    let stored = table.columns.iter().zip(values).enumerate();
+    let stored = stored.filter_map(|(at, (name, value))| Some((name.as_ref()?, value, table.booleans.get(at))));
+    for (count, (name, value, is_boolean)) in stored.enumerate() {
+        if count > 0 {
+            out.push(b',');
+        }
+        d3b::json::write_string(out, name);
+        out.push(b':');
+        match (value, is_boolean) {
+            (Value::Integer(integer), Some(true)) => d3b::json::write(out, &(*integer != 0)),
+            _ => d3b::json::write_value(out, &value.as_ref(), STYLE),
+        }
+    }
+    out.push(b'}');
 }

@@ -193,3 +193,28 @@ fn entry_sent_in_chunks_is_complete() {
     let rows: Vec<Value> = lines.iter().map(|line| line["new"]["n"].clone()).collect();
     assert_eq!(json!(rows), json!((1..=251).collect::<Vec<_>>()));
 }
+
+/// Each module reserves its own suffixes. A table with another module's suffix is an ordinary table.
+#[test]
+fn captures_tables_named_like_shadow_tables() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create("shop");
+    let from = replica.put("/v1/db/shop/changes", b"").expect(200).slot() + 1;
+    let cases = [
+        ("places", "rtree(id, x0, x1)", "(1, 2, 3)", "places_data"),
+        ("docs", "fts5(body)", "('text')", "docs_stat"),
+        ("Old_Docs", "\"FTS4\"(body)", "('text')", "old_docs_config"),
+    ];
+    let mut to = from;
+    for (name, module, row, table) in cases {
+        replica.run("shop", &format!("CREATE VIRTUAL TABLE {name} USING {module}"));
+        replica.run("shop", &format!("INSERT INTO {name} VALUES{row}"));
+        replica.run("shop", &format!("CREATE TABLE {table}(n)"));
+        to = replica.try_sql("shop", &format!("INSERT INTO {table} VALUES(1)"), json!([])).expect(200).slot();
+    }
+    let feed = replica.get(&format!("/v1/db/shop/changes?from={from}&to={to}")).expect(200).text();
+    let lines = feed.lines().map(|line| serde_json::from_str::<Value>(line).expect("invalid JSON"));
+    let tables: Vec<Value> = lines.filter_map(|line| line.get("table").cloned()).collect();
+    assert_eq!(tables, cases.map(|case| case.3));
+}

@@ -352,3 +352,21 @@ fn rejects_sinks_until_all_members_support_them() {
     cluster.replica_mut(1).start_ready();
     wait_until("the sink is added", || add(&cluster).status == 201);
 }
+
+/// The type is the one that the column had when the row changed.
+#[test]
+fn debezium_events_have_booleans() {
+    let cluster = shop(1);
+    let replica = cluster.replica(1);
+    replica.run("shop", "CREATE TABLE flags(twice AS (n * 2), paid BOOLEAN, sent bool, n INTEGER)");
+    let hook = TestWebhook::new(Behavior::Fails);
+    add(&cluster, &hook.url, &["--format", "debezium"]);
+    replica.run("shop", "INSERT INTO flags VALUES(TRUE, NULL, 1)");
+    replica.run("shop", "UPDATE flags SET sent = FALSE");
+    replica.run("shop", "DROP TABLE flags");
+    hook.set_behavior(Behavior::Accepts);
+    hook.wait_for_ops(&["c", "u"]);
+    let update = hook.lines().remove(1);
+    assert_eq!(update["before"], json!({"paid": true, "sent": null, "n": 1}));
+    assert_eq!(update["after"], json!({"paid": true, "sent": false, "n": 1}));
+}

@@ -36,6 +36,9 @@ pub struct ChangedTable {
     pub name: String,
     /// Column names; `None` for a virtual generated column.
     pub columns: Vec<Option<String>>,
+    /// Whether each column is declared as BOOLEAN. Empty if an older d3b version captured the changes.
+    #[serde(skip)]
+    pub booleans: Vec<bool>,
 }
 
 /// A row before and after a change. An inserted row has only `new`, a deleted row only `old`.
@@ -51,13 +54,14 @@ pub struct ChangedRow {
 }
 
 impl Changes {
-    /// Returns the encoded bytes and how many of them count toward retention. The rowids are appended last and not
-    /// counted, so older versions can decode the bytes and retain the same changes.
+    /// Returns the encoded bytes and how many of them count toward retention. The rowids and column types are appended
+    /// last and not counted, so older versions can decode the bytes and retain the same changes.
     pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
         let bytes = postcard::to_allocvec(self).expect("serializing to a Vec cannot fail");
         let counted = bytes.len();
         let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
-        (postcard::to_extend(&rowids, bytes).expect("serializing to a Vec cannot fail"), counted)
+        let booleans: Vec<_> = self.tables.iter().map(|table| &table.booleans).collect();
+        (postcard::to_extend(&(rowids, booleans), bytes).expect("serializing to a Vec cannot fail"), counted)
     }
 
     /// Decodes row by row, charging `memory` incrementally: an empty value takes one byte encoded but 32 in memory.
@@ -81,6 +85,8 @@ impl Changes {
         (changes.schema, changes.left_out) = take(&mut bytes)?;
         let rowids: Vec<[i64; 2]> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
         changes.rows.iter_mut().zip(rowids).for_each(|(row, rowids)| row.rowids = Some(rowids));
+        let booleans: Vec<Vec<bool>> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
+        changes.tables.iter_mut().zip(booleans).for_each(|(table, booleans)| table.booleans = booleans);
         Ok(changes)
     }
 }
@@ -138,7 +144,11 @@ impl Collector {
             Some(at) => self.current + at,
             None if !self.charge(0, table.len()) => return,
             None => {
-                self.changes.tables.push(ChangedTable { name: table.to_owned(), columns: Vec::new() });
+                self.changes.tables.push(ChangedTable {
+                    name: table.to_owned(),
+                    columns: Vec::new(),
+                    booleans: Vec::new(),
+                });
                 self.changes.tables.len() - 1
             }
         };
@@ -155,13 +165,14 @@ impl Collector {
         tables.map(|table| table.name.clone()).collect()
     }
 
-    pub fn set_columns(&mut self, table: &str, columns: &[Option<String>]) {
+    pub fn set_columns(&mut self, described: &ChangedTable) {
+        let ChangedTable { name, columns, .. } = described;
         if !self.charge(columns.len(), columns.iter().flatten().map(String::len).sum()) {
             return;
         }
         let tables = &mut self.changes.tables[self.current..];
-        if let Some(table) = tables.iter_mut().find(|known| known.name == table) {
-            table.columns = columns.to_vec();
+        if let Some(table) = tables.iter_mut().find(|known| known.name == *name) {
+            table.clone_from(described);
         }
     }
 

@@ -12,7 +12,7 @@ use d3b_sqlite::limits::Limited;
 use rusqlite::{Connection, params};
 
 use crate::database::Database;
-use crate::database::changed_rows::Changes;
+use crate::database::changed_rows::{ChangedTable, Changes};
 use crate::entry::Entry;
 
 /// Retention limit per database, in bytes.
@@ -20,10 +20,6 @@ const RETAINED_BYTES_MAX: u64 = if cfg!(test) { 128 << 10 } else { 64 << 20 };
 
 /// Fixed cost per entry, in bytes.
 const ENTRY_OVERHEAD: u64 = 64;
-
-/// Name suffixes of virtual tables' shadow tables.
-const SHADOWS: [&str; 11] =
-    ["data", "idx", "content", "docsize", "config", "segments", "segdir", "stat", "node", "parent", "rowid"];
 
 /// Inserts the sentinel row.
 const ADD_FIRST: &str =
@@ -53,22 +49,24 @@ pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> Re
 pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
     let tables = database.recorder.changes().as_ref().map_or_else(Vec::new, |changes| changes.tables_without_columns());
     for table in tables {
-        let is_shadow = table
-            .rsplit_once('_')
-            .is_some_and(|(owner, suffix)| SHADOWS.contains(&suffix) && database.guard.is_virtual(owner));
+        // The statement may have created a virtual table.
+        database.has_virtual_tables()?;
         // ANALYZE writes to SQLite's internal tables.
-        if is_shadow || table.starts_with("sqlite_") {
+        if database.shadow_tables.contains(&table.to_ascii_lowercase()) || table.starts_with("sqlite_") {
             continue;
         }
         if !database.changed_columns.contains_key(&table) {
             // Another replica may have this cached, so the lookup must not count toward the operation's limits.
             let _limited = Limited::apart();
-            let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name) FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
-            let columns = database.own(sql)?.query_map([&table], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-            database.changed_columns.insert(table.clone(), columns);
+            let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name), lower(type) IN ('bool', 'boolean') \
+                       FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
+            let described = |row: &rusqlite::Row<'_>| <(Option<String>, bool)>::try_from(row);
+            let (columns, booleans) =
+                database.own(sql)?.query_map([&table], described)?.collect::<rusqlite::Result<_>>()?;
+            database.changed_columns.insert(table.clone(), ChangedTable { name: table.clone(), columns, booleans });
         }
         if let Some(changes) = &mut *database.recorder.changes() {
-            changes.set_columns(&table, &database.changed_columns[&table]);
+            changes.set_columns(&database.changed_columns[&table]);
         }
     }
     Ok(())

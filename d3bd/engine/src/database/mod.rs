@@ -15,12 +15,13 @@ pub(crate) mod integrity;
 pub(crate) mod media;
 pub(crate) mod requests;
 pub(crate) mod script;
+mod shadow_tables;
 pub(crate) mod statement;
 pub(crate) mod transaction;
 pub(crate) mod vacuum;
 pub(crate) mod watermarks;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -126,7 +127,9 @@ pub(crate) struct Database {
     /// Cache for [`Database::indexes`].
     indexes: Option<Indexes>,
     /// Cached columns of the tables with captured changes. Cleared on schema changes.
-    changed_columns: HashMap<String, Vec<Option<String>>>,
+    changed_columns: HashMap<String, changed_rows::ChangedTable>,
+    /// The lowercased names of shadow tables, as of the last [`Database::has_virtual_tables`].
+    shadow_tables: HashSet<String>,
     /// Whether the change feed is enabled, see [`crate::database::changes`].
     pub keeps_changes: bool,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
@@ -242,6 +245,7 @@ impl Database {
             unordered_indexes: Vec::new(),
             indexes: None,
             changed_columns: HashMap::new(),
+            shadow_tables: HashSet::new(),
             keeps_changes: false,
             has_long_tail: false,
             keys_expire_at: None,
@@ -544,11 +548,15 @@ impl Database {
         }
         // Another replica may have this cached, so the lookup must not count toward the operation's limits.
         let _limited = Limited::apart();
-        let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
-        let name = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
-        let names: Vec<String> = self.own(sql)?.query_map([], name)?.collect::<rusqlite::Result<_>>()?;
-        let has_any = !names.is_empty();
-        self.guard.set_virtual_tables(names.into_iter());
+        let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
+        let text = |row: &rusqlite::Row<'_>, at| -> rusqlite::Result<String> {
+            Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned())
+        };
+        let tables: Vec<(String, String)> =
+            self.own(sql)?.query_map([], |row| Ok((text(row, 0)?, text(row, 1)?)))?.collect::<rusqlite::Result<_>>()?;
+        let has_any = !tables.is_empty();
+        self.shadow_tables = tables.iter().flat_map(|(name, create)| shadow_tables::names(name, create)).collect();
+        self.guard.set_virtual_tables(tables.into_iter().map(|(name, _)| name));
         self.unordered_indexes = d3b_sqlite::missing::unordered_indexes(&self.connection)?;
         self.has_virtual = Some(has_any);
         Ok(has_any)

@@ -13,6 +13,7 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::text::{quoted_name, starts_with};
 
+use crate::database::shadow_tables;
 use crate::database::{Database, create_reserved, statement};
 
 /// Maximum number of virtual tables declared per transaction.
@@ -83,7 +84,7 @@ impl ReservedWrite {
                 database.guard.set_loads_statistics(false);
                 // No cached statement may retain this permission.
                 database.schema_changed();
-                result
+                result.and_then(|()| statement::publish_statistics(database))
             }
             ReservedWrite::NoOp => Ok(()),
         }
@@ -161,12 +162,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     if let Err(error) = database.flush_virtual_tables() {
         return Err(rejection(error, &database.guard)?.into());
     }
-    let suffixes: &[&str] = match sql::plain_words(create).nth(5).as_deref() {
-        Some("fts5") => &["data", "idx", "content", "docsize", "config"],
-        Some("fts3" | "fts4") => &["content", "docsize", "segments", "segdir", "stat"],
-        Some("rtree" | "rtree_i32") => &["node", "parent", "rowid"],
-        _ => &[],
-    };
+    let shadows: Vec<String> = shadow_tables::names(name, create).map(|name| sql::quoted_text(&name)).collect();
     let quoted = sql::quoted_text(name);
     let create = sql::quoted_text(create);
     let version = database.schema_version()? + 1;
@@ -176,9 +172,8 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     if let Some(changes) = &mut *database.recorder.changes() {
         changes.schema_changed();
     }
-    let shadows =
-        suffixes.iter().map(|suffix| sql::quoted_text(&format!("{name}_{suffix}"))).collect::<Vec<_>>().join(", ");
-    let objects = format!("SELECT name, sql FROM sqlite_schema WHERE tbl_name COLLATE NOCASE IN ({shadows})");
+    let objects =
+        format!("SELECT name, sql FROM sqlite_schema WHERE tbl_name COLLATE NOCASE IN ({})", shadows.join(", "));
     for row in query(database, objects)? {
         if let [Value::Text(object), Value::Text(definition)] = &row[..]
             && sql::tokens(definition).any(|token| NOT_IN_SHADOWS.iter().any(|word| token.is(word)))
