@@ -28,6 +28,7 @@ mod cli {
     pub mod clients;
     pub mod demo;
     pub mod examples;
+    pub mod import;
     pub mod login;
     pub mod migrate;
     pub mod scripts;

@@ -12,16 +12,18 @@ use crate::bench::mix::Mix;
 mod diagnosis;
 pub mod examples;
 mod globals;
+mod import;
 mod local;
 mod login;
 mod sinks;
 
 pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, LevelName, given};
+pub use import::{ColumnType, Import, ImportFormat, Quote};
 pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use login::{LoginArguments, LoginCommand};
 pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
-pub use sql::{Import, ImportFormat, Migrate, Query, ShellArguments, Watch};
+pub use sql::{Migrate, Query, ShellArguments, Watch};
 
 /// Command-line client for d3b, a RESTful distributed database server.
 ///

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum, ValueHint};
+use clap::{Args, ValueHint};
 
 #[derive(Debug, Args)]
 pub struct Query {
@@ -33,39 +33,6 @@ pub struct Query {
 pub struct ShellArguments {
     /// Database to open; use .open to switch
     pub db: Option<String>,
-}
-
-#[derive(Debug, Args)]
-pub struct Import {
-    /// Database name
-    pub db: String,
-    /// Table name
-    pub table: String,
-    /// Input file, or - for standard input
-    #[arg(value_hint = ValueHint::FilePath)]
-    pub file: PathBuf,
-    /// File format; inferred from the extension, falling back to csv
-    #[arg(long)]
-    pub format: Option<ImportFormat>,
-    /// Create the table with inferred column types; preview them with --dry-run
-    #[arg(long)]
-    pub create: bool,
-    /// Skip rows that conflict with an existing primary key or UNIQUE value
-    #[arg(long)]
-    pub skip_existing: bool,
-    /// The file has no header line
-    #[arg(long)]
-    pub no_header: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ImportFormat {
-    /// Comma-separated values
-    Csv,
-    /// Tab-separated values
-    Tsv,
-    /// One JSON object per line
-    Ndjson,
 }
 
 #[derive(Debug, Args)]

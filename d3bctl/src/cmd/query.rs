@@ -187,21 +187,21 @@ fn document(response: Response, output: &mut Output) -> Result<()> {
 }
 
 #[derive(Deserialize)]
-pub(super) struct BatchResponse<'a> {
+struct BatchResponse<'a> {
     #[serde(borrow)]
-    pub(super) results: Vec<BatchResult<'a>>,
+    results: Vec<BatchResult<'a>>,
     /// Set only for scripts.
     #[serde(default)]
     changes: u64,
-    pub(super) slot: u64,
+    slot: u64,
 }
 
 #[derive(Deserialize)]
-pub(super) struct BatchResult<'a> {
+struct BatchResult<'a> {
     columns: Vec<String>,
     #[serde(borrow)]
     rows: Vec<&'a RawValue>,
-    pub(super) rows_affected: u64,
+    rows_affected: u64,
     last_insert_rowid: i64,
 }
 

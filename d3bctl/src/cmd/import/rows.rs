@@ -1,24 +1,91 @@
-//! Row readers for CSV, TSV and NDJSON imports.
+//! Rows, fields and type inference, for all file formats.
 
-use std::io::{BufRead, Read as _};
+/// Maximum size of a row in the file, in bytes.
+pub(super) const ROW_BYTES_MAX: usize = 64 << 20;
 
-use d3b::csv::{CsvError, Reader};
-use d3b::json::ObjectMembers;
+/// A problem with the file's content.
+#[derive(Debug)]
+pub(super) struct ReadError {
+    pub(super) line: u64,
+    pub(super) reason: String,
+    pub(super) hint: Option<&'static str>,
+}
 
-use crate::cli::ImportFormat;
+impl ReadError {
+    pub(super) fn new(line: u64, reason: impl ToString) -> ReadError {
+        ReadError { line, reason: reason.to_string(), hint: None }
+    }
 
-/// Maximum NDJSON line length, in bytes.
-const LINE_BYTES_MAX: u64 = 64 << 20;
+    pub(super) fn too_long(line: u64) -> ReadError {
+        ReadError::new(line, format!("row is longer than {} MiB", ROW_BYTES_MAX >> 20))
+    }
+
+    pub(super) fn not_utf8(line: u64) -> ReadError {
+        ReadError::new(line, "text is not valid UTF-8").hint("convert the file, for example with iconv -t UTF-8")
+    }
+
+    pub(super) fn hint(self, hint: &'static str) -> ReadError {
+        ReadError { hint: Some(hint), ..self }
+    }
+}
+
+/// A row and its starting line number.
+pub(super) struct Row {
+    pub(super) line: u64,
+    /// Field names, for formats where each row has its own.
+    pub(super) names: Option<Vec<String>>,
+    pub(super) fields: Vec<Field>,
+}
+
+impl Row {
+    pub(super) fn is_blank(&self) -> bool {
+        self.names.is_none() && self.fields == [Field::Null]
+    }
+}
 
 /// A field value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Field {
     Null,
-    /// CSV text, which may represent a number.
-    Untyped(String),
+    /// Unquoted CSV text, which may represent a number or NULL.
+    Bare(String),
+    /// Quoted CSV text, which may represent a number.
+    Quoted(String),
     Text(String),
     /// Any other value, in d3b's JSON encoding.
     Json(String),
+}
+
+impl Field {
+    /// Converts a JSON value. Arrays and objects become text, except for d3b's encodings of BLOBs and infinities.
+    pub(super) fn of_json(json: &str) -> Field {
+        let is_tag = |tag: &&str| json[1..].trim_start().starts_with(tag);
+        match json.as_bytes().first() {
+            Some(b'n') => Field::Null,
+            Some(b'"') => serde_json::from_str(json).map_or_else(|_| Field::Json(json.to_owned()), Field::Text),
+            Some(b'{') if ["\"$blob\"", "\"$real\""].iter().any(is_tag) => Field::Json(json.to_owned()),
+            Some(b'{' | b'[') => Field::Text(json.to_owned()),
+            _ => Field::Json(json.to_owned()),
+        }
+    }
+
+    pub(super) fn text(&self) -> Option<&str> {
+        match self {
+            Field::Bare(text) | Field::Quoted(text) | Field::Text(text) => Some(text),
+            Field::Null | Field::Json(_) => None,
+        }
+    }
+}
+
+/// Returns true for an infinity as d3b, pandas and R write it.
+pub(super) fn is_infinity(text: &str) -> bool {
+    matches!(text, "inf" | "-inf" | "Inf" | "-Inf")
+}
+
+/// Returns true if a numeric column stores the text as a number.
+pub(super) fn is_number(text: &str) -> bool {
+    let text = text.trim_matches(' ');
+    is_infinity(text) || text.parse().is_ok_and(f64::is_finite)
 }
 
 /// An inferred column type that stores all values losslessly.
@@ -49,7 +116,8 @@ impl Type {
     pub(super) fn and(self, field: &Field) -> Type {
         let other = match field {
             Field::Null => return self,
-            Field::Untyped(text) => return self.join(Type::of_text(text), Type::Text),
+            Field::Bare(text) => return self.and_text(text.trim_matches(' ')),
+            Field::Quoted(text) => return self.and_text(text),
             Field::Text(_) => Type::Text,
             Field::Json(json) if json.starts_with('{') => Type::Any,
             Field::Json(json) if json.contains(['.', 'e', 'E']) && !json.ends_with('e') => Type::Real,
@@ -58,6 +126,14 @@ impl Type {
         // A JSON string stays text even if it looks like a number.
         let mixed = (self == Type::Text) != (other == Type::Text) && self != Type::Unknown;
         if mixed { Type::Any } else { self.join(other, Type::Any) }
+    }
+
+    pub(super) fn and_text(self, text: &str) -> Type {
+        self.join(Type::of_text(text), Type::Text)
+    }
+
+    pub(super) fn is_number(self) -> bool {
+        matches!(self, Type::Integer | Type::LargeInteger | Type::Real)
     }
 
     /// Returns the wider of two types, or `exact` for a mix of large integers and floats.
@@ -78,7 +154,7 @@ impl Type {
             return Type::of_integer(integer);
         }
         let digits = text.strip_prefix('-').unwrap_or(text);
-        let plain = digits.starts_with(|c: char| c.is_ascii_digit())
+        let plain = digits.starts_with(|c: char| c.is_ascii_digit() || c == '.')
             && digits.ends_with(|c: char| c.is_ascii_digit())
             && (!digits.starts_with('0') || digits.starts_with("0."))
             && digits.contains(['.', 'e', 'E']);
@@ -92,7 +168,7 @@ impl Type {
                 || real.is_normal() && given.len() <= 17 && (real.abs() < 1e13 || digits.contains(['e', 'E']));
             real.is_finite() && is_printed
         };
-        if plain && text.parse().is_ok_and(is_lossless) { Type::Real } else { Type::Text }
+        if is_infinity(text) || plain && text.parse().is_ok_and(is_lossless) { Type::Real } else { Type::Text }
     }
 }
 
@@ -102,90 +178,19 @@ fn significant(number: &str) -> String {
     digits.trim_matches('0').to_owned()
 }
 
-/// A row and its starting line number.
-pub(super) struct Row {
-    pub(super) line: u64,
-    /// Field names, for formats where each row has its own.
-    pub(super) names: Option<Vec<String>>,
-    pub(super) fields: Vec<Field>,
-}
-
-pub(super) enum RowReader<R> {
-    Separated(Reader<R>),
-    Json { input: R, line: u64 },
-}
-
-impl<R: BufRead> RowReader<R> {
-    pub(super) fn new(input: R, format: ImportFormat) -> RowReader<R> {
-        match format {
-            ImportFormat::Csv => RowReader::Separated(Reader::new(input, b',')),
-            ImportFormat::Tsv => RowReader::Separated(Reader::new(input, b'\t')),
-            ImportFormat::Ndjson => RowReader::Json { input, line: 0 },
-        }
-    }
-
-    /// Reads the next row, or returns `None` at the end of input.
-    pub(super) fn next(&mut self) -> Result<Option<Row>, CsvError> {
-        match self {
-            RowReader::Separated(reader) => {
-                let record = reader.record()?;
-                Ok(record.map(|(line, fields)| {
-                    let fields = fields.into_iter().map(|field| field.map_or(Field::Null, Field::Untyped)).collect();
-                    Row { line, names: None, fields }
-                }))
-            }
-            RowReader::Json { input, line } => loop {
-                let mut text = String::new();
-                *line += 1;
-                let fail = |reason: String| CsvError { line: *line, reason };
-                let read = input.take(LINE_BYTES_MAX).read_line(&mut text).map_err(|error| fail(error.to_string()))?;
-                if read == 0 {
-                    return Ok(None);
-                }
-                if text.trim().is_empty() {
-                    continue;
-                }
-                let text = d3b::json::well_formed(&text);
-                let ObjectMembers(members) = serde_json::from_str(&text).map_err(|error| fail(error.to_string()))?;
-                let (names, fields) = members.into_iter().map(|(name, value)| (name, field(value.get()))).unzip();
-                return Ok(Some(Row { line: *line, names: Some(names), fields }));
-            },
-        }
-    }
-}
-
-/// Converts a JSON member to a field. Arrays and objects become text, except for d3b's encodings of BLOBs and
-/// infinities.
-fn field(json: &str) -> Field {
-    let text = || serde_json::from_str(json).map_or_else(|_| Field::Json(json.to_owned()), Field::Text);
-    match json.as_bytes().first() {
-        Some(b'n') => Field::Null,
-        Some(b'"') => text(),
-        Some(b'{') if json.starts_with("{\"$blob\":") || json.starts_with("{\"$real\":") => {
-            Field::Json(json.to_owned())
-        }
-        Some(b'{' | b'[') => Field::Text(json.to_owned()),
-        _ => Field::Json(json.to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(format: ImportFormat, values: &str, expected: Type) {
-        let mut rows = RowReader::new(values.as_bytes(), format);
-        let mut found = Type::Unknown;
-        while let Some(row) = rows.next().unwrap() {
-            found = found.and(&row.fields[0]);
-        }
-        assert_eq!(found, expected, "{values}");
+    fn check(values: &str, expected: Type, field: fn(&str) -> Field) {
+        let values = values.lines().filter(|value| !value.is_empty());
+        assert_eq!(values.clone().fold(Type::Unknown, |found, value| found.and(&field(value))), expected, "{values:?}");
     }
 
     #[test]
     fn infers_lossless_types() {
-        let csv = |values, expected| check(ImportFormat::Csv, values, expected);
+        let csv = |values, expected| check(values, expected, |text| Field::Bare(text.to_owned()));
         csv("1\n-7\n\n", Type::Integer);
         csv("1\n1.5\n2e3", Type::Real);
         csv("1\n007", Type::Text);
@@ -201,25 +206,17 @@ mod tests {
         csv("1\n9007199254740993", Type::LargeInteger);
         csv("9007199254740993\n1.5", Type::Text);
         csv("9223372036854775808", Type::Text);
-        for text in ["+5", "1_000", "inf", "-", "1.", ".5", "\"\"", "00.5", "1e999", "x"] {
+        for text in ["+5", "1_000", "-", "1.", ".", "00.5", "1e999", "x"] {
             csv(text, Type::Text);
         }
+        csv(".097\n-.5\n 2\n-Inf", Type::Real);
         csv("\n", Type::Unknown);
-        let json = |values, expected| check(ImportFormat::Ndjson, values, expected);
-        json("{\"a\":1}\n{\"a\":null}\n{\"a\":true}\n{\"a\":false}", Type::Integer);
-        json("{\"a\":1}\n{\"a\":1.5}", Type::Real);
-        json("{\"a\":\"7\"}\n\n{\"a\":[1]}", Type::Text);
-        json("{\"a\":\"7\"}\n{\"a\":7}", Type::Any);
-        json("{\"a\":{\"$blob\":\"AA==\"}}", Type::Any);
-        json("{\"a\":1.5}\n{\"a\":9007199254740993}", Type::Any);
-    }
-
-    #[test]
-    fn members_keep_their_order() {
-        let mut rows = RowReader::new(&b"{\"b\":1,\"a\":{\"x\":[]}}\n7"[..], ImportFormat::Ndjson);
-        let row = rows.next().unwrap().unwrap();
-        assert_eq!(row.names.unwrap(), ["b", "a"]);
-        assert_eq!(row.fields, [Field::Json("1".to_owned()), Field::Text("{\"x\":[]}".to_owned())]);
-        assert_eq!(rows.next().err().unwrap().line, 2);
+        let json = |values, expected| check(values, expected, Field::of_json);
+        json("1\nnull\ntrue\nfalse", Type::Integer);
+        json("1\n1.5", Type::Real);
+        json("\"7\"\n[1]", Type::Text);
+        json("\"7\"\n7", Type::Any);
+        json("{\"$blob\":\"AA==\"}", Type::Any);
+        json("1.5\n9007199254740993", Type::Any);
     }
 }

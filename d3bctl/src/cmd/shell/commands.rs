@@ -116,7 +116,7 @@ impl Shell {
                 let table = table.to_string();
                 let file = path(file);
                 let format = (words[0] == "--csv").then_some(ImportFormat::Csv);
-                let import = cli::Import { db, table, file, format, create, skip_existing: false, no_header: false };
+                let import = cli::Import { db, table, file, format, create, ..cli::Import::default() };
                 self.is_stale = true;
                 self.show(|session, output| import::run(&import, session, output))?;
             }

@@ -28,7 +28,7 @@ const COMMANDS: &[(&str, &[&str], &str)] = &[
     (".show", &["\\conninfo"], "Show the connection and current settings"),
     (".output [FILE]", &["\\o", "\\out"], "Send results to FILE, |PROGRAM or stdout"),
     (".once FILE", &[], "Like .output, for the next result only"),
-    (".import FILE TABLE", &[], "Import CSV, TSV or NDJSON"),
+    (".import FILE TABLE", &[], "Import CSV, TSV or JSON"),
     (".read FILE", &["\\i", "\\include"], "Run statements from a file"),
     ("\\e [FILE]", &["\\edit"], "Edit the statement in EDITOR, then run it"),
     ("\\g [FILE]", &[], "Run the statement, or rerun the last one"),

@@ -1,0 +1,116 @@
+//! Reads delimited text: [RFC 4180](https://www.rfc-editor.org/rfc/rfc4180) with any delimiter and quote character.
+
+use std::io::{BufRead, Read as _};
+
+use super::rows::{Field, ROW_BYTES_MAX, ReadError, Row};
+
+pub(super) const DIALECT_HINT: &str = "if the line is correct, set --delimiter or --quote";
+
+#[derive(Clone, Copy)]
+pub(super) struct Dialect {
+    pub(super) delimiter: u8,
+    pub(super) quote: Option<u8>,
+}
+
+/// Parser state within a field.
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Start,
+    Bare,
+    Quoted,
+    /// After a quote inside a quoted field: either the closing quote or the first of a pair.
+    Quote,
+}
+
+pub(super) struct CsvReader<R> {
+    input: R,
+    dialect: Dialect,
+    /// The number of lines read so far.
+    pub(super) line: u64,
+}
+
+impl<R: BufRead> CsvReader<R> {
+    pub(super) fn new(input: R, dialect: Dialect) -> CsvReader<R> {
+        CsvReader { input, dialect, line: 0 }
+    }
+
+    /// Reads the next row, or returns `None` at the end of input.
+    pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
+        let Dialect { delimiter, quote } = self.dialect;
+        let first = self.line + 1;
+        let mut fields = Vec::new();
+        let mut field = Vec::new();
+        let mut state = State::Start;
+        let mut size = 0;
+        let mut line = Vec::new();
+        loop {
+            line.clear();
+            match (&mut self.input).take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut line) {
+                Ok(0) if state == State::Quoted => {
+                    return Err(ReadError::new(first, "unterminated quoted field").hint(DIALECT_HINT));
+                }
+                Ok(0) => return Ok(None),
+                Ok(read) => size += read,
+                Err(error) => return Err(ReadError::new(self.line + 1, error)),
+            }
+            self.line += 1;
+            if size >= ROW_BYTES_MAX {
+                return Err(ReadError::too_long(first));
+            }
+            if self.line == 1 && declared_delimiter(&line).is_some() {
+                return self.next();
+            }
+            let content = line.strip_suffix(b"\n").unwrap_or(&line);
+            let content = content.strip_suffix(b"\r").unwrap_or(content);
+            for &byte in content {
+                let is_quote = Some(byte) == quote;
+                state = match state {
+                    State::Start if is_quote => State::Quoted,
+                    State::Quoted if is_quote => State::Quote,
+                    State::Start | State::Bare | State::Quote if byte == delimiter => {
+                        fields.push(self.finish(&mut field, state)?);
+                        State::Start
+                    }
+                    State::Start | State::Bare | State::Quote if byte == b'\r' && self.line == 1 => {
+                        return Err(ReadError::new(1, "lines must end with LF or CR LF, not with CR alone"));
+                    }
+                    State::Quote if !is_quote => {
+                        let error = ReadError::new(self.line, "unexpected text after a closing quote");
+                        return Err(error.hint(DIALECT_HINT));
+                    }
+                    State::Quoted | State::Quote => {
+                        field.push(byte);
+                        State::Quoted
+                    }
+                    State::Start | State::Bare => {
+                        field.push(byte);
+                        State::Bare
+                    }
+                };
+            }
+            if state != State::Quoted {
+                fields.push(self.finish(&mut field, state)?);
+                return Ok(Some(Row { line: first, names: None, fields }));
+            }
+            field.extend_from_slice(&line[content.len()..]);
+        }
+    }
+
+    /// Takes the completed field out of the buffer.
+    fn finish(&self, field: &mut Vec<u8>, state: State) -> Result<Field, ReadError> {
+        let text = String::from_utf8(std::mem::take(field)).map_err(|_| ReadError::not_utf8(self.line))?;
+        Ok(match state {
+            State::Start => Field::Null,
+            State::Bare => Field::Bare(text),
+            State::Quoted | State::Quote => Field::Quoted(text),
+        })
+    }
+}
+
+/// Returns the delimiter that a first line such as `sep=;` declares, as in files written for Excel.
+pub(super) fn declared_delimiter(start: &[u8]) -> Option<u8> {
+    match start.strip_prefix(b"sep=")? {
+        [delimiter, b'\r' | b'\n', ..] if delimiter.is_ascii() => Some(*delimiter),
+        _ => None,
+    }
+}

@@ -1,0 +1,158 @@
+//! `d3bctl import`: file dialects, and repeated or interrupted imports.
+
+use d3b_tests::Cluster;
+
+use super::shell::{CommandOutput, ctl, one_replica};
+
+/// Writes a file and imports it into `shop.t`.
+#[track_caller]
+fn import(cluster: &Cluster, code: i32, name: &str, text: &str, options: &str) -> CommandOutput {
+    std::fs::write(cluster.directory().join(name), text).expect("failed to write file");
+    let arguments = ["--timeout", "5m", "-o", "table", "import", "shop", "t", name];
+    ctl(cluster, code, &arguments.into_iter().chain(options.split_whitespace()).collect::<Vec<_>>(), "")
+}
+
+/// Returns the table as JSON objects, which show names and types.
+fn table(cluster: &Cluster) -> String {
+    ctl(cluster, 0, &["query", "-o", "ndjson", "shop", "SELECT * FROM t"], "").out.replace('\n', "")
+}
+
+#[test]
+fn detects_common_dialects() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    for (name, text, options, expected) in [
+        ("pandas.csv", ",x\n0,7\n", "", r#"{"c1":0,"x":7}"#),
+        (
+            "r.csv",
+            "\"\",\"s\",\"n\"\n\"1\",\"NA\",NA\n\"2\",NA,Inf\n",
+            "",
+            r#"{"c1":1,"s":"NA","n":null}{"c1":2,"s":null,"n":{"$real":"inf"}}"#,
+        ),
+        (
+            "namibia.csv",
+            "s,n\nNA,NA\nDE,.097\n\\N,-.5\n",
+            "",
+            r#"{"s":"NA","n":null}{"s":"DE","n":0.097}{"s":null,"n":-0.5}"#,
+        ),
+        ("null.csv", "s,n\n-,NA\n\"-\",1\n", "--null -", r#"{"s":null,"n":"NA"}{"s":"-","n":"1"}"#),
+        ("twice.csv", "y,Y,y_2\n1,2,3\n", "", r#"{"y":1,"Y_3":2,"y_2":3}"#),
+        ("padded.csv", "\u{feff}\nx, y\r\n1, 2\r\n\r\n", "", r#"{"x":1,"y":2}"#),
+        ("semicolons.csv", "x;y, z\n7;a\n", "", r#"{"x":7,"y, z":"a"}"#),
+        ("excel.csv", "sep=;\r\nx;y\r\n1,5;a,b\r\n", "--decimal-comma", r#"{"x":1.5,"y":"a,b"}"#),
+        ("pipes.txt", "x|y\n7|\"a|\r\n\"\"b\"\n", "", r#"{"x":7,"y":"a|\r\n\"b"}"#),
+        ("bare.tsv", "x\ty\n1\t\"a\n2\t\"b\" c\n", "", r#"{"x":1,"y":"\"a"}{"x":2,"y":"\"b\" c"}"#),
+        ("ditto.tsv", "x\ty\n1\t\"\n2\t\"\n", "--quote none", r#"{"x":1,"y":"\""}{"x":2,"y":"\""}"#),
+        ("quoted.tsv", "x\ty\n1\t\"a\nb\"\n", "", r#"{"x":1,"y":"a\nb"}"#),
+        ("single.csv", "'x':'y'\n1:'a:''b'\n", "--quote single --delimiter :", r#"{"x":1,"y":"a:'b"}"#),
+        ("typed.csv", "x,y\n007,1\n", "--type x=integer --type y=text", r#"{"x":7,"y":"1"}"#),
+        ("years.csv", "1990,1991\n1,2\n", "--header", r#"{"1990":1,"1991":2}"#),
+        ("numbers.csv", "1,2\n", "--no-header", r#"{"c1":1,"c2":2}"#),
+        (
+            "array.json",
+            "\u{feff}[\n {\"x\": \"}\\\"\\\\\"},\n {\"y\": {\"z\":[1]}}, {}\n]\n",
+            "",
+            r#"{"x":"}\"\\","y":null}{"x":null,"y":"{\"z\":[1]}"}{"x":null,"y":null}"#,
+        ),
+        ("pretty", "{\n \"x\": { \"$blob\": \"AA==\" }\n}\n{\n \"x\": 1\n}", "", r#"{"x":{"$blob":"AA=="}}{"x":1}"#),
+    ] {
+        import(&cluster, 0, name, text, &format!("--create {options}"));
+        assert_eq!(table(&cluster), expected, "{name}");
+        cluster.replica(1).run("shop", "DROP TABLE t");
+    }
+
+    cluster.replica(1).run("shop", "CREATE TABLE t(n INTEGER, s TEXT DEFAULT 'new')");
+    import(&cluster, 0, "absent.json", r#"[{"n":1},{"n":2,"s":null}]"#, "");
+    let noted = import(&cluster, 0, "pandas.csv", ",n,s\n0,NA,NA\n1,few,1\n", "").errors;
+    for note in ["unnamed first column", "NA as NULL in column n", "column n receives text, first on line 3"] {
+        assert!(noted.contains(note), "{noted}");
+    }
+    assert_eq!(table(&cluster), r#"{"n":1,"s":"new"}{"n":2,"s":null}{"n":null,"s":"NA"}{"n":"few","s":"1"}"#);
+}
+
+#[test]
+fn rejects_ambiguous_and_malformed_files() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    for (name, text, options, expected) in [
+        ("a.csv", "x;y,z\n1;2,3\n", "", "choose one with --delimiter"),
+        ("a.csv", "x y\n1 2\n", "", "--delimiter ' '"),
+        ("a.csv", "x;y\n1,5;2\n", "", "--decimal-comma"),
+        ("a.csv", "'x','y'\n1,2\n", "", "--quote single"),
+        ("a.csv", "1,2\n3,4\n", "", "--no-header"),
+        ("a.tsv", "x\ty\n1\t\"\n2\t\"\n", "", "--quote none"),
+        ("a.csv", "x\0,\0y\0\n\0", "", "iconv"),
+        ("a.csv", "x\n1\n?\n", "--type x=real", "line 3: the value of column x is not a number"),
+        ("a.csv", "x\n1\n", "--type y=real", "no column y"),
+        ("a.csv", "a,b\n1,2\n\n3", "", "line 4: expected 2 fields, found 1"),
+        ("a.csv", "a\n\"b\nc", "", "line 2: unterminated"),
+        ("a.csv", "a\n\"b\"c", "", "line 2: unexpected text"),
+        ("a.csv", "a,b\r1,2\r", "", "not with CR alone"),
+        ("a.csv", "", "", "empty"),
+        ("a.json", r#"{"data":[{"x":1}]}"#, "", "one nested object"),
+        ("a.json", "[\n[1]]", "", "line 2: expected a JSON object"),
+        ("a.json", "[{\"x\":1},\n{\"x\":2}", "", "line 2: unterminated array"),
+        ("a.json", r#"[{"x":1}][{"x":2}]"#, "", "after the array"),
+        ("a.json", r#"[{"x":1}]"#, "--null NA", "do not apply to JSON"),
+    ] {
+        let errors = import(&cluster, 1, name, text, &format!("--create {options}")).errors;
+        assert!(errors.contains(expected), "{text:?}: {errors}");
+    }
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM sqlite_schema WHERE name = 't'"), 0);
+}
+
+/// Two batches, of which the second repeats a value.
+fn two_batches() -> String {
+    (0..9_001).fold("n\n".to_owned(), |text, n| text + &(n % 9_000).to_string() + "\n")
+}
+
+#[test]
+fn finished_import_runs_again_unless_it_has_a_key() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER)");
+    let text = two_batches();
+    for (options, expected) in
+        [("", 9_001), ("", 18_002), ("--idempotency-key k", 27_003), ("--idempotency-key k", 27_003)]
+    {
+        import(&cluster, 0, "t.csv", &text, options);
+        assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), expected);
+    }
+    import(&cluster, 5, "t.csv", &text, "--resume");
+}
+
+#[test]
+fn interrupted_import_resumes_only_if_its_rows_remain() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER UNIQUE)");
+    let replica = cluster.replica(1);
+    let count = || replica.value("shop", "SELECT count(*) FROM t");
+    let text = two_batches();
+    import(&cluster, 1, "t.csv", &text, "");
+    replica.run("shop", "DELETE FROM t");
+    assert!(import(&cluster, 1, "t.csv", &text, "").errors.contains("starts over"));
+    assert_eq!(count(), 9_000);
+
+    replica.run("shop", "DELETE FROM t WHERE n >= 10");
+    let errors = import(&cluster, 6, "t.csv", &text, "").errors;
+    assert!(errors.contains("left 9000 rows in t, but it now has 10"), "{errors}");
+    assert!(import(&cluster, 1, "t.csv", &text, "--restart").errors.contains("line 2: "));
+    let resumed = import(&cluster, 0, "t.csv", &text, "--resume --skip-existing").out;
+    assert_eq!(resumed, "9000 rows imported into t, 9000 of them by an earlier run, 1 skipped\n");
+    assert_eq!(count(), 10);
+}
+
+/// `.import` creates a missing table, so the first run has --create and the second does not.
+#[test]
+fn shell_resumes_an_import_that_created_the_table() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    // The server rejects the last value, because it does not fit in 64 bits.
+    let text = "{\"n\":1}\n".repeat(9_000) + "{\"n\":99999999999999999999}\n";
+    std::fs::write(cluster.directory().join("t.ndjson"), text).expect("failed to write file");
+    for before in ["", "", "DROP TABLE t;\n"] {
+        let input = format!("{before}.import t.ndjson t\n");
+        let stopped = ctl(&cluster, 1, &["--timeout", "5m", "shell", "shop"], &input);
+        assert!(stopped.errors.contains("rows before line 9001 were imported"), "{stopped:?}");
+        assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 9_000);
+    }
+}
