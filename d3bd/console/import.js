@@ -1,13 +1,13 @@
 // CSV import into a new or existing table. The rows are sent as a single script, so the import is atomic.
 
 import { newKey, path, pause } from "./api.js";
-import { commonType, decode, guessSeparator, records, SEPARATORS, typeOf } from "./csv.js";
+import { decode, guessQuoting, guessSeparator, isJson, Profile, records, SEPARATORS } from "./csv.js";
 import { count, dialog, field, h, errorBox, reload, size, toast } from "./dom.js";
 import { cell } from "./grid.js";
 import { listColumns } from "./schema.js";
 import { coloured, folded, named, quoted } from "./syntax.js";
 import { putFile, userError } from "./upload.js";
-import { Exact, kindOf, literal } from "./values.js";
+import { kindOf, literal } from "./values.js";
 
 // The browser holds the whole file in memory.
 const FILE_BYTES_MAX = 256 << 20;
@@ -54,6 +54,7 @@ async function importFile(db, tables, file, shown, intended) {
       `Save ${file.name} as CSV. To upload an SQLite file, drop it onto the database list.`,
     );
   }
+  if (isJson(text)) throw userError("Not a CSV file", "Use d3bctl import for JSON.");
   const stem = file.name.replace(/\.\w+$/, "");
   const option = (value, label, selected) => h("option", { value, selected }, label);
   const guessed = guessSeparator(text);
@@ -69,6 +70,9 @@ async function importFile(db, tables, file, shown, intended) {
   const separator = h("select", {}, separators);
   const header = h("input", { type: "checkbox", checked: true });
   const skip = h("input", { type: "checkbox" });
+  const quoting = h("input", { type: "checkbox", checked: guessQuoting(text, guessed) });
+  const nulls = h("input", { type: "checkbox", checked: true });
+  const notes = h("p", { class: "hint" });
   const nameField = field("Table name", name);
   const skipField = h("label", { class: "check" }, skip, "Skip duplicate keys");
   const preview = h("div", { class: "preview" });
@@ -77,7 +81,14 @@ async function importFile(db, tables, file, shown, intended) {
     "div",
     {},
     h("div", { class: "fields" }, field("Import into", target), nameField, field("Separator", separator)),
-    h("div", { class: "tools" }, h("label", { class: "check" }, header, "First line is a header"), skipField),
+    h(
+      "div",
+      { class: "tools" },
+      h("label", { class: "check" }, header, "First line is a header"),
+      h("label", { class: "check" }, quoting, "Quoted fields"),
+      h("label", { class: "check" }, nulls, "Detect NULL markers"),
+      skipField,
+    ),
     preview,
   );
   let reading = new AbortController();
@@ -95,7 +106,9 @@ async function importFile(db, tables, file, shown, intended) {
     skipField.hidden = table === undefined;
     preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
     const existing = table && (await listColumns(table, signal)).filter(({ generated }) => !generated);
-    const source = await scan(text, separator.value, header.checked, signal);
+    const dialect = [separator.value, quoting.checked];
+    const read = () => records(text, ...dialect);
+    const source = await scan(read, header.checked, nulls.checked, signal);
     const choices = source.names.map((_, index) => (table ? existingColumn : newColumn)(source, index, existing));
     const facts = [count(source.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
     const head = h(
@@ -112,6 +125,7 @@ async function importFile(db, tables, file, shown, intended) {
       ),
       h("div", { class: "grid" }, h("table", {}, h("thead", {}, head), rows)),
       statements,
+      notes,
       h("p", { class: "hint" }, 'The import is atomic. An empty field is NULL, and "" is an empty string.'),
     );
     return { table, source, choices, rows };
@@ -133,12 +147,15 @@ async function importFile(db, tables, file, shown, intended) {
 
   async function update(event) {
     key = undefined;
-    if (!event || [target, separator, header].includes(event.target)) prepared = prepare();
+    if (event?.target === separator) quoting.checked = guessQuoting(text, separator.value);
+    if (!event || [target, separator, header, quoting, nulls].includes(event.target)) prepared = prepare();
     try {
       const state = await prepared;
       const { columns, create, insert, end } = planOf(state);
-      const shownCell = (text, index) => (columns[index] ? cell(valueIn(text, columns[index])) : h("td", {}));
-      state.rows.replaceChildren(...state.source.first.map((fields) => h("tr", {}, fields.map(shownCell))));
+      const { first, profiles, value } = state.source;
+      const cells = (record) => columns.map((column, at) => (column ? cell(value(record, at, column)) : h("td", {})));
+      state.rows.replaceChildren(...first.map((record) => h("tr", {}, cells(record))));
+      notes.textContent = columns.flatMap((column, index) => (column ? profiles[index].notes(column) : [])).join(" ");
       statements.replaceChildren(...coloured(`${create}${insert}(…)${end}`));
     } catch (error) {
       if (error.name !== "AbortError") preview.replaceChildren(errorBox(error));
@@ -187,26 +204,27 @@ async function fitting(table, text, separator) {
 }
 
 // Scans the whole file for column names and types, preview rows and the row count.
-async function scan(text, separator, hasHeader, signal) {
-  const [start] = records(text, separator);
+async function scan(read, hasHeader, detectsNull, signal) {
+  const [start] = read();
   if (!start) throw userError("The file is empty", "There is nothing to import.");
   if (start.fields.length > COLUMNS_MAX)
     throw userError("Too many columns", `A table can have at most ${COLUMNS_MAX} columns.`);
   const names = start.fields.map((name, index) => (hasHeader && name?.trim()) || `column${index + 1}`);
-  const types = names.map(() => new Set());
-  const source = { names, hasHeader, first: [], rows: 0 };
+  const profiles = start.quoted.map((isQuoted) => new Profile(hasHeader && isQuoted, detectsNull));
+  const value = ({ fields, quoted }, index, column) => profiles[index].value(fields[index], quoted[index], column);
+  const source = { names, hasHeader, profiles, value, first: [], rows: 0 };
   source.read = () => {
-    const all = records(text, separator);
+    const all = read();
     if (hasHeader) all.next();
     return all;
   };
-  for (const { fields } of source.read()) {
-    fields.forEach((field, index) => field !== null && !types[index].has("TEXT") && types[index].add(typeOf(field)));
-    if (source.rows < PREVIEW_ROWS) source.first.push(fields);
+  for (const record of source.read()) {
+    record.fields.forEach((field, index) => profiles[index].add(field, record.quoted[index]));
+    if (source.rows < PREVIEW_ROWS) source.first.push(record);
     if (++source.rows % SLICE_ROWS === 0) await pause(0, signal);
   }
   signal.throwIfAborted();
-  return { ...source, types: types.map(commonType) };
+  return { ...source, types: profiles.map(({ type }) => type) };
 }
 
 // Controls for a column of a new table. `read` returns the column, or undefined if it is skipped.
@@ -239,14 +257,6 @@ function checkColumns(columns) {
   if (twice) throw userError("Duplicate column", `Only one column in the file can map to ${twice.name}.`);
 }
 
-// Converts a field to a value for its column. BLOBs are base64, as in exports.
-function valueIn(text, { kind }) {
-  if (text === null || kind === "text") return text;
-  if (kind === "blob") return text.length % 4 === 0 && /^[A-Za-z0-9+/]*={0,2}$/.test(text) ? { $blob: text } : text;
-  if (kind === "number" && /^-?inf$/i.test(text)) return { $real: text.toLowerCase() };
-  return typeOf(text) === "TEXT" ? text : new Exact(text);
-}
-
 // Builds the import script, and the range of file lines that each statement covers.
 async function script({ columns, create, insert, end }, source, signal) {
   const rowsMax = source.rows > SINGLE_ROWS_MAX ? STATEMENT_ROWS_MAX : 1;
@@ -260,8 +270,9 @@ async function script({ columns, create, insert, end }, source, signal) {
   let length = 0;
   let first = 0;
   let done = 0;
-  for (const { line, fields } of source.read()) {
-    const row = `(${used.map((index) => literal(valueIn(fields[index], columns[index])))})`;
+  for (const record of source.read()) {
+    const { line } = record;
+    const row = `(${used.map((index) => literal(source.value(record, index, columns[index])))})`;
     if (rows.push(row) === 1) first = line;
     length += row.length;
     done += 1;

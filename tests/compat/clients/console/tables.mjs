@@ -185,6 +185,11 @@ async function importAndExport() {
   const file = readFileSync(await browser.downloaded("toys.csv"), "utf8");
   assert.equal(file, 'name,zip,n,price\r\n"Kite; ""red""\nbig",01234,9007199254740993,1.5\r\n"",7,,2.0\r\n');
 
+  await browser.drop("rates.tsv", 'name\trate\n"a\t.097\nb"\tNA\n');
+  await browser.see("CREATE TABLE rates (name TEXT, rate REAL);");
+  await browser.shows(".preview td:first-child", ['"a', 'b"']);
+  await browser.see("rate: NA will be NULL.");
+  await browser.click("Cancel");
   await browser.drop("broken.csv", "a,b\n1,2\n3\n");
   await browser.see("Line 3 has 1 field instead of 2.");
   await browser.click("Cancel");
