@@ -594,6 +594,8 @@ fn corrupt_database_is_not_served_but_others_are() {
         let shop =
             cluster.replica(1).databases().into_iter().find(|info| info.name == "shop").expect("database not found");
         let corrupt = *random.pick(&cluster.ids());
+        // The read waits until that replica has applied the rows.
+        assert_eq!(cluster.replica(corrupt).value("shop", sum), right);
         cluster.replica_mut(corrupt).stop();
         let path = cluster.replica(corrupt).database_file(&shop.id);
         // Pages still in the WAL would hide the corruption.
