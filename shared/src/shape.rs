@@ -15,6 +15,8 @@ pub struct Shape {
     pub table: String,
     /// Empty means all columns the client may see. Primary key columns are always included.
     pub columns: Vec<String>,
+    /// The columns that `columns` and `subset` may use. Empty means all. Does not restrict `filter`.
+    pub queryable_columns: Vec<String>,
     /// The row filter.
     pub filter: ShapeFilter,
     /// The part of the table the client may see, or `None` if unrestricted.
@@ -43,6 +45,8 @@ pub struct Subset {
     pub limit: Option<u32>,
     /// The number of rows to skip.
     pub skip: u32,
+    /// If set, the returned offset precedes the changes made since this time, in Unix milliseconds.
+    pub replay_from_ms: Option<u64>,
 }
 
 /// A client's sync position.

@@ -43,6 +43,9 @@ struct Claims {
     /// Start of validity, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<u64>,
+    /// Time of issue, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    iat: Option<f64>,
     /// Whether the key was created together with this token.
     #[serde(default)]
     own_key: bool,
@@ -55,7 +58,9 @@ pub(crate) struct ShapeAccess {
     #[debug(skip)]
     key: Digest,
     /// The slot that created the token, or `None` if an application signed it.
-    created: Option<Slot>,
+    pub created: Option<Slot>,
+    /// The `iat` claim, in Unix milliseconds.
+    issued_ms: Option<u64>,
 }
 
 /// The earliest offset from which a shape token may read changes, with a MAC that only a holder of the key can compute.
@@ -66,6 +71,12 @@ pub(crate) struct HistoryBound {
 }
 
 impl ShapeAccess {
+    /// The time from which the token may read changes, if they also follow [`Self::created`]. `None` if the token's age
+    /// is unknown.
+    pub(crate) fn history_from_ms(&self) -> Option<u64> {
+        self.created.map_or(self.issued_ms, |_| Some(0))
+    }
+
     /// Returns the bound for a client whose snapshot starts at slot `copy`. `scope` identifies the cluster, shape and
     /// grant.
     pub(crate) fn bound(&self, scope: &str, copy: Slot) -> HistoryBound {
@@ -101,8 +112,13 @@ pub(crate) fn make_key(new: &mut NewToken) -> Result<String> {
 }
 
 pub(crate) fn sign(key: &str, stored: &NewToken, shapes: Vec<ShapeGrant>) -> String {
-    let claims =
-        Claims { shapes, exp: stored.expires_ms.map(|expires_ms| expires_ms / 1_000), nbf: None, own_key: true };
+    let claims = Claims {
+        shapes,
+        exp: stored.expires_ms.map(|expires_ms| expires_ms / 1_000),
+        nbf: None,
+        iat: None,
+        own_key: true,
+    };
     let mut header = Header::new(Algorithm::HS256);
     header.kid = Some(stored.id.clone());
     Hs256::install();
@@ -127,13 +143,14 @@ pub(crate) fn verify<'a>(
     let kid = kid.ok_or_else(|| unauthorized("the header has no \"kid\""))?;
     let key = accounts.tokens.values().find(|key| key.new.id == kid && kid.starts_with(KEY_PREFIX));
     let Token { new: key, slot, .. } = key.ok_or_else(bad_signature)?;
-    let Claims { shapes, exp, nbf, own_key } = decode(token, &key.secret.to_string()).map_err(rejected)?;
+    let Claims { shapes, exp, nbf, iat, own_key } = decode(token, &key.secret.to_string()).map_err(rejected)?;
     let expires_ms = exp.map(|seconds| seconds.saturating_mul(1_000)).into_iter().chain(key.expires_ms).min();
     let proof = Proof::Token { id: kid, expires_ms };
     if proof.has_expired(now_ms) || nbf.is_some_and(|seconds| now_ms / 1_000 < seconds) {
         return Err(unauthorized("it has expired or is not valid yet"));
     }
-    Ok((key, proof, ShapeAccess { grants: shapes, key: key.secret, created: own_key.then_some(*slot) }))
+    let issued_ms = iat.map(|seconds| (seconds * 1e3) as u64);
+    Ok((key, proof, ShapeAccess { grants: shapes, key: key.secret, created: own_key.then_some(*slot), issued_ms }))
 }
 
 fn decode(token: &str, key: &str) -> jsonwebtoken::errors::Result<Claims> {

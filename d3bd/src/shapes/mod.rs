@@ -105,17 +105,18 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
         }
         _ => read(request, ctx, plan, cluster).await?,
     };
+    // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the cache
+    // key.
+    let is_public = ctx.caller.account().is_none() || request.has_url_token;
     if let Some(cache_control) =
         response.headers().get("cache-control").and_then(|cache_control| cache_control.to_str().ok())
     {
-        // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the
-        // cache key.
-        let is_public = ctx.caller.account().is_none() || request.has_url_token;
         let cache_control = format!("{}, {cache_control}", if is_public { "public" } else { "private" });
         set_header(&mut response, "cache-control", &cache_control);
     }
-    // The next user of the same browser may have a different token.
-    set_header(&mut response, "vary", "origin, authorization, cookie");
+    // The next user of the same browser may have a different token. A public response does not depend on credentials in
+    // headers, and varying by them would stop a cache from collapsing requests.
+    set_header(&mut response, "vary", if is_public { "origin" } else { "origin, authorization, cookie" });
     Ok(response)
 }
 
@@ -159,7 +160,11 @@ async fn read(
         metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
         body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
         // The client resumes at its previous offset and skips changes that these rows already include.
-        next = if request.slot().is_some() { request.offset.clone() } else { next };
+        next = match (next, request.token_slot()) {
+            _ if request.slot().is_some() => request.offset.clone(),
+            (ShapeOffset::Following(slot), Some(created)) => ShapeOffset::Following(slot.max(created.min(newest))),
+            (next, _) => next,
+        };
     }
     let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
 

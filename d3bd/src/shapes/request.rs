@@ -10,6 +10,8 @@ use d3b::{ClusterId, DatabaseName, Slot};
 use hyper::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::Result;
 use crate::api::context::RequestContext;
@@ -17,6 +19,11 @@ use crate::api::parameters::Flag;
 use crate::auth::shape_token::{HistoryBound, ShapeAccess};
 use crate::encode::shape::{MessageFrame, MessageValues};
 use crate::server::error::bad_request;
+
+/// How far a subset that starts a subscription rewinds the client's offset, in milliseconds. Electric's client sends
+/// such requests concurrently and resumes from the last response, so it would miss the writes between them. It skips
+/// replayed changes that a subset already includes.
+const REPLAY_MS: u64 = 10_000;
 
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct ShapeQuery {
@@ -30,6 +37,8 @@ pub(crate) struct ShapeQuery {
     r#where: Option<String>,
     /// Comma-separated columns to include in addition to the primary key
     columns: Option<String>,
+    /// Comma-separated columns that columns and subsets may use; where is not restricted
+    queryable_columns: Option<String>,
     /// Wait for changes
     #[serde(default)]
     live: Flag,
@@ -85,13 +94,16 @@ pub(super) struct ShapeRequest {
 
 /// A subset in its wire format.
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct SubsetBody {
     r#where: String,
-    params: BTreeMap<String, serde_json::Value>,
+    params: BTreeMap<String, Value>,
     order_by: String,
     limit: Option<u32>,
     offset: u32,
+    /// Syntax trees that clients send in addition to the equivalent SQL.
+    where_expr: Option<IgnoredAny>,
+    order_by_expr: Option<IgnoredAny>,
 }
 
 impl ShapeRequest {
@@ -99,26 +111,43 @@ impl ShapeRequest {
     ///
     /// Fails if a parameter or the body is invalid, or if the caller may not read the table.
     pub async fn read(db: DatabaseName, mut query: ShapeQuery, ctx: &mut RequestContext) -> Result<ShapeRequest> {
-        let subset =
-            if ctx.method == Method::POST { Some(ctx.read_json().await?) } else { subset_in(&mut query.other)? };
-        let table = table_name(query.table);
-        let columns = query.columns.map_or(Some(Vec::new()), |list| names(&list));
-        let columns = columns.ok_or_else(|| bad_request("columns must be a comma-separated list of names"))?;
-        let index = |name: &str| Some(name.strip_prefix("params[")?.strip_suffix(']')?.to_owned());
-        let arguments = query.other.iter().filter_map(|(name, value)| Some((index(name)?, value.clone()))).collect();
-        let filter = ShapeFilter { sql: query.r#where.unwrap_or_default(), arguments };
-        let grant = ctx.caller.grant(&db, &table)?;
-        let subset = subset.map(SubsetBody::into_subset);
-        let shape = Shape { table, columns, filter, grant, subset };
-
+        if let Some(name) = ["secret", "api_secret"].into_iter().find(|name| query.other.contains_key(*name)) {
+            return Err(bad_request(format!("the {name} parameter is not supported"))
+                .with_hint("send an Authorization header, or a shape token in the token parameter"));
+        }
         let offset = parse_offset(&query.offset)
             .ok_or_else(|| bad_request("invalid offset").with_hint("start with offset=-1"))?;
         let only_changes = query.log == Some(LogMode::ChangesOnly);
         let offset = if only_changes && offset == ShapeOffset::Start { ShapeOffset::Now } else { offset };
+        let access = ctx.caller.shape_access().cloned();
+
+        let mut subset = subset_in(&query.other)?;
+        if ctx.method == Method::POST {
+            if subset.is_some() {
+                return Err(bad_request("a POST request must not have subset__ parameters")
+                    .with_hint("put them in the JSON body, without the prefix"));
+            }
+            subset = Some(ctx.read_json().await?);
+        }
+        let history_from_ms = access.as_ref().map_or(Some(0), ShapeAccess::history_from_ms);
+        let replay_from_ms = history_from_ms
+            .filter(|_| offset == ShapeOffset::Now)
+            .map(|from_ms| from_ms.max(d3b::time::now_ms().saturating_sub(REPLAY_MS)));
+        let subset = subset.map(|body| body.into_subset(replay_from_ms)).transpose()?;
+        let table = table_name(query.table);
+        let columns = column_list("columns", query.columns)?;
+        let queryable_columns = column_list("queryable_columns", query.queryable_columns)?;
+        let filter = ShapeFilter { sql: query.r#where.unwrap_or_default(), arguments: arguments_in(&query.other)? };
+        let grant = ctx.caller.grant(&db, &table)?;
+        let shape = Shape { table, columns, queryable_columns, filter, grant, subset };
+
         let handle = query.handle.map(|handle| ShapeHandle::parse(&handle));
         let values =
             if query.replica == Some(ReplicaMode::Full) { MessageValues::Whole } else { MessageValues::Changed };
         let as_events = query.live_sse.0 || query.experimental_live_sse.0;
+        if as_events && !query.live.0 {
+            return Err(bad_request("live_sse=true requires live=true"));
+        }
         let is_live = query.live.0 && shape.subset.is_none();
         if is_live && !matches!(offset, ShapeOffset::Following(_)) {
             return Err(bad_request("live=true is not allowed until the initial snapshot is complete")
@@ -128,7 +157,6 @@ impl ShapeRequest {
         let cursor = query.other.get("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
         let expired_handle = query.other.remove("expired_handle");
         let has_url_token = query.token.is_some();
-        let access = ctx.caller.shape_access().cloned();
         let request =
             ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, has_url_token, access };
         if request.slot().is_some() && request.handle.is_none() {
@@ -142,6 +170,11 @@ impl ShapeRequest {
     pub fn may_resume(&self) -> bool {
         let (Some(access), Some(offset), Some(handle)) = (&self.access, self.slot(), &self.handle) else { return true };
         handle.history.as_ref().is_some_and(|bound| access.allows(&handle.scope(&self.shape), bound, offset))
+    }
+
+    /// The slot that created the client's shape token, which must not read earlier changes.
+    pub fn token_slot(&self) -> Option<Slot> {
+        self.access.as_ref()?.created
     }
 
     /// The slot that the client has synced to, if it has started.
@@ -158,20 +191,47 @@ fn slot_of(offset: &ShapeOffset) -> Option<Slot> {
 }
 
 impl SubsetBody {
-    fn into_subset(self) -> Subset {
-        let text = |value: serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let arguments = self.params.into_iter().map(|(number, value)| (number, text(value))).collect();
+    fn into_subset(self, replay_from_ms: Option<u64>) -> Result<Subset> {
+        if self.where_expr.is_some() && self.r#where.is_empty()
+            || self.order_by_expr.is_some() && self.order_by.is_empty()
+        {
+            return Err(bad_request("invalid subset: where_expr and order_by_expr require the equivalent SQL")
+                .with_hint("also send where and order_by"));
+        }
+        let argument = |(number, value): (String, Value)| match value {
+            Value::String(text) => Ok((number, text)),
+            Value::Number(_) | Value::Bool(_) => Ok((number, value.to_string())),
+            _ => Err(bad_request(format!("invalid subset: parameter {number} must be a string, number or boolean"))
+                .with_hint("write an array as \"{1,2}\", and use IS NULL to test for NULL")),
+        };
+        let arguments = self.params.into_iter().map(argument).collect::<Result<_>>()?;
         let filter = ShapeFilter { sql: self.r#where, arguments };
-        Subset { filter, order: self.order_by, limit: self.limit, skip: self.offset }
+        Ok(Subset { filter, order: self.order_by, limit: self.limit, skip: self.offset, replay_from_ms })
     }
 }
 
-fn subset_in(parameters: &mut BTreeMap<String, String>) -> Result<Option<SubsetBody>> {
+fn column_list(parameter: &str, list: Option<String>) -> Result<Vec<String>> {
+    let columns = list.map_or(Some(Vec::new()), |list| names(&list));
+    columns.ok_or_else(|| bad_request(format!("{parameter} must be a comma-separated list of names")))
+}
+
+fn arguments_in(parameters: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+    let argument = |(name, value): (&String, &String)| {
+        let number = name.strip_prefix("params[").and_then(|rest| rest.strip_suffix(']'));
+        let number = number.filter(|number| number.parse::<u32>().is_ok()).ok_or_else(|| {
+            bad_request(format!("invalid query parameter {name:?}")).with_hint("params[1] supplies the value of $1")
+        })?;
+        Ok((number.to_owned(), value.clone()))
+    };
+    parameters.iter().filter(|(name, _)| *name == "params" || name.starts_with("params[")).map(argument).collect()
+}
+
+fn subset_in(parameters: &BTreeMap<String, String>) -> Result<Option<SubsetBody>> {
     let mut body = serde_json::Map::new();
-    for name in ["where", "order_by", "params", "limit", "offset"] {
-        let Some(text) = parameters.remove(&format!("subset__{name}")) else { continue };
-        let json = serde_json::from_str(&text).ok().filter(|_| !matches!(name, "where" | "order_by"));
-        body.insert(name.to_owned(), json.unwrap_or(text.into()));
+    for (name, text) in parameters {
+        let Some(name) = name.strip_prefix("subset__") else { continue };
+        let json = serde_json::from_str(text).ok().filter(|_| !matches!(name, "where" | "order_by"));
+        body.insert(name.to_owned(), json.unwrap_or_else(|| text.as_str().into()));
     }
     let body = (!body.is_empty()).then(|| serde_json::from_value(body.into())).transpose();
     body.map_err(|error| bad_request(format!("invalid subset: {error}")))

@@ -67,6 +67,14 @@ fn events(replica: &TestReplica, path: &str) -> impl Iterator<Item = Value> + us
     lines.filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok())
 }
 
+/// Signs a shape token as an application would.
+fn jwt(key_id: &str, key: &str, claims: &Value) -> String {
+    let header = json!({ "alg": "HS256", "kid": key_id });
+    let signed = [&header, claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string())).join(".");
+    let mac = Hmac::<sha2::Sha256>::new_from_slice(key.as_bytes()).expect("HMAC accepts any key length");
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.chain_update(&signed).finalize().into_bytes()))
+}
+
 #[test]
 fn each_request_can_use_a_different_replica() {
     let mut cluster = Cluster::start();
@@ -177,6 +185,7 @@ fn shape_token_grants_only_its_shapes() {
     let response = with(&token, first).expect(200);
     assert!(response.header("cache-control").is_some_and(|value| value.starts_with("private")));
     assert!(response.header("vary").is_some_and(|names| names.contains("authorization")));
+    assert_eq!(client.poll(replica, "").header("vary"), Some("origin"), "a public response must not vary by cookie");
     replica.get(&client.next_path("&subset__where=secret")).expect_error(Code::SqlError);
     for path in
         ["db/shop/shape?offset=-1&table=other", "db/shop/query?sql=SELECT+1", "db/shop/changes", "tokens", "log"]
@@ -189,13 +198,7 @@ fn shape_token_grants_only_its_shapes() {
     let printed = as_ada(&["token", "create", "--signing-key"]).expect("expected a key");
     let (id, key) = printed.split_once(' ').expect("expected an ID and a key");
     let sign = |key: &str, exp: u64| {
-        let claims = json!({ "exp": exp, "shapes": [{ "db": "shop", "table": "t", "where": "id = 2" }] });
-        let signed =
-            [json!({ "alg": "HS256", "kid": id }), claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string())).join(".");
-        let mac = Hmac::<sha2::Sha256>::new_from_slice(key.as_bytes())
-            .expect("HMAC accepts any key length")
-            .chain_update(&signed);
-        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
+        jwt(id, key, &json!({ "exp": exp, "shapes": [{ "db": "shop", "table": "t", "where": "id = 2" }] }))
     };
     for rejected in [sign("another key", u32::MAX.into()), sign(key, 1), key.to_owned()] {
         with(&rejected, first).expect_error(Code::Unauthorized);
@@ -208,4 +211,239 @@ fn shape_token_grants_only_its_shapes() {
     as_ada(&["query", "shop", "UPDATE t SET owner = 'cid'"]).expect("write failed");
     assert_eq!(stream.next(), None);
     replica.get(&client.next_path("")).expect_error(Code::Unauthorized);
+}
+
+/// Builds the path of a request for the table `t`. The default offset is -1.
+fn shape_path(parameters: &[(&str, &str)]) -> String {
+    let encode = |text: &str| text.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
+    let mut all = BTreeMap::from([("table", "t"), ("offset", "-1")]);
+    all.extend(parameters.iter().copied());
+    let pairs: Vec<String> = all.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
+    format!("/v1/db/shop/shape?{}", pairs.join("&"))
+}
+
+/// The rows in a response to a shape or subset request.
+fn values(response: TestResponse) -> Vec<Value> {
+    let body: Value = response.expect(200).json();
+    let messages = body.get("data").unwrap_or(&body).as_array().expect("expected messages");
+    messages.iter().filter_map(|message| message.get("value").cloned()).collect()
+}
+
+fn ids(response: TestResponse) -> Vec<u64> {
+    values(response).iter().map(|row| row["id"].as_u64().expect("expected an ID")).collect()
+}
+
+/// The parameters that resume after a response.
+fn position(response: &TestResponse) -> [(&'static str, &str); 2] {
+    ["offset", "handle"].map(|name| (name, response.header(&format!("electric-{name}")).expect(name)))
+}
+
+/// Covers the query parameters in Electric's OpenAPI document, `electric-api.yaml`.
+#[test]
+fn every_electric_parameter_has_an_effect_or_is_rejected() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, a TEXT, b TEXT)");
+    replica.run("shop", "INSERT INTO t VALUES(1, 'x', 'p'), (2, 'y', 'q')");
+    let get = |parameters: &[(&str, &str)]| replica.get(&shape_path(parameters));
+    let first = get(&[]).expect(200);
+    replica.run("shop", "UPDATE t SET a = 'z' WHERE id = 2");
+    let resume = |more: &[(&str, &str)]| get(&[&position(&first), more].concat());
+
+    for (parameters, expected) in [
+        (&[("offset", "now")][..], &[][..]),
+        (&[("log", "changes_only")], &[]),
+        (&[("log", "full")], &[1, 2]),
+        (&[("where", "a = 'x'")], &[1]),
+        (&[("where", "a = $1"), ("params[1]", "z")], &[2]),
+        (&[("subset__where", "a = 'x'"), ("subset__where_expr", "{}")], &[1]),
+        (&[("subset__where", "a = $1"), ("subset__params", r#"{"1":"z"}"#)], &[2]),
+        (&[("subset__order_by", "a DESC"), ("subset__order_by_expr", "[]")], &[2, 1]),
+        (&[("subset__order_by", "a"), ("subset__limit", "1")], &[1]),
+        (&[("subset__order_by", "a"), ("subset__offset", "1")], &[2]),
+        // Applications add their own parameters for proxies.
+        (&[("tenant", "7"), ("cache-buster", "1")], &[1, 2]),
+    ] {
+        assert_eq!(ids(get(parameters)), expected, "{parameters:?}");
+    }
+    assert_eq!(values(get(&[("columns", "id,a")]))[0], json!({ "id": 1, "a": "x" }));
+    assert_eq!(values(get(&[("queryable_columns", "id,b")]))[0], json!({ "id": 1, "b": "p" }));
+    assert_eq!(values(resume(&[("replica", "default")])), [json!({ "id": 2, "a": "z" })]);
+    assert_eq!(values(resume(&[("replica", "full")])), [json!({ "id": 2, "a": "z", "b": "q" })]);
+    assert!(resume(&[("live", "true"), ("cursor", "1")]).expect(200).header("electric-cursor").is_some());
+    assert_eq!(events(replica, &shape_path(&position(&first))).next().expect("expected an event")["key"], "2");
+    resume(&[("handle", "another")]).expect(409);
+    get(&[("table", "other.t")]).expect_error(Code::NotFound);
+
+    for (name, value, cause) in [
+        ("secret", "s", "not supported"),
+        ("api_secret", "s", "not supported"),
+        ("live", "true", "initial snapshot"),
+        ("live_sse", "true", "requires live"),
+        ("experimental_live_sse", "true", "requires live"),
+        ("log", "some", "some"),
+        ("replica", "some", "some"),
+        ("params", "[1]", "invalid query parameter"),
+        ("queryable_columns", "", "list of names"),
+        ("subset__group_by", "a", "group_by"),
+        ("subset__where_expr", "{}", "equivalent SQL"),
+        ("subset__params", r#"{"1":null}"#, "parameter 1"),
+    ] {
+        let detail = get(&[(name, value)]).expect_error(Code::BadRequest).detail;
+        assert!(detail.contains(cause), "{name}: {detail}");
+    }
+    let body = json!({ "where": "a > $1", "params": { "1": "a" }, "order_by": "a DESC", "limit": 1, "offset": 1 });
+    assert_eq!(ids(replica.post(&shape_path(&[]), &body)), [1]);
+    replica.post(&shape_path(&[("subset__limit", "1")]), &body).expect_error(Code::BadRequest);
+    replica.post(&shape_path(&[]), &json!({ "orderBy": "a" })).expect_error(Code::BadRequest);
+}
+
+#[test]
+fn queryable_columns_hide_the_other_columns() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, name TEXT, data, salary INTEGER)");
+    replica.run("shop", "INSERT INTO t VALUES(1, 'Ann', '[1]', 70), (2, 'Bo', 'no JSON', 50)");
+    let get = |more: &[(&str, &str)]| {
+        replica.get(&shape_path(&[&[("queryable_columns", "id,name,data"), ("where", "salary > 60")], more].concat()))
+    };
+    assert_eq!(values(get(&[])), [json!({ "id": 1, "name": "Ann", "data": "[1]" })]);
+    let subset = get(&[("columns", "name"), ("subset__where", "data ->> 0 = 1")]);
+    assert_eq!(values(subset), [json!({ "id": 1, "name": "Ann" })]);
+    for hidden in [("columns", "salary"), ("subset__where", "salary > 65"), ("subset__order_by", "t.salary")] {
+        assert!(get(&[hidden]).error().detail.contains("column"), "{hidden:?}");
+    }
+    assert!(!get(&[("columns", "typo")]).expect(400).text().contains("salary"));
+    assert!(get(&[("queryable_columns", "name")]).error().detail.contains("primary key column id"));
+}
+
+#[test]
+fn filters_select_the_same_rows_as_postgres() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    let columns = "name TEXT, done BOOLEAN, flag INTEGER, at DATETIME, day DATE, score REAL, loose, tags JSON";
+    cluster.create_with("shop", &format!("t(id INTEGER PRIMARY KEY, {columns})"));
+    let cases: &[(&str, &str, &[u64])] = &[
+        ("at > $1", "2026-01-02T10:00:00.000Z", &[1, 4]),
+        ("at = $1", "2026-01-02 13:00:00+01", &[1, 4]),
+        ("at BETWEEN '2026-01-02' AND $1", "2026-01-02T08:00:00.000001Z", &[2]),
+        ("at = ANY($1)", "{2026-01-02T12:00:00.000Z}", &[1, 4]),
+        ("at IS NULL", "", &[3]),
+        ("day >= $1", "2026-01-02T10:00:00.000Z", &[1, 4]),
+        ("CAST(at AS DATE) = $1 AND id < 3", "2026-01-02", &[1, 2]),
+        (r#""flag" = $1"#, "true", &[1]),
+        (r#"$1 = "done""#, "true", &[1]),
+        ("done = 'true' OR $1", "false", &[1]),
+        ("(score > 0.3) = $1", "false", &[2]),
+        ("name ILIKE $1", "éMI%", &[1]),
+        ("name LIKE $1", "_MILE", &[]),
+        ("name NOT LIKE $1", "50\\%", &[1, 3, 4]),
+        ("name LIKE '%' || $1 || '%'", "[*]", &[4]),
+        ("name LIKE '50!%' ESCAPE '!'", "", &[2]),
+        ("LOWER(name) = $1", "émile", &[1]),
+        ("UPPER(name) IN ($1, 'ÉMILE')", "123", &[1, 3]),
+        ("COALESCE(name, '') = $1", "123", &[3]),
+        ("COALESCE(score, '0') > $1", "0.3333333333333333", &[1]),
+        ("LENGTH(name) = $1", "5", &[1]),
+        ("score * 2 - -1e-1 > $1", "1.00", &[1]),
+        ("CASE flag WHEN $1 THEN name ELSE 'x' END <> 'x'", "true", &[1]),
+        ("loose = $1", "7", &[1, 2]),
+        ("loose <> $1", "7", &[3]),
+        ("loose = $1", "\\x00ff", &[3]),
+        ("NOT (id = ANY($1))", "{1,NULL}", &[]),
+        ("name = ANY($1)", r#"{"123","a,\"b"}"#, &[3]),
+        ("id = ANY($1)", "{}", &[]),
+        ("$1 = ANY(tags)", "ann", &[1]),
+        ("$1 = ANY(tags)", "7", &[2]),
+        ("NOT $1 = ANY(tags)", "ann", &[2]),
+        ("tags ->> 0 = '7' -- comment", "", &[2]),
+    ];
+    let get = |filter: &str, value: &str, more: &[(&str, &str)]| {
+        replica.get(&shape_path(&[&[("where", filter), ("params[1]", value)], more].concat()))
+    };
+    let empty: Vec<TestResponse> = cases.iter().map(|(filter, value, _)| get(filter, value, &[]).expect(200)).collect();
+    let rows = r#"INSERT INTO t VALUES
+        (1, 'Émile', 1, 1, '2026-01-02 12:00:00', '2026-01-02', 0.5, 7, '["ann", "bo"]'),
+        (2, '50%', 0, 0, '2026-01-02T11:00:00.000001+03:00', '2026-01-01', 0.1, '7', jsonb('[7, "anna"]')),
+        (3, '123', 0, 0, NULL, NULL, NULL, x'00ff', '[null]'),
+        (4, 'a[*]', NULL, NULL, 1767355200000, julianday('2026-01-03'), NULL, NULL, NULL)"#;
+    replica.run("shop", rows);
+    for ((filter, value, expected), empty) in cases.iter().zip(&empty) {
+        assert_eq!(ids(get(filter, value, &[])), *expected, "snapshot of {filter}");
+        assert_eq!(ids(get(filter, value, &position(empty))), *expected, "changes of {filter}");
+    }
+    for (order, expected) in
+        [("at, id", [2, 1, 4, 3]), ("at DESC, id", [3, 1, 4, 2]), ("at NULLS FIRST, id", [3, 2, 1, 4])]
+    {
+        assert_eq!(ids(replica.get(&shape_path(&[("subset__order_by", order)]))), expected, "{order}");
+    }
+
+    let nested = format!("{}1{}", "(".repeat(200), ")".repeat(200));
+    for (filter, cause) in [
+        ("flag > '2026-01-02T10:00:00.000Z'", "valid number"),
+        ("done = 'maybe'", "valid boolean"),
+        ("at > 'yesterday'", "valid ISO 8601 timestamp"),
+        ("at > name", "neither ISO 8601"),
+        ("day + 1 > at", "applies + to a date"),
+        ("lower(name) = 123", "mixes text"),
+        ("name LIKE 'a\\'", "escape character"),
+        ("'a' = ANY(score)", "not a JSON array"),
+        ("id = ANY($1)", "needs an array"),
+        ("id = 1)", "found )"),
+        ("(id = 1", "expected )"),
+        ("name = 'x''", "unterminated quote"),
+        ("id = 1;", "semicolon"),
+        ("id = #b", "found #"),
+        ("id::int = 1", "syntax error"),
+        ("id = (SELECT 1)", "subquery"),
+        ("id IN t", "subquery"),
+        ("id = $2", "no value for $2"),
+        (&nested, "levels deep"),
+    ] {
+        let detail = get(filter, "1", &[]).error().detail;
+        assert!(detail.contains(cause), "{filter}: {detail}");
+    }
+    let repeated =
+        json!({ "where": format!("name IN ({})", ["$1"; 20].join(",")), "params": { "1": "x".repeat(50_000) } });
+    replica.post(&shape_path(&[]), &repeated).expect_error(Code::TooLarge);
+}
+
+/// Electric's client sends its first subset requests concurrently, and resumes from the last response.
+#[test]
+fn first_subset_replays_recent_changes() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    replica.get(&shape_path(&[])).expect(200);
+    replica.run("shop", "INSERT INTO t VALUES(1)");
+    replica.run("shop", "ALTER TABLE t ADD v");
+    replica.run("shop", "INSERT INTO t(id) VALUES(2)");
+    let replayed = |more: &[(&str, &str)]| {
+        let subset = replica.get(&shape_path(&[&[("offset", "now"), ("subset__where", "id = 0")], more].concat()));
+        ids(replica.get(&shape_path(&[&position(&subset.expect(200)), more].concat())))
+    };
+    assert_eq!(replayed(&[]), [2]);
+
+    let account = json!({ "account": "ada", "password": "a long password", "role": "admin" });
+    replica.post("/v1/accounts", &account).expect(201);
+    let basic = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode("ada:a long password"));
+    let as_ada = |path: &str, body: Value| -> Value {
+        let headers = [("authorization", basic.as_str()), ("content-type", "application/json")];
+        cluster.http.send("POST", &replica.url(path), &headers, body.to_string()).json()
+    };
+    let shapes = json!([{ "db": "shop", "table": "t" }]);
+    let stored = as_ada("/v1/tokens", json!({ "shapes": shapes }));
+    let key = as_ada("/v1/tokens", json!({ "signing_key": true }));
+    as_ada("/v1/db/shop/query", json!({ "sql": "INSERT INTO t(id) VALUES(3)" }));
+    let text = |value: &Value| value.as_str().expect("expected a string").to_owned();
+    let issued_at = |iat: Value| jwt(&text(&key["id"]), &text(&key["token"]), &json!({ "shapes": shapes, "iat": iat }));
+    // No token reads changes that may predate it.
+    for (token, expected) in [
+        (text(&stored["token"]), &[3][..]),
+        (issued_at(json!(1)), &[2, 3]),
+        (issued_at(json!(u32::MAX)), &[]),
+        (issued_at(Value::Null), &[]),
+    ] {
+        assert_eq!(replayed(&[("token", &token)]), expected);
+    }
 }

@@ -102,6 +102,33 @@ pub(super) fn read(
     Ok(page)
 }
 
+/// Returns the slot before the changes made since `from_ms`. Stops early after about `bytes_max` bytes, or at an entry
+/// that would make a subscriber refetch.
+pub(super) fn rewind(
+    connection: &ReadConnection,
+    applied: Slot,
+    from_ms: u64,
+    bytes_max: usize,
+    mut memory: Reservation,
+) -> Result<Slot, OperationError> {
+    let sql = "/*d3b*/SELECT slot, time_ms, account, changes FROM sqlite_d3b_changes \
+               WHERE slot > (SELECT min(slot) FROM sqlite_d3b_changes) ORDER BY slot DESC";
+    let mut statement = connection.own(sql)?;
+    let mut rows = statement.query([])?;
+    let mut before = applied;
+    while memory.bytes() < bytes_max
+        && let Some(row) = rows.next()?
+        && row.get::<_, u64>(1)? >= from_ms
+    {
+        let ChangedEntry { slot, changes, .. } = entry(row, &mut memory)?;
+        if changes.schema || changes.left_out {
+            break;
+        }
+        before = slot.previous();
+    }
+    Ok(before)
+}
+
 fn entry(row: &Row<'_>, memory: &mut Reservation) -> Result<ChangedEntry, OperationError> {
     let changes = Changes::decode(row.get_ref(3)?.as_blob().map_err(rusqlite::Error::from)?, memory)?;
     Ok(ChangedEntry { slot: Slot(row.get(0)?), time_ms: row.get(1)?, account: row.get(2)?, changes })

@@ -12,6 +12,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
 use super::cancel_token::CancelToken;
+use super::filter_functions;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::watermarks::Watermarks;
@@ -47,6 +48,7 @@ impl ReadConnection {
     pub fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
         let (connection, guard, _) = watermarks.open_reader(id)?;
         missing::add_collations(&connection)?;
+        filter_functions::register(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         let (admission, quick, scratch_tables) = Default::default();
         Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None })

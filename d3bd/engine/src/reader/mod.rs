@@ -19,6 +19,7 @@ mod compare;
 mod connection;
 mod describe;
 mod export;
+mod filter_functions;
 mod inspect;
 mod outcomes;
 pub mod overlay;

@@ -3,14 +3,15 @@
 //! Reads are stateless, so any replica can serve the next page. A later page reads the current table and undoes the
 //! changes that the [change feed](crate::database::changes) has recorded since the copy's slot.
 //!
-//! * `plan` validates a shape against the schema and generates its SQL. `expression` sanitizes client-supplied
-//!   expressions.
+//! * `plan` validates a shape against the schema and generates its SQL. `expression` translates client-supplied
+//!   expressions, and `term` types them.
 //! * `scratch` is an empty in-memory copy of the table. Changed rows are inserted there so that SQLite itself evaluates
 //!   the filter.
 
 mod expression;
 mod plan;
 mod scratch;
+mod term;
 
 use std::collections::HashSet;
 
@@ -32,6 +33,8 @@ const CURSOR_BYTES_MAX: usize = 1 << 10;
 /// Memory limit for a page that cannot be split, in bytes. The largest change feed entry fits, unless long column names
 /// or generated columns inflate it.
 const PAGE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
+/// Limits the changes that are replayed after a subset, in bytes of memory.
+const REPLAY_BYTES_MAX: usize = 8 << 20;
 
 /// A page of the initial copy, or of later changes.
 #[derive(Debug)]
@@ -97,7 +100,14 @@ impl ShapeReader<'_> {
             changes::check(connection, db, since.next(), newest)?;
             let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token };
             match offset {
-                ShapeOffset::Start => reading.copy(&[]),
+                ShapeOffset::Start => {
+                    let mut page = reading.copy(&[])?;
+                    if let Some(from_ms) = plan.replay_from_ms {
+                        let slot = changes::rewind(connection, newest, from_ms, REPLAY_BYTES_MAX, token.reservation())?;
+                        page.next = ShapeOffset::Following(slot);
+                    }
+                    Ok(page)
+                }
                 ShapeOffset::Now => {
                     let next = ShapeOffset::Following(newest);
                     Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
@@ -127,7 +137,7 @@ fn redact(rejection: Rejection) -> Rejection {
         return rejection;
     }
     Rejection::new(rejection.code, "a filter or a generated column failed for a row")
-        .with_hint("details are hidden from shape tokens; run the filter in a query to see the error")
+        .with_hint("details could reveal hidden values; run the filter in a query to see the error")
 }
 
 fn must_refetch(cause: &str) -> OperationError {

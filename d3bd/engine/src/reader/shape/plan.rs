@@ -11,14 +11,16 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::text::{self, quoted_name};
-use d3b_sqlite::{arguments, connection, missing, vfs};
+use d3b_sqlite::{arguments, missing, vfs};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::expression;
+use super::term::Type;
 use crate::database::statement;
 use crate::reader::connection::ReadConnection;
+use crate::reader::filter_functions::open_scratch_table;
 use crate::reader::query;
 
 /// Memory overhead per row, in bytes.
@@ -34,7 +36,7 @@ pub struct ShapePlan {
     /// Identical on every replica. Changes with the filter, the columns, the table definition and the database.
     pub digest: u64,
     pub(super) identity: TableIdentity,
-    /// Whether a grant hides rows or columns.
+    /// Whether a grant or `queryable_columns` hides rows or columns.
     pub(super) is_restricted: bool,
     /// The sort key of the initial copy: the rowid, or the primary key of a WITHOUT ROWID table.
     cursor: Vec<CursorColumn>,
@@ -42,6 +44,8 @@ pub struct ShapePlan {
     select: String,
     /// The clauses after WHERE, for a subset.
     subset: Option<String>,
+    /// See [`d3b::shape::Subset::replay_from_ms`].
+    pub(super) replay_from_ms: Option<u64>,
     /// Whether the shape has no filter and no virtual generated columns.
     is_plain: bool,
     /// Inserts a row into the scratch table, binding the values listed in `inserted`.
@@ -157,21 +161,26 @@ impl ShapePlan {
             let rowid = ShapeColumn { name, declared_type, key_index: Some(0), source: ValueSource::Rowid, hidden: 0 };
             all.insert(0, rowid);
         }
-        // The hint would list hidden columns.
-        let visible = choose(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))
-            .map_err(|rejection| Rejection { hint: None, ..rejection })?;
-        let columns = choose(&visible, &shape.columns)?;
+        let visible = allow(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))?;
+        let queryable = allow(&visible, &shape.queryable_columns)?;
+        check_lists_key(&queryable, &shape.queryable_columns)?;
+        let columns = choose(&queryable, &shape.columns)?;
 
-        let checker = FilterChecker::new(&identity.definition, &name, &all, &visible)?;
-        let granted = checker.filter(shape.grant.as_ref().map_or("", |grant| &grant.filter), &BTreeMap::new())?;
-        let mut wanted = vec![checker.client_filter(&shape.filter.sql, &shape.filter.arguments)?];
+        let checker = |usable| FilterChecker::new(&identity.definition, &name, &all, usable);
+        let granted = match &shape.grant {
+            Some(grant) => checker(&all)?.filter(&grant.filter, &BTreeMap::new())?,
+            None => "1".to_owned(),
+        };
+        let mut wanted = checker(&visible)?.client_filter(&shape.filter.sql, &shape.filter.arguments)?;
         let selected = list(cursor.iter().map(|it| &it.name).chain(columns.iter().map(|it| &it.name)));
-        let digest = xxh3_64(format!("{identity:?} {selected} {granted} {}", wanted[0]).as_bytes());
-        let is_plain = [&granted, &wanted[0]] == ["1", "1"] && columns.iter().all(|column| column.hidden != 2);
-        let is_restricted = granted != "1" || visible.len() < all.len();
+        let digest = xxh3_64(format!("{identity:?} {selected} {granted} {wanted}").as_bytes());
+        let is_plain = [&granted, &wanted] == ["1", "1"] && columns.iter().all(|column| column.hidden != 2);
+        let is_restricted = granted != "1" || queryable.len() < all.len();
         let mut subset = None;
         if let Some(asked) = &shape.subset {
-            wanted.push(checker.client_filter(&asked.filter.sql, &asked.filter.arguments)?);
+            let checker = checker(&queryable)?;
+            // A proxy may have set the shape's filter to authorize the client.
+            wanted = guarded(&wanted, checker.client_filter(&asked.filter.sql, &asked.filter.arguments)?);
             let mut order = checker.order(&asked.order, &asked.filter.arguments)?;
             if is_restricted {
                 // Otherwise ties would come in the order of an index, which may include hidden columns.
@@ -180,11 +189,7 @@ impl ShapePlan {
             }
             subset = Some(format!("{order} LIMIT {} OFFSET {}", asked.limit.map_or(-1, i64::from), asked.skip));
         }
-        let wanted = wanted.join(" AND ");
-        // The client's filter must never see a row outside the grant, because its errors could leak that row's
-        // contents.
-        let condition =
-            if granted == "1" { wanted } else { format!("{granted} AND CASE WHEN {granted} THEN {wanted} END") };
+        let condition = guarded(&granted, wanted);
         let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
         let delete = format!("DELETE FROM {name}");
         reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
@@ -199,6 +204,7 @@ impl ShapePlan {
             cursor,
             select,
             subset,
+            replay_from_ms: shape.subset.as_ref().and_then(|subset| subset.replay_from_ms),
             is_plain,
             insert,
             inserted,
@@ -294,6 +300,11 @@ impl ShapePlan {
     }
 }
 
+/// Combines two filters so that `inner` never sees a row outside `outer`, whose contents its errors could leak.
+fn guarded(outer: &str, inner: String) -> String {
+    if outer == "1" { inner } else { format!("{outer} AND CASE WHEN {outer} THEN {inner} END") }
+}
+
 fn collated(expression: &str, column: &CursorColumn) -> String {
     format!("{expression} COLLATE {}", quoted_name(&column.collation))
 }
@@ -350,7 +361,7 @@ struct FilterChecker<'c> {
     scratch: (Connection, Guard),
     /// The quoted table name.
     table: &'c str,
-    columns: &'c [ShapeColumn],
+    visible: &'c [ShapeColumn],
     /// A query over the columns visible to the client, without a WHERE clause.
     of_visible: String,
     /// A scratch copy whose authorizer denies reads of hidden columns; `None` if there are none.
@@ -361,30 +372,24 @@ impl<'c> FilterChecker<'c> {
     fn new(
         definition: &str,
         table: &'c str,
-        columns: &'c [ShapeColumn],
-        visible: &[ShapeColumn],
+        columns: &[ShapeColumn],
+        visible: &'c [ShapeColumn],
     ) -> rusqlite::Result<FilterChecker<'c>> {
         let names = list(visible.iter().map(|column| &column.name));
         let of_visible = format!("SELECT 1 FROM (SELECT {names} FROM {table}) AS {table}");
-        let visible: HashSet<&String> = visible.iter().map(|column| &column.name).collect();
+        let shown: HashSet<&String> = visible.iter().map(|column| &column.name).collect();
         let hidden: HashSet<String> =
-            columns.iter().map(|column| &column.name).filter(|name| !visible.contains(name)).cloned().collect();
+            columns.iter().map(|column| &column.name).filter(|name| !shown.contains(name)).cloned().collect();
         let mut restricted = None;
         if !hidden.is_empty() {
-            let (mut scratch, _) = connection::open_scratch_table(definition)?;
+            let (mut scratch, _) = open_scratch_table(definition)?;
             scratch.authorizer(Some(move |context: AuthContext<'_>| match context.action {
                 AuthAction::Read { column_name, .. } if hidden.contains(column_name) => Authorization::Deny,
                 _ => Authorization::Allow,
             }))?;
             restricted = Some(scratch);
         }
-        Ok(FilterChecker {
-            scratch: connection::open_scratch_table(definition)?,
-            table,
-            columns,
-            of_visible,
-            restricted,
-        })
+        Ok(FilterChecker { scratch: open_scratch_table(definition)?, table, visible, of_visible, restricted })
     }
 
     /// Returns the parenthesized filter, or `1` if it is empty.
@@ -392,11 +397,15 @@ impl<'c> FilterChecker<'c> {
         if sql.is_empty() {
             return Ok("1".to_owned());
         }
-        let filter = format!("({})", self.confine(sql, arguments)?);
-        // A shape's filter must be deterministic, which SQLite enforces for partial indexes.
-        let index = quoted_name(&format!("of {}", self.table));
-        self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE {filter}", self.table))?;
+        let filter = format!("({})", expression::filter(sql, arguments, &|name| self.type_of(name))?);
+        self.check_deterministic(&filter)?;
         Ok(filter)
+    }
+
+    /// SQLite enforces determinism for partial indexes, and rejects subqueries there.
+    fn check_deterministic(&self, sql: &str) -> Result<(), OperationError> {
+        let index = quoted_name(&format!("of {}", self.table));
+        self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE {sql}", self.table))
     }
 
     /// Like [`Self::filter`], but allows only visible columns.
@@ -411,9 +420,11 @@ impl<'c> FilterChecker<'c> {
         if sql.is_empty() {
             return Ok(String::new());
         }
-        // SQLite itself rejects subqueries there.
-        self.filter(&format!("coalesce({}, 0)", expression::without_directions(sql)), arguments)?;
-        let order = format!(" ORDER BY {}", self.confine(sql, arguments)?);
+        let keys = expression::order(sql, arguments, &|name| self.type_of(name))?;
+        let values: Vec<&str> = keys.iter().map(|key| key.sql.as_str()).collect();
+        self.check_deterministic(&format!("coalesce({}, 0)", values.join(", ")))?;
+        let keys: Vec<String> = keys.iter().map(|key| format!("{} {}", key.sql, key.direction)).collect();
+        let order = format!(" ORDER BY {}", keys.join(", "));
         self.check_visible(&format!("{order} LIMIT 1"))?;
         Ok(order)
     }
@@ -427,15 +438,15 @@ impl<'c> FilterChecker<'c> {
         let Some(scratch) = &self.restricted else { return Ok(()) };
         match scratch.prepare(&format!("SELECT 1 FROM {}{clauses}", self.table)) {
             Ok(_) => Ok(()),
-            Err(_) => Err(Rejection::new(Code::SqlError, "the expression uses a column that the token does not grant")
+            Err(_) => Err(Rejection::new(Code::SqlError, "the expression uses a hidden column")
                 .with_hint("write 1 and 0 for true and false if the table has columns with those names")
                 .into()),
         }
     }
 
-    fn confine(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, Rejection> {
-        let find = |name: &str| self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name));
-        expression::confine(sql, arguments, |name| find(name).map(ShapeColumn::is_boolean))
+    fn type_of(&self, name: &str) -> Option<Type> {
+        let column = self.visible.iter().find(|column| column.name.eq_ignore_ascii_case(name))?;
+        Some(Type::declared(&column.declared_type))
     }
 
     fn check(&self, sql: &str) -> Result<(), OperationError> {
@@ -500,6 +511,23 @@ fn primary_key_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<
         Ok(CursorColumn { name: row.get(0)?, collation: row.get(1)?, source: ValueSource::Column(row.get(2)?) })
     };
     reader.own(sql)?.query_map([table], column)?.collect()
+}
+
+/// Like [`choose`], without the hint, which would list hidden columns.
+fn allow(columns: &[ShapeColumn], names: &[String]) -> Result<Vec<ShapeColumn>, Rejection> {
+    choose(columns, names).map_err(|rejection| Rejection { hint: None, ..rejection })
+}
+
+/// The primary key is always sent, so a list that is meant to hide it cannot be honoured.
+fn check_lists_key(columns: &[ShapeColumn], names: &[String]) -> Result<(), Rejection> {
+    let is_listed = |column: &ShapeColumn| names.iter().any(|name| column.name.eq_ignore_ascii_case(name));
+    match columns.iter().find(|it| !names.is_empty() && it.source != ValueSource::Rowid && !is_listed(it)) {
+        Some(key) => {
+            let detail = format!("queryable_columns must include the primary key column {}", key.name);
+            Err(Rejection::new(Code::BadRequest, detail))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Selects the named columns plus the key columns, or all columns if `names` is empty.

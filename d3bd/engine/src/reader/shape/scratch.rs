@@ -2,15 +2,15 @@
 //! columns.
 
 use d3b::Value;
+use d3b_sqlite::arguments;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Guard;
 use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::{arguments, connection};
 use rusqlite::Connection;
 
 use super::plan::{CursorRange, ShapePlan, ShapeRow, StoredRow};
 use crate::reader::connection::{ReadConnection, STEPS_PER_CALL};
-use crate::reader::{CancelToken, query};
+use crate::reader::{CancelToken, filter_functions, query};
 
 /// Number of scratch tables that a connection caches for later reads.
 const CACHED_MAX: usize = 4;
@@ -32,7 +32,7 @@ impl Scratch {
         let definition = plan.identity.definition.clone();
         let (connection, guard) = match reader.scratch_tables.remove(&definition) {
             Some(cached) => cached,
-            None => connection::open_scratch_table(&definition)?,
+            None => filter_functions::open_scratch_table(&definition)?,
         };
         let mut scratch = Scratch { definition, connection, guard };
         scratch.run("BEGIN")?;
