@@ -149,7 +149,9 @@ pub(crate) fn verify<'a>(
     if proof.has_expired(now_ms) || nbf.is_some_and(|seconds| now_ms / 1_000 < seconds) {
         return Err(unauthorized("it has expired or is not valid yet"));
     }
-    let issued_ms = iat.map(|seconds| (seconds * 1e3) as u64);
+    // Libraries round `iat` down to whole seconds, so the token may be up to a second newer.
+    let latest = |seconds: f64| if seconds.fract() == 0.0 { seconds + 1.0 } else { seconds };
+    let issued_ms = iat.map(|seconds| (latest(seconds).max(nbf.unwrap_or(0) as f64) * 1e3) as u64);
     Ok((key, proof, ShapeAccess { grants: shapes, key: key.secret, created: own_key.then_some(*slot), issued_ms }))
 }
 

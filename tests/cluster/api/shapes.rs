@@ -357,6 +357,8 @@ fn filters_select_the_same_rows_as_postgres() {
         ("$1 = ANY(tags)", "7", &[2]),
         ("NOT $1 = ANY(tags)", "ann", &[2]),
         ("tags ->> 0 = '7' -- comment", "", &[2]),
+        ("tags ->> 0 = '007' OR loose = '7e0'", "", &[]),
+        ("lower(char(0x212A)) = 'k' OR upper(char(0x17F)) = 'S'", "", &[]),
     ];
     let get = |filter: &str, value: &str, more: &[(&str, &str)]| {
         replica.get(&shape_path(&[&[("where", filter), ("params[1]", value)], more].concat()))
@@ -437,10 +439,12 @@ fn first_subset_replays_recent_changes() {
     as_ada("/v1/db/shop/query", json!({ "sql": "INSERT INTO t(id) VALUES(3)" }));
     let text = |value: &Value| value.as_str().expect("expected a string").to_owned();
     let issued_at = |iat: Value| jwt(&text(&key["id"]), &text(&key["token"]), &json!({ "shapes": shapes, "iat": iat }));
+    let now_ms = d3b::time::now_ms();
     // No token reads changes that may predate it.
     for (token, expected) in [
         (text(&stored["token"]), &[3][..]),
         (issued_at(json!(1)), &[2, 3]),
+        (issued_at(json!(now_ms / 1_000)), &[]),
         (issued_at(json!(u32::MAX)), &[]),
         (issued_at(Value::Null), &[]),
     ] {

@@ -26,11 +26,11 @@ const JULIAN_DAY_OF_EPOCH: f64 = 2_440_587.5;
 pub(super) fn register(connection: &Connection) -> Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
     connection.create_scalar_function("d3b_lower", 1, flags, |call| {
-        let lower = |char: char| char.to_lowercase().next().unwrap_or(char);
+        let lower = |char: char| convert_case(char, char.to_lowercase());
         Ok(text(call, 0, TEXT_BYTES_MAX)?.map(|text| text.chars().map(lower).collect::<String>()))
     })?;
     connection.create_scalar_function("d3b_upper", 1, flags, |call| {
-        let upper = |char: char| char.to_uppercase().next().filter(|_| char.to_uppercase().len() == 1).unwrap_or(char);
+        let upper = |char: char| convert_case(char, char.to_uppercase());
         Ok(text(call, 0, TEXT_BYTES_MAX)?.map(|text| text.chars().map(upper).collect::<String>()))
     })?;
     connection.create_scalar_function("d3b_glob", 2, flags, |call| {
@@ -59,6 +59,13 @@ pub(super) fn open_scratch_table(definition: &str) -> Result<(Connection, Guard)
     let (connection, guard) = connection::open_scratch_table(definition)?;
     register(&connection)?;
     Ok((connection, guard))
+}
+
+/// Keeps a character whose other case is several characters, or crosses into ASCII. Otherwise a filter on an ASCII name
+/// would also match its look-alikes.
+fn convert_case(char: char, mut converted: impl ExactSizeIterator<Item = char>) -> char {
+    let is_single = converted.len() == 1;
+    converted.next().filter(|other| is_single && other.is_ascii() == char.is_ascii()).unwrap_or(char)
 }
 
 fn failure(message: &str) -> Error {

@@ -116,7 +116,12 @@ impl Term {
         let (Term::Literal(text) | Term::Parameter(text)) = self else { return None };
         let is_hex = |digits: &&str| digits.len().is_multiple_of(2) && digits.bytes().all(|it| it.is_ascii_hexdigit());
         let blob = || text.strip_prefix("\\x").filter(is_hex).map(|digits| format!("x'{digits}'"));
-        number(text).or_else(blob).map(|other| [quoted_text(text), other])
+        // Tokens grant rows by literals, so '007' must not also mean 7.
+        let is_canonical = text.parse::<i64>().is_ok_and(|number| number.to_string() == *text);
+        number(text)
+            .filter(|_| is_canonical || matches!(self, Term::Parameter(_)))
+            .or_else(blob)
+            .map(|other| [quoted_text(text), other])
     }
 }
 
