@@ -39,6 +39,9 @@ const COLUMNS: &str = "SELECT s.name, c.name, c.hidden, \
     FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
     WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
 
+/// A table with this many columns leaves no result column for its rowid, because SQLite allows 2,000.
+const WIDE_COLUMNS: usize = 1_999;
+
 /// A table whose rows are dumped.
 struct DumpedTable {
     name: String,
@@ -55,7 +58,10 @@ impl DumpedTable {
         // show that. A rowid whose three names are all taken by columns cannot be read.
         let has_implicit_rowid = !name.starts_with("sqlite_") && rows.iter().all(|row| row[3] == Value::Integer(1));
         let is_free = |alias: &&str| !rows.iter().any(|row| text(&row[1]).eq_ignore_ascii_case(alias));
-        let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| has_implicit_rowid);
+        let rowid = ["rowid", "_rowid_", "oid"]
+            .into_iter()
+            .find(is_free)
+            .filter(|_| has_implicit_rowid && rows.len() < WIDE_COLUMNS);
         let stored = rows.iter().filter(|row| row[2] == Value::Integer(0)).map(|row| text(&row[1]));
         let columns: Vec<String> = rowid.into_iter().chain(stored).map(str::to_owned).collect();
         DumpedTable { name: name.to_owned(), lists_columns: rowid.is_some() || columns.len() < rows.len(), columns }

@@ -68,6 +68,8 @@ fn detects_common_dialects() {
         assert!(noted.contains(note), "{noted}");
     }
     assert_eq!(table(&cluster), r#"{"n":1,"s":"new"}{"n":2,"s":null}{"n":null,"s":"NA"}{"n":"few","s":"1"}"#);
+    import(&cluster, 0, "quoted.csv", "\"n\",\"s\"\n5,NA\n", "");
+    assert!(table(&cluster).ends_with(r#"{"n":5,"s":"NA"}"#));
 }
 
 #[test]

@@ -256,3 +256,12 @@ fn shell_can_be_driven_through_pipes() {
     drop(input);
     assert!(shell.wait().unwrap().success());
 }
+
+#[test]
+fn dumps_table_that_is_too_wide_for_its_rowid() {
+    let cluster = super::shell::one_replica();
+    let columns: Vec<String> = (0..1_999).map(|n| format!("c{n}")).collect();
+    cluster.create_with("shop", &format!("t({})", columns.join(",")));
+    cluster.replica(1).run("shop", "INSERT INTO t(c1998) VALUES('last')");
+    assert!(super::shell::ctl(&cluster, 0, &["dump", "shop"], "").out.contains("'last'"));
+}

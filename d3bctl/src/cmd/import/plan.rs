@@ -84,7 +84,9 @@ impl Column {
     }
 
     fn is_null(&self, text: &str) -> bool {
-        self.markers.contains(&text) && (text == "\\N" || self.quotes_text || self.kind().is_number())
+        // NA is a valid value of a declared text column, for example as a country code.
+        let is_r_text = self.quotes_text && self.declared != Some(Type::Text);
+        self.markers.contains(&text) && (text == "\\N" || is_r_text || self.kind().is_number())
     }
 
     fn convert(&self, field: Field, import: &Import) -> Field {
