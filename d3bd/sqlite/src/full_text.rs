@@ -5,8 +5,10 @@
 
 use std::collections::HashMap;
 
-use d3b::sql::{plain_words, tokens};
+use d3b::sql::plain_words;
 use rusqlite::Connection;
+
+use crate::text::virtual_table_module;
 
 /// The name suffix of each table, and its definition as the module writes it.
 const FTS5: &[(&str, &str)] = &[
@@ -38,10 +40,7 @@ pub fn find_tampering(connection: &Connection) -> rusqlite::Result<Option<String
     let mut definitions = HashMap::new();
     for (name, sql) in pairs("SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND NOT coalesce(rootpage, 0)")?
     {
-        // In CREATE VIRTUAL TABLE, the module follows the first USING.
-        let mut words = tokens(&sql).skip_while(|token| !token.is("USING")).skip(1);
-        let module = words.find_map(|token| token.name()).map(|module| module.to_ascii_lowercase());
-        let tables = match module.as_deref() {
+        let tables = match virtual_table_module(&sql).as_deref() {
             Some("fts5") => FTS5,
             Some("fts3" | "fts4") => FTS3,
             _ => &[],

@@ -224,6 +224,13 @@ fn span(sql: &str, words: &[SqlToken<'_>]) -> Option<std::ops::Range<usize>> {
     Some(start(words.first()?)..start(words.last()?) + words.last()?.text.len())
 }
 
+/// Returns the lowercased module name in a CREATE VIRTUAL TABLE statement. It follows the first USING.
+#[must_use]
+pub fn virtual_table_module(create: &str) -> Option<String> {
+    let mut words = sql::tokens(create).skip_while(|token| !token.is("USING")).skip(1);
+    words.find_map(|token| token.name()).map(|module| module.to_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -316,7 +316,7 @@ fn cursor_order(cursor: &[CursorColumn]) -> String {
 impl ShapeColumn {
     #[must_use]
     pub fn is_boolean(&self) -> bool {
-        matches!(self.declared_type.as_str(), "bool" | "boolean")
+        Type::declared(&self.declared_type) == Type::Boolean
     }
 
     /// SQLite stores whole numbers in a REAL column as integers, and converts them back on read.
