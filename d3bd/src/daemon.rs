@@ -120,12 +120,14 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
 }
 
+pub(crate) fn single_threaded_runtime() -> Result<tokio::runtime::Runtime, DaemonError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))
+}
+
 /// Sleeps between start attempts and returns whether a stop signal arrived. Before the first start no handlers are
 /// installed, so a signal kills the process immediately.
 fn wait_for_stop_signal(signals: &mut Option<Signals>, pause: Duration) -> Result<bool, DaemonError> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))?;
-    Ok(runtime.block_on(async {
+    Ok(single_threaded_runtime()?.block_on(async {
         let Some(Signals { terminate, interrupt, .. }) = signals else {
             tokio::time::sleep(pause).await;
             return false;

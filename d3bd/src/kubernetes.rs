@@ -15,7 +15,7 @@ use d3b_replica::membership::MembershipClient;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{DaemonSettings, Flags};
-use crate::daemon::DaemonError;
+use crate::daemon::{DaemonError, single_threaded_runtime};
 
 /// Where Kubernetes mounts the pod's API credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -154,8 +154,7 @@ pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
     let address = settings.replica.advertise.clone().unwrap_or_default();
     let pod = Pod::parse(&address).ok_or_else(|| KubernetesError::NotAPod(address.clone()))?;
     let client = MembershipClient::new(&settings.replica).map_err(DaemonError::from)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|source| DaemonError::System { what: "threads", source })?;
+    let runtime = single_threaded_runtime()?;
     let seeds = [&settings.replica.join[..], std::slice::from_ref(&address)].concat();
     let mut deadline = Instant::now() + RETRY_TIMEOUT;
     let mut drain_delay = settings.shutdown_delay;

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use d3b::{ApiError, Code};
-use d3b_replica::ReplicaSettings;
 use d3b_replica::membership::{Initialized, MembershipClient};
+use d3b_replica::{ReplicaSettings, is_wildcard};
 
 use crate::config::Flags;
 use crate::config::parse::{parse_duration, parse_seed};
-use crate::daemon::{DaemonError, use_default_key};
+use crate::daemon::{DaemonError, single_threaded_runtime, use_default_key};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -76,13 +76,8 @@ pub fn init(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resul
 ///
 /// Fails if, until the timeout, the cluster has no quorum or would lose it.
 pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Result<String, MembershipError> {
-    // With an assigned ID, the entry for the default ID in `peer.replicas` is another replica's address.
-    let has_own_entry = settings.configured_id.is_some() || settings.join.is_empty();
     let listen = settings.peer_listen.to_string();
-    let own = settings.given_addresses.get(&settings.id).filter(|_| has_own_entry).unwrap_or(&listen);
-    let own = settings.advertise.as_ref().unwrap_or(own);
-    let is_wildcard =
-        |address: &&String| address.parse().is_ok_and(|it: std::net::SocketAddr| it.ip().is_unspecified());
+    let own = settings.advertise.as_ref().or(settings.own_entry()).unwrap_or(&listen);
     let own = Vec::from_iter(Some(own).filter(|address| !is_wildcard(address)).cloned());
     let addresses = if arguments.addresses.is_empty() { &own } else { &arguments.addresses };
     if addresses.is_empty() {
@@ -123,8 +118,7 @@ fn retry(
 ) -> Result<String, MembershipError> {
     use_default_key(&mut settings)?;
     let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|source| DaemonError::System { what: "threads", source })?;
+    let runtime = single_threaded_runtime()?;
     let deadline = Instant::now() + timeout;
     let result = loop {
         match runtime.block_on(attempt(&client)) {

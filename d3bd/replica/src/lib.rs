@@ -45,7 +45,7 @@ pub use backup::api::{BackupStream, RestoreResponse};
 pub use error::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
-pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address};
+pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking};

@@ -63,6 +63,15 @@ pub struct ReplicaSettings {
     pub media: Option<MediaSettings>,
 }
 
+impl ReplicaSettings {
+    /// Returns the entry for the configured ID in `peer.replicas`, if it is this replica's. With `peer.join` and no
+    /// explicit ID, the entry for the default ID belongs to another replica.
+    #[must_use]
+    pub fn own_entry(&self) -> Option<&String> {
+        self.given_addresses.get(&self.id).filter(|_| self.configured_id.is_some() || self.join.is_empty())
+    }
+}
+
 /// What the process has learned about a data directory that is not a member of a cluster. It is carried across in-process
 /// restarts only: the cluster repeats its response after a crash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,4 +126,10 @@ impl BackupSettings {
 pub fn is_address(text: &str) -> bool {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty() && text.len() < 256);
     matches!(port.map(|(_, port)| port.parse::<u16>()), Some(Ok(port)) if port > 0)
+}
+
+/// Returns whether `address` has an unspecified IP address, such as `0.0.0.0:8124`, which nothing can connect to.
+#[must_use]
+pub fn is_wildcard(address: &str) -> bool {
+    address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified())
 }

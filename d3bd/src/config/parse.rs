@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use d3b::ReplicaId;
-use d3b_replica::{ClusterKey, is_address};
+use d3b_replica::{ClusterKey, is_address, is_wildcard};
 
 /// Upper limit for durations, to avoid overflow in time arithmetic.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -71,10 +71,9 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
 }
 
 pub(super) fn parse_advertise(text: &str) -> Result<Option<String>, &'static str> {
-    let is_wildcard = text.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
     match text {
         "" => Ok(None),
-        _ if is_address(text) && !is_wildcard && !text.contains('/') => Ok(Some(text.to_owned())),
+        _ if is_address(text) && !is_wildcard(text) && !text.contains('/') => Ok(Some(text.to_owned())),
         _ => Err("must be an address that other replicas can connect to, such as db1.example:8124"),
     }
 }

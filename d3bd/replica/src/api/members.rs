@@ -55,7 +55,7 @@ impl MemberApi<'_> {
         if !crate::settings::is_address(&request.peer) {
             return Err(ApiError::new(Code::BadRequest, format!("invalid peer address {:?}", request.peer)));
         }
-        if request.peer.parse().is_ok_and(|address: std::net::SocketAddr| address.ip().is_unspecified()) {
+        if crate::settings::is_wildcard(&request.peer) {
             return Err(ApiError::new(Code::BadRequest, "other replicas cannot connect to a wildcard address")
                 .with_hint("set peer.advertise"));
         }

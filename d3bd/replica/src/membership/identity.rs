@@ -12,7 +12,7 @@ use d3b_paxos::types::Configuration;
 
 use crate::error::ReplicaError;
 use crate::net::peer::ClusterKey;
-use crate::settings::{Enrollment, ReplicaSettings};
+use crate::settings::{Enrollment, ReplicaSettings, is_wildcard};
 
 /// Marks a data directory whose cluster was formed by `d3bd init`.
 const FOUNDER_FILE: &str = "founder";
@@ -24,6 +24,7 @@ const FOUNDER_FILE: &str = "founder";
 /// Fails if the log is unreadable, or if a new read replica has no cluster to follow.
 pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError> {
     let configured = settings.id;
+    let configured_entry = settings.own_entry().cloned();
     let stored = crate::storage::log::membership_of(&settings.data_dir)?;
     match (&stored, &settings.enrollment) {
         (Some((id, formed)), _) => {
@@ -54,9 +55,7 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
         }
     }
     // In `peer.replicas`, the entry for the configured ID is this replica's address, whichever ID it has now.
-    let has_own_entry = settings.configured_id.is_some() || settings.join.is_empty();
-    let own = [Some(settings.id), has_own_entry.then_some(configured)];
-    let own = own.iter().flatten().find_map(|id| settings.given_addresses.get(id).cloned());
+    let own = settings.given_addresses.get(&settings.id).cloned().or(configured_entry);
     settings.advertise = settings.advertise.take().or(own);
     if settings.id != configured && settings.given_addresses.is_empty() && stored.is_some() {
         settings.replicas.clear();
@@ -69,7 +68,7 @@ pub(crate) fn own_address(settings: &ReplicaSettings, formed: Option<&Configurat
     let recorded = formed.and_then(|formed| formed.members.get(&settings.id)).filter(|_| bound.ip().is_unspecified());
     let known = settings.advertise.clone().or_else(|| recorded.map(|member| member.peer.clone()));
     let address = known.unwrap_or_else(|| route_to(bound, &settings.join).to_string());
-    if address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
+    if is_wildcard(&address) {
         tracing::warn!(peers = address, "other replicas cannot connect to a wildcard address; set peer.advertise");
     }
     address
