@@ -1,4 +1,4 @@
-//! Logs lasting states that need an operator: once when they begin, with the fix, and once when they end.
+//! Logs lasting states that need an operator: once when they start, with the fix, and once when they end.
 //!
 //! The rules follow `packaging/alerts.yml`. Events that a replica detects at one point in time, such as corruption or
 //! eviction, are logged where they are detected.

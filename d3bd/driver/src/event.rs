@@ -71,7 +71,7 @@ pub enum Event<D> {
     MissingFiles {
         /// Their number, or `None` if unknown.
         count: Option<u64>,
-        /// The applied slot when the last complete scan began. A learner scans repeatedly.
+        /// The applied slot when the last complete scan started. A learner scans repeatedly.
         scanned: Slot,
     },
     /// A new measurement of local free disk space.

@@ -37,7 +37,7 @@ pub(crate) struct Shared {
     /// The effective settings, for bug reports.
     pub(crate) settings: String,
     /// Becomes true at the start of shutdown, no later than `drain`. Requests are still served, but `/readyz` fails and
-    /// clients are told not to reuse their connections.
+    /// connections are closed after their next response.
     pub(crate) lame_duck: watch::Receiver<bool>,
     /// Becomes true on shutdown, which ends long-lived streams such as log subscriptions.
     pub(crate) drain: watch::Receiver<bool>,

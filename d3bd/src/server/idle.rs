@@ -48,7 +48,7 @@ impl Connection {
     }
 
     /// Waits before closing this connection at shutdown if it was just opened or used, because a request may be on its
-    /// way. A client cannot tell whether such a request was executed.
+    /// way. A client cannot determine whether such a request was executed.
     pub(crate) async fn wait_for_next_request(&self) {
         if let Some(idle) = self.idle() {
             tokio::time::sleep(REQUEST_GRACE.saturating_sub(Duration::from_millis(idle))).await;

@@ -181,7 +181,7 @@ impl Plan {
             let hint = format!("put the change in a new migration, or accept it without running it: --baseline {name}");
             return Err(Exit::Rejected.with_hint(format!("{name} has changed since it was applied"), &hint));
         }
-        // An older checkout lacks files too, but has nothing to write.
+        // An older checkout is also missing files, but has nothing to write.
         let writes = self.states.iter().any(|state| matches!(state, State::Pending | State::Foreign(_)));
         if let Some(name) = self.missing.first().filter(|_| writes && !ignores_missing) {
             let hint = "restore it; if no pending file is an edited copy of it, pass --ignore-missing";

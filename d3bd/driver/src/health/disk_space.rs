@@ -146,7 +146,7 @@ fn budget(free: u64, database: u64, in_flight: u64) -> Option<WriteBudget> {
 pub(crate) struct Disks {
     /// The number of files that this replica still has to fetch, or `None` if unknown.
     pub(crate) missing_files: Option<u64>,
-    /// The applied slot when the last complete scan for missing files began.
+    /// The applied slot when the last complete scan for missing files started.
     pub(crate) files_scanned: Slot,
     /// Local disk space, or `None` before the first measurement.
     pub(crate) disk: Option<DiskReport>,

@@ -43,7 +43,7 @@ pub(crate) struct MissingFiles {
     scan: Option<Scan>,
     /// Number of missing files found by the last scan, if known.
     found: Option<u64>,
-    /// The applied slot when that scan began.
+    /// The applied slot when that scan started.
     scanned: Slot,
     /// The count last reported to the driver.
     reported: FileCount,
@@ -54,7 +54,7 @@ pub(crate) struct MissingFiles {
 /// An incremental scan of all databases.
 #[derive(Debug, Default)]
 struct Scan {
-    /// The applied slot when the scan began.
+    /// The applied slot when the scan started.
     began_at: Slot,
     /// The last database scanned.
     after: Option<DatabaseId>,
