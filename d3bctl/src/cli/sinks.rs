@@ -52,7 +52,7 @@ pub struct SinkAdd {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum SinkFormatName {
-    /// JSON lines, as printed by watch -o ndjson
+    /// JSON lines, as printed by watch -o ndjson; a JSON array with --secret-file
     Changes,
     /// One Debezium event per request
     Debezium,

@@ -105,7 +105,7 @@ impl Packer<'_> {
                 encoder.write(&mut line, item);
                 line.push(b'\n');
             }
-            while !self.open.body.is_empty() && (is_debezium || self.open.body.len() + line.len() > BODY_BYTES_MAX) {
+            while !self.open.body.is_empty() && (is_debezium || self.open.body.len() + line.len() >= BODY_BYTES_MAX) {
                 // Split an entry only if it does not fit in a batch of its own.
                 match std::mem::take(&mut earlier) {
                     0 => self.close(self.open.body.len(), here),

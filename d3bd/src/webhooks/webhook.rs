@@ -56,6 +56,8 @@ pub(crate) struct Webhook {
     url: Uri,
     tls: Arc<ClientConfig>,
     headers: HeaderMap,
+    /// Whether lines are sent as a JSON array. Standard Webhooks libraries parse a signed body as one JSON value.
+    sends_arrays: bool,
     signer: Option<Hmac<Sha256>>,
     connection: Option<WebhookClient>,
 }
@@ -157,17 +159,16 @@ impl Webhook {
         let mut all = HeaderMap::new();
         all.insert(HOST, authority.as_str().parse().map_err(|_| bad_url())?);
         all.insert(USER_AGENT, HeaderValue::from_static(concat!("d3b/", env!("CARGO_PKG_VERSION"))));
-        let media_type = match format {
-            SinkFormat::Changes => "application/x-ndjson",
-            SinkFormat::Debezium => "application/json",
-        };
+        let has_lines = *format == SinkFormat::Changes;
+        let sends_arrays = has_lines && secret.is_some();
+        let media_type = if has_lines && !sends_arrays { "application/x-ndjson" } else { "application/json" };
         all.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
         for (name, value) in headers {
             let (name, value) = header(name, value)?;
             all.insert(name, value);
         }
         let signer = secret.as_deref().map(signer).transpose()?;
-        Ok(Webhook { url, tls, headers: all, signer, connection: None })
+        Ok(Webhook { url, tls, headers: all, signer, sends_arrays, connection: None })
     }
 
     /// POSTs a body with the [Standard Webhooks](https://www.standardwebhooks.com/) headers and `extra_headers`.
@@ -178,6 +179,7 @@ impl Webhook {
         extra_headers: &[(&'static str, &str)],
         body: Bytes,
     ) -> Result<(), SendFailure> {
+        let body = if self.sends_arrays { as_array(&body) } else { body };
         let mut request = Request::new(Full::new(body.clone()));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.url.clone();
@@ -250,6 +252,12 @@ fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
     }
     let value = value.parse().map_err(|_| bad_request(format!("invalid value for header {name}")))?;
     Ok((name, value))
+}
+
+/// Converts JSON lines to an array, which is one byte longer.
+fn as_array(lines: &[u8]) -> Bytes {
+    let elements = lines.trim_ascii_end().iter().map(|&byte| if byte == b'\n' { b',' } else { byte });
+    b"[".iter().copied().chain(elements).chain(*b"]").collect()
 }
 
 fn signer(secret: &str) -> Result<Hmac<Sha256>> {
