@@ -7,6 +7,7 @@ mod api {
     pub mod bad_input;
     pub mod changes;
     pub mod console;
+    pub mod copies;
     pub mod databases;
     pub mod hrana;
     pub mod http2;

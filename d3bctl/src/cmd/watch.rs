@@ -34,6 +34,7 @@ impl WatchedChange<'_> {
             (Some(old), Some(new)) => (old, new),
             (Some(row), None) | (None, Some(row)) => (row, row),
             (None, None) if self.op == "schema" => return "the schema has changed".to_owned(),
+            (None, None) if !self.table.is_empty() => return "must be reloaded".to_owned(),
             (None, None) => return "too many rows changed to record them".to_owned(),
         };
         // Always show the first column, to identify the row.

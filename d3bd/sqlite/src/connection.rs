@@ -123,13 +123,14 @@ pub fn open_overlay(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
 }
 
 /// Opens an in-memory database with one empty table, created by `definition`. Constraint checks are relaxed so that it
-/// accepts any row of the original table.
+/// accepts any row of the original table. `encoding` is a value of `PRAGMA encoding`; it determines how text sorts.
 ///
 /// # Errors
 ///
 /// Fails if `definition` is not a valid CREATE TABLE statement.
-pub fn open_scratch_table(definition: &str) -> rusqlite::Result<(Connection, Guard)> {
+pub fn open_scratch_table(definition: &str, encoding: &str) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open(Path::new(":memory:"), vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    connection.execute_batch(&format!("PRAGMA encoding='{encoding}'"))?;
     connection.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")?;
     missing::create_table(&connection, definition)?;
     // A misspelled column must be an error.

@@ -215,17 +215,23 @@ pub(crate) enum FeedItem {
     Notice(&'static str),
     /// The changed row at this index in the entry.
     Row(usize),
+    /// A `left-out` notice for the incomplete table at this index in the entry.
+    Incomplete(usize),
 }
 
-/// Returns an entry's lines. If `table` is set, rows of other tables are skipped.
+/// Returns an entry's lines. If `table` is set, lines about other tables are skipped.
+///
+/// The notices for single tables come last, so that a subscriber applies no older rows to a table that it has reloaded.
 pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
     let changes = &entry.changes;
-    let notices = [("schema", changes.schema), ("left-out", changes.left_out)];
+    let is_left_out = changes.left_out && table.is_none_or(|table| changes.invalidates(table));
+    let notices = [("schema", changes.schema), ("left-out", is_left_out)];
     let notices = notices.into_iter().filter_map(|(op, applies)| applies.then_some(FeedItem::Notice(op)));
-    let is_wanted = move |at: &usize| {
-        table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(&changes.tables[changes.rows[*at].table].name))
-    };
-    notices.chain((0..changes.rows.len()).filter(is_wanted).map(FeedItem::Row))
+    let is_wanted = move |name: &str| table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(name));
+    let rows = (0..changes.rows.len()).filter(move |at| is_wanted(&changes.tables[changes.rows[*at].table].name));
+    let incomplete =
+        (0..changes.incomplete.len()).filter(move |at| !changes.left_out && is_wanted(&changes.incomplete[*at]));
+    notices.chain(rows.map(FeedItem::Row)).chain(incomplete.map(FeedItem::Incomplete))
 }
 
 /// Encodes an entry's changes as JSON.
@@ -255,6 +261,10 @@ impl EntryEncoder<'_> {
         out.extend_from_slice(self.head.as_bytes());
         let row = match item {
             FeedItem::Notice(op) => return out.extend_from_slice(format!(",\"op\":\"{op}\"}}").as_bytes()),
+            FeedItem::Incomplete(at) => {
+                let table = json!(self.entry.changes.incomplete[at]);
+                return out.extend_from_slice(format!(",\"table\":{table},\"op\":\"left-out\"}}").as_bytes());
+            }
             FeedItem::Row(at) => &self.entry.changes.rows[at],
         };
         let op = match (&row.old, &row.new) {

@@ -32,14 +32,17 @@ pub(super) fn write(
             "db": db, "schema": "main", "table": table, "slot": entry.slot.0, "index": index, "account": entry.account,
         })
     };
+    let message = |op: &str, table: Option<&str>| {
+        let mut line = Vec::new();
+        encoder.write(&mut line, item);
+        let message = json!({ "prefix": format!("d3b.{op}"), "content": BASE64.encode(&line) });
+        json!({ "op": "m", "ts_ms": entry.time_ms, "source": source(table), "message": message })
+    };
     let row = match item {
         FeedItem::Row(at) => &entry.changes.rows[at],
-        FeedItem::Notice(op) => {
-            let mut line = Vec::new();
-            encoder.write(&mut line, item);
-            let message = json!({ "prefix": format!("d3b.{op}"), "content": BASE64.encode(&line) });
-            let event = json!({ "op": "m", "ts_ms": entry.time_ms, "source": source(None), "message": message });
-            return d3b::json::write(out, &event);
+        FeedItem::Notice(op) => return d3b::json::write(out, &message(op, None)),
+        FeedItem::Incomplete(at) => {
+            return d3b::json::write(out, &message("left-out", Some(&entry.changes.incomplete[at])));
         }
     };
     let op = match (&row.old, &row.new) {

@@ -19,7 +19,7 @@ use crate::security::tls::Authority;
 
 /// How a receiver responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-enum Behavior {
+pub(super) enum Behavior {
     #[default]
     Accepts,
     Fails,
@@ -38,14 +38,14 @@ struct HookRequest {
 
 /// A webhook receiver.
 #[derive(Clone)]
-struct TestWebhook {
-    url: String,
+pub(super) struct TestWebhook {
+    pub url: String,
     behavior: Arc<Mutex<Behavior>>,
     requests: Arc<Mutex<Vec<HookRequest>>>,
 }
 
 impl TestWebhook {
-    fn new(behavior: Behavior) -> TestWebhook {
+    pub fn new(behavior: Behavior) -> TestWebhook {
         TestWebhook::listen(behavior, None)
     }
 
@@ -105,7 +105,7 @@ impl TestWebhook {
     }
 
     /// The lines this receiver has acknowledged.
-    fn lines(&self) -> Vec<Value> {
+    pub fn lines(&self) -> Vec<Value> {
         let taken =
             self.requests().into_iter().filter(|it| matches!(it.behavior, Behavior::Accepts | Behavior::Floods));
         let text: String = taken.map(|request| request.body).collect();
@@ -365,7 +365,9 @@ fn debezium_events_have_booleans() {
     replica.run("shop", "UPDATE flags SET sent = FALSE");
     replica.run("shop", "DROP TABLE flags");
     hook.set_behavior(Behavior::Accepts);
-    hook.wait_for_ops(&["c", "u"]);
+    hook.wait_for_ops(&["c", "u", "m"]);
+    let dropped = hook.lines().remove(2);
+    assert_eq!([&dropped["message"]["prefix"], &dropped["source"]["table"]], ["d3b.left-out", "flags"]);
     let update = hook.lines().remove(1);
     assert_eq!(update["before"], json!({"paid": true, "sent": null, "n": 1}));
     assert_eq!(update["after"], json!({"paid": true, "sent": false, "n": 1}));

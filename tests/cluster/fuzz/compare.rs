@@ -362,7 +362,7 @@ impl Episode<'_> {
         for line in String::from_utf8_lossy(&response.body).lines() {
             let line: Value = serde_json::from_str(line).unwrap_or_default();
             has_ended = line["end"] == true;
-            is_complete &= !matches!(line["op"].as_str(), Some("schema" | "left-out"));
+            is_complete &= line["op"] != "left-out";
             let Some(rows) = line["table"].as_str().and_then(|table| feed.rows.get_mut(table)) else { continue };
             if is_complete && !line["old"].is_null() {
                 let at = rows.iter().position(|row| *row == as_array(&line["old"]));

@@ -18,6 +18,9 @@ const VALUE_OVERHEAD: usize = 32;
 /// Memory overhead per changed row or table.
 const ROW_OVERHEAD: usize = 128;
 
+/// Memory limit for [`Changes::incomplete`], in bytes.
+const INCOMPLETE_MEMORY_MAX: usize = 256 << 10;
+
 /// The changes that one entry made to a database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Changes {
@@ -29,6 +32,10 @@ pub struct Changes {
     pub schema: bool,
     /// Whether the rows were omitted because they exceed the size limit.
     pub left_out: bool,
+    /// The tables whose changes `rows` does not fully describe. If there are too many to list, this is empty and
+    /// `left_out` is set.
+    #[serde(skip)]
+    pub incomplete: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -54,14 +61,21 @@ pub struct ChangedRow {
 }
 
 impl Changes {
-    /// Returns the encoded bytes and how many of them count toward retention. The rowids and column types are appended
+    /// Whether a copy of `table` must be reloaded after this entry.
+    #[must_use]
+    pub fn invalidates(&self, table: &str) -> bool {
+        self.left_out && self.incomplete.is_empty() || self.incomplete.iter().any(|it| it.eq_ignore_ascii_case(table))
+    }
+
+    /// Returns the encoded bytes and how many of them count toward retention. The fields that serde skips are appended
     /// last and not counted, so older versions can decode the bytes and retain the same changes.
     pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
         let bytes = postcard::to_allocvec(self).expect("serializing to a Vec cannot fail");
         let counted = bytes.len();
         let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
         let booleans: Vec<_> = self.tables.iter().map(|table| &table.booleans).collect();
-        (postcard::to_extend(&(rowids, booleans), bytes).expect("serializing to a Vec cannot fail"), counted)
+        let skipped = (rowids, booleans, &self.incomplete);
+        (postcard::to_extend(&skipped, bytes).expect("serializing to a Vec cannot fail"), counted)
     }
 
     /// Decodes row by row, charging `memory` incrementally: an empty value takes one byte encoded but 32 in memory.
@@ -87,6 +101,12 @@ impl Changes {
         changes.rows.iter_mut().zip(rowids).for_each(|(row, rowids)| row.rowids = Some(rowids));
         let booleans: Vec<Vec<bool>> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
         changes.tables.iter_mut().zip(booleans).for_each(|(table, booleans)| table.booleans = booleans);
+        if bytes.is_empty() {
+            // An older version did not record which tables a schema change affects.
+            changes.left_out |= changes.schema;
+        } else {
+            changes.incomplete = take(&mut bytes)?;
+        }
         Ok(changes)
     }
 }
@@ -109,8 +129,17 @@ pub(crate) struct Collector {
     overhead: usize,
     /// Index of the first table entry that reflects the current schema.
     current: usize,
-    /// The savepoints of an interactive transaction, each with the number of changes before it.
-    savepoints: Vec<(String, usize)>,
+    /// Memory used by the names of incomplete tables so far, in bytes.
+    incomplete_bytes: usize,
+    savepoints: Vec<Savepoint>,
+}
+
+/// A savepoint, with the number of changed rows and incomplete tables before it.
+#[derive(Debug)]
+struct Savepoint {
+    name: String,
+    rows: usize,
+    incomplete: usize,
 }
 
 impl Collector {
@@ -120,10 +149,31 @@ impl Collector {
         self.bytes += bytes;
         self.overhead += ROW_OVERHEAD + count * VALUE_OVERHEAD;
         if self.bytes > ENTRY_BYTES_MAX || self.bytes + self.overhead > ENTRY_MEMORY_MAX {
-            self.changes = Changes { schema: self.changes.schema, left_out: true, ..Changes::default() };
-            self.current = 0;
+            self.leave_out();
         }
         !self.changes.left_out
+    }
+
+    fn leave_out(&mut self) {
+        self.changes.left_out = true;
+        self.changes.rows = Vec::new();
+        self.current = 0;
+        for table in std::mem::take(&mut self.changes.tables) {
+            self.invalidate(&table.name);
+        }
+    }
+
+    /// Records that the captured rows are not enough to keep a copy of `table` correct.
+    pub fn invalidate(&mut self, table: &str) {
+        if self.incomplete_bytes > INCOMPLETE_MEMORY_MAX || self.changes.incomplete.iter().any(|known| known == table) {
+            return;
+        }
+        self.incomplete_bytes += VALUE_OVERHEAD + table.len();
+        self.changes.incomplete.push(table.to_owned());
+        if self.incomplete_bytes > INCOMPLETE_MEMORY_MAX {
+            self.changes.incomplete.clear();
+            self.leave_out();
+        }
     }
 
     /// Adds a changed row with `count` values totalling `bytes`. `copy` returns the old and new values, and is called
@@ -137,12 +187,12 @@ impl Collector {
         copy: impl FnOnce() -> [Option<Vec<Value>>; 2],
     ) {
         if !self.charge(count, bytes) {
-            return;
+            return self.invalidate(table);
         }
         let known = self.changes.tables[self.current..].iter().position(|known| known.name == table);
         let table = match known {
             Some(at) => self.current + at,
-            None if !self.charge(0, table.len()) => return,
+            None if !self.charge(0, table.len()) => return self.invalidate(table),
             None => {
                 self.changes.tables.push(ChangedTable {
                     name: table.to_owned(),
@@ -193,7 +243,8 @@ impl Collector {
     }
 
     pub fn set_savepoint(&mut self, name: &str) {
-        self.savepoints.push((name.to_owned(), self.count()));
+        let incomplete = self.changes.incomplete.len();
+        self.savepoints.push(Savepoint { name: name.to_owned(), rows: self.count(), incomplete });
     }
 
     pub fn release_savepoint(&mut self, name: &str) {
@@ -204,7 +255,11 @@ impl Collector {
 
     pub fn roll_back_to_savepoint(&mut self, name: &str) {
         if let Some(at) = self.find_savepoint(name) {
-            self.return_to(self.savepoints[at].1);
+            self.return_to(self.savepoints[at].rows);
+            // Leaving rows out also invalidates the tables that changed before the savepoint.
+            if !self.changes.left_out {
+                self.changes.incomplete.truncate(self.savepoints[at].incomplete);
+            }
             self.savepoints.truncate(at + 1);
             // The rollback may have restored an older schema.
             self.current = self.changes.tables.len();
@@ -212,7 +267,7 @@ impl Collector {
     }
 
     fn find_savepoint(&self, name: &str) -> Option<usize> {
-        self.savepoints.iter().rposition(|(known, _)| known.eq_ignore_ascii_case(name))
+        self.savepoints.iter().rposition(|known| known.name.eq_ignore_ascii_case(name))
     }
 
     /// Returns the changes, if any. Omits tables without known columns: dropped tables and shadow tables.
@@ -220,7 +275,7 @@ impl Collector {
         let mut changes = self.changes;
         let tables = &changes.tables;
         changes.rows.retain(|row| !tables[row.table].columns.is_empty());
-        let has_any = !changes.rows.is_empty() || changes.schema || changes.left_out;
+        let has_any = !changes.rows.is_empty() || changes.schema || changes.left_out || !changes.incomplete.is_empty();
         has_any.then_some(changes)
     }
 }

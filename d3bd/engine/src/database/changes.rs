@@ -6,10 +6,14 @@
 //! The row with the lowest slot in `sqlite_d3b_changes` is a sentinel: all later changes are present. The first
 //! sentinel is written when the feed is enabled. An empty table means that the feed is disabled.
 
+use std::collections::BTreeMap;
+
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::limits::Limited;
+use d3b_sqlite::text;
 use rusqlite::{Connection, params};
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::Database;
 use crate::database::changed_rows::{ChangedTable, Changes};
@@ -51,8 +55,7 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
     for table in tables {
         // The statement may have created a virtual table.
         database.has_virtual_tables()?;
-        // ANALYZE writes to SQLite's internal tables.
-        if database.shadow_tables.contains(&table.to_ascii_lowercase()) || table.starts_with("sqlite_") {
+        if !is_captured(database, &table) {
             continue;
         }
         if !database.changed_columns.contains_key(&table) {
@@ -70,6 +73,58 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether the feed reports a table's rows. ANALYZE writes to SQLite's internal tables.
+fn is_captured(database: &Database, table: &str) -> bool {
+    !database.shadow_tables.contains(&table.to_ascii_lowercase()) && !table.starts_with("sqlite_")
+}
+
+/// A digest of each captured table's definition, by name. Empty if the change feed is disabled.
+pub(crate) struct Definitions(BTreeMap<String, u128>);
+
+impl Definitions {
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
+    pub fn read(database: &mut Database) -> rusqlite::Result<Definitions> {
+        let mut tables = BTreeMap::new();
+        if database.recorder.changes().is_none() {
+            return Ok(Definitions(tables));
+        }
+        database.has_virtual_tables()?;
+        // Enabling the feed must not change an outcome, so this does not count toward the operation's limits.
+        let _limited = Limited::apart();
+        let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage <> 0";
+        let mut statement = database.own(sql)?;
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            let name = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?);
+            if is_captured(database, &name) {
+                tables.insert(name.into_owned(), xxh3_128(row.get_ref(1)?.as_bytes()?));
+            }
+        }
+        Ok(Definitions(tables))
+    }
+
+    /// Records the schema change that `sql` has made since `self` was read. The preupdate hook reports no rows when a
+    /// table is dropped, renamed, altered or created from a query, so those tables are invalidated.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
+    pub fn note_change(self, database: &mut Database, sql: &str) -> rusqlite::Result<()> {
+        let Definitions(before) = self;
+        let Definitions(after) = Definitions::read(database)?;
+        let Some(changes) = &mut *database.recorder.changes() else { return Ok(()) };
+        changes.schema_changed();
+        let creates_empty = text::first_word(sql).eq_ignore_ascii_case("CREATE")
+            && !d3b::sql::tokens(sql).any(|token| token.is("SELECT") || token.is("VALUES"));
+        let changed = before.keys().filter(|name| after.get(*name) != before.get(*name));
+        let filled = after.keys().filter(|name| !creates_empty && !before.contains_key(*name));
+        changed.chain(filled).for_each(|table| changes.invalidate(table));
+        Ok(())
+    }
 }
 
 /// Stores an entry's changes and removes the oldest ones beyond the retention limit.

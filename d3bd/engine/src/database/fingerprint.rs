@@ -8,6 +8,7 @@
 //! The effects of a rejected operation are excluded because they were rolled back. d3b's internal tables are excluded
 //! because their contents are derived from the rest.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -285,9 +286,16 @@ unsafe extern "C" fn preupdate(
             ffi::sqlite3_interrupt(db);
         }
         if let Some(changes) = effects.changes.borrow_mut().as_mut() {
-            let copy = || rows.map(|(absent, get)| (operation != absent).then(|| values(db, count, get)));
+            let mut is_lossy = false;
+            let copy =
+                || rows.map(|(absent, get)| (operation != absent).then(|| values(db, count, get, &mut is_lossy)));
             let value_count = count as usize * if operation == ffi::SQLITE_UPDATE { 2 } else { 1 };
-            changes.add(&table.to_string_lossy(), [old_rowid, new_rowid], value_count, (old + new) as usize, copy);
+            let table = table.to_string_lossy();
+            changes.add(&table, [old_rowid, new_rowid], value_count, (old + new) as usize, copy);
+            // Different keys may have become equal, and a filter may give another result for the copy.
+            if is_lossy {
+                changes.invalidate(&table);
+            }
         }
     }
 }
@@ -319,11 +327,12 @@ unsafe fn hash_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: 
 }
 
 /// Copies the old or new version of a row. [`hash_row`] has already read it, so this cannot run out of memory.
+/// Sets `is_lossy` if invalid UTF-8 was replaced.
 ///
 /// # Safety
 ///
 /// Must be called from the hook, for an operation that has the values which `get` reads.
-unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get) -> Vec<Value> {
+unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get, is_lossy: &mut bool) -> Vec<Value> {
     let value = |column| {
         let mut value = std::ptr::null_mut();
         // SAFETY: guaranteed by the caller. A value is valid until the hook returns.
@@ -335,8 +344,9 @@ unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get) -> Vec<Value> {
                 ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_value_int64(value)),
                 ffi::SQLITE_FLOAT => Value::Real(ffi::sqlite3_value_double(value)),
                 ffi::SQLITE_TEXT => {
-                    let text = bytes(ffi::sqlite3_value_text(value), value);
-                    Value::Text(String::from_utf8_lossy(text).into_owned())
+                    let text = String::from_utf8_lossy(bytes(ffi::sqlite3_value_text(value), value));
+                    *is_lossy |= matches!(text, Cow::Owned(_));
+                    Value::Text(text.into_owned())
                 }
                 ffi::SQLITE_BLOB => Value::Blob(bytes(ffi::sqlite3_value_blob(value).cast(), value).to_vec()),
                 _ => Value::Null,

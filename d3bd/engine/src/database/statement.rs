@@ -36,11 +36,11 @@ pub(crate) fn run(
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
     let kind = Kind::of(&statement.sql);
-    let mut version = None;
+    let mut before = None;
     database.has_virtual_tables()?;
     if kind == Kind::Other {
         database.touched_schema = true;
-        version = Some(database.schema_version()?);
+        before = Some((database.schema_version()?, changes::Definitions::read(database)?));
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.guard.set(Mode::Internal);
@@ -80,13 +80,11 @@ pub(crate) fn run(
     if database.recorder.saw_greatest_rowid() {
         return Err(greatest_rowid().into());
     }
-    if let Some(version) = version {
+    if let Some((version, definitions)) = before {
         check_temporary(database)?;
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
-            if let Some(changes) = &mut *database.recorder.changes() {
-                changes.schema_changed();
-            }
+            definitions.note_change(database, &statement.sql)?;
             check_created(database, &statement.sql)?;
             check_full_text(database)?;
         } else if text::first_word(&statement.sql).eq_ignore_ascii_case("ANALYZE") {

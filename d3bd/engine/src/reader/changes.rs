@@ -103,13 +103,14 @@ pub(super) fn read(
 }
 
 /// Returns the slot before the changes made since `from_ms`. Stops early after about `bytes_max` bytes, or at an entry
-/// that would make a subscriber refetch.
+/// that invalidates one of `tables`.
 pub(super) fn rewind(
     connection: &ReadConnection,
     applied: Slot,
     from_ms: u64,
     bytes_max: usize,
     mut memory: Reservation,
+    tables: &[&str],
 ) -> Result<Slot, OperationError> {
     let sql = "/*d3b*/SELECT slot, time_ms, account, changes FROM sqlite_d3b_changes \
                WHERE slot > (SELECT min(slot) FROM sqlite_d3b_changes) ORDER BY slot DESC";
@@ -121,7 +122,7 @@ pub(super) fn rewind(
         && row.get::<_, u64>(1)? >= from_ms
     {
         let ChangedEntry { slot, changes, .. } = entry(row, &mut memory)?;
-        if changes.schema || changes.left_out {
+        if tables.iter().any(|table| changes.invalidates(table)) {
             break;
         }
         before = slot.previous();

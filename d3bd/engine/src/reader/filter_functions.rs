@@ -55,8 +55,8 @@ pub(super) fn register(connection: &Connection) -> Result<()> {
 /// # Errors
 ///
 /// Fails if `definition` is not a valid CREATE TABLE statement.
-pub(super) fn open_scratch_table(definition: &str) -> Result<(Connection, Guard)> {
-    let (connection, guard) = connection::open_scratch_table(definition)?;
+pub(super) fn open_scratch_table(definition: &str, encoding: &str) -> Result<(Connection, Guard)> {
+    let (connection, guard) = connection::open_scratch_table(definition, encoding)?;
     register(&connection)?;
     Ok((connection, guard))
 }

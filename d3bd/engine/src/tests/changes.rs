@@ -213,7 +213,7 @@ impl Mirror {
         let rows = |entry: &crate::reader::ChangedEntry| entry.changes.rows.clone();
         let mut followed = None;
         if let Ok(page) = &page
-            && !page.entries.iter().any(|entry| entry.changes.schema || entry.changes.left_out)
+            && !page.entries.iter().any(|entry| entry.changes.left_out || !entry.changes.incomplete.is_empty())
         {
             for entry in &page.entries {
                 for row in rows(entry) {

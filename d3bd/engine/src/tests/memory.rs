@@ -50,7 +50,10 @@ fn empty_values_count_for_the_change_feed() {
     let few = insert(&mut lab, 100);
     let many = insert(&mut lab, 200);
     assert_eq!(changes_at(&mut lab, few).rows.len(), 100);
-    assert_eq!(changes_at(&mut lab, many), Changes { left_out: true, ..Changes::default() });
+    assert_eq!(
+        changes_at(&mut lab, many),
+        Changes { left_out: true, incomplete: vec!["t".to_owned()], ..Changes::default() }
+    );
 }
 
 #[test]
@@ -60,7 +63,10 @@ fn column_names_count_for_the_change_feed() {
     let text = ScriptText::Inline("BEGIN; ROLLBACK; INSERT INTO t DEFAULT VALUES;\n".repeat(100).into());
     let applied = lab.one(Operation::Script { db: name("shop"), text });
     assert_eq!(results(&applied)[0].rows_affected, 100);
-    assert_eq!(changes_at(&mut lab, applied.slot), Changes { left_out: true, ..Changes::default() });
+    assert_eq!(
+        changes_at(&mut lab, applied.slot),
+        Changes { left_out: true, incomplete: vec!["t".to_owned()], ..Changes::default() }
+    );
 }
 
 #[test]

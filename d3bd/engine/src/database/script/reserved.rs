@@ -13,6 +13,7 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::text::{quoted_name, starts_with};
 
+use crate::database::changes::Definitions;
 use crate::database::shadow_tables;
 use crate::database::{Database, create_reserved, statement};
 
@@ -162,6 +163,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     if let Err(error) = database.flush_virtual_tables() {
         return Err(rejection(error, &database.guard)?.into());
     }
+    let definitions = Definitions::read(database)?;
     let shadows: Vec<String> = shadow_tables::names(name, create).map(|name| sql::quoted_text(&name)).collect();
     let quoted = sql::quoted_text(name);
     let create = sql::quoted_text(create);
@@ -169,9 +171,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     let row = format!("'table', {quoted}, {quoted}, 0, {create}");
     write_schema(database, &format!("INSERT INTO sqlite_schema VALUES({row}); PRAGMA schema_version={version};"))?;
     database.reload_schema()?;
-    if let Some(changes) = &mut *database.recorder.changes() {
-        changes.schema_changed();
-    }
+    definitions.note_change(database, "CREATE")?;
     let objects =
         format!("SELECT name, sql FROM sqlite_schema WHERE tbl_name COLLATE NOCASE IN ({})", shadows.join(", "));
     for row in query(database, objects)? {

@@ -23,6 +23,7 @@ use d3b_sqlite::reservation::Reservation;
 
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, changes};
+use crate::database::changed_rows::Changes;
 use plan::{CursorRange, SelectedRow, StoredRow, TableIdentity};
 use scratch::Scratch;
 
@@ -103,7 +104,14 @@ impl ShapeReader<'_> {
                 ShapeOffset::Start => {
                     let mut page = reading.copy(&[])?;
                     if let Some(from_ms) = plan.replay_from_ms {
-                        let slot = changes::rewind(connection, newest, from_ms, REPLAY_BYTES_MAX, token.reservation())?;
+                        let slot = changes::rewind(
+                            connection,
+                            newest,
+                            from_ms,
+                            REPLAY_BYTES_MAX,
+                            token.reservation(),
+                            &[&plan.table],
+                        )?;
                         page.next = ShapeOffset::Following(slot);
                     }
                     Ok(page)
@@ -260,13 +268,14 @@ impl ShapeReading<'_> {
         mut take: impl FnMut(&Scratch, Slot, Option<StoredRow<'_>>, Option<StoredRow<'_>>) -> Result<(), OperationError>,
     ) -> Result<Slot, OperationError> {
         let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
-        if page.entries.iter().any(|entry| entry.changes.schema) {
-            return Err(must_refetch("the schema has changed"));
+        if let Some(entry) = page.entries.iter().find(|entry| entry.changes.invalidates(&self.plan.table)) {
+            return Err(must_refetch(match entry.changes {
+                Changes { left_out: true, .. } => "a single write changed more rows than the change feed can capture",
+                Changes { schema: true, .. } => "the table was changed or replaced",
+                _ => "a changed row contains text that is not valid UTF-8",
+            }));
         }
         for changes::ChangedEntry { slot, changes, .. } in &page.entries {
-            if changes.left_out {
-                return Err(must_refetch("a single write changed more rows than the change feed can capture"));
-            }
             for row in changes.rows.iter().filter(|row| changes.tables[row.table].name == self.plan.table) {
                 let [old, new] =
                     row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;

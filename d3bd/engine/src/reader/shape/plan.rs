@@ -13,6 +13,7 @@ use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::text::{self, quoted_name};
 use d3b_sqlite::{arguments, missing, vfs};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -120,6 +121,8 @@ pub(super) struct TableIdentity {
     created: Slot,
     /// The CREATE TABLE statement.
     pub definition: String,
+    /// The database's text encoding.
+    pub encoding: String,
 }
 
 impl TableIdentity {
@@ -127,9 +130,16 @@ impl TableIdentity {
     ///
     /// Fails if the schema cannot be read.
     pub fn read(reader: &ReadConnection, table: &str) -> rusqlite::Result<Option<TableIdentity>> {
-        let sql = "/*d3b*/SELECT created, sql FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
+        // Unlike `PRAGMA encoding`, this needs no second statement.
+        let sql = "/*d3b*/SELECT created, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
+                   ELSE 'UTF-8' END FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
         let identity = |row: &rusqlite::Row<'_>| {
-            Ok(TableIdentity { database: reader.id, created: Slot(row.get(0)?), definition: row.get(1)? })
+            Ok(TableIdentity {
+                database: reader.id,
+                created: Slot(row.get(0)?),
+                definition: row.get(1)?,
+                encoding: row.get(2)?,
+            })
         };
         reader.own(sql)?.query_row([table], identity).optional()
     }
@@ -252,6 +262,7 @@ impl ShapePlan {
             let width = row.as_ref().column_count();
             let bytes = (0..width).map(|column| row.get_ref(column).map(statement::size)).sum::<Result<u64, _>>()?;
             memory.grow(self.row_overhead + bytes as usize)?;
+            self.check_key(row)?;
             let mut cursor = (0..width).map(value).collect::<Result<Vec<_>, _>>()?;
             let values = cursor.split_off(self.cursor.len());
             let row = self.row(&cursor, values);
@@ -264,6 +275,20 @@ impl ShapePlan {
         if vfs::take_time_asked() {
             let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the current time");
             return Err(rejection.with_hint("use a literal timestamp, or pass it as a parameter").into());
+        }
+        Ok(())
+    }
+
+    /// Invalid UTF-8 is replaced when it is sent, so a client would merge rows with different keys.
+    fn check_key(&self, selected: &rusqlite::Row<'_>) -> Result<(), OperationError> {
+        for (at, column) in self.columns.iter().enumerate().filter(|(_, column)| column.key_index.is_some()) {
+            if let ValueRef::Text(text) = selected.get_ref(self.cursor.len() + at)?
+                && str::from_utf8(text).is_err()
+            {
+                let detail = format!("primary key column {} contains text that is not valid UTF-8", column.name);
+                let hint = "correct these values, or store them as BLOBs";
+                return Err(Rejection::new(Code::BadRequest, detail).with_hint(hint).into());
+            }
         }
         Ok(())
     }
@@ -382,14 +407,14 @@ impl<'c> FilterChecker<'c> {
             columns.iter().map(|column| &column.name).filter(|name| !shown.contains(name)).cloned().collect();
         let mut restricted = None;
         if !hidden.is_empty() {
-            let (mut scratch, _) = open_scratch_table(definition)?;
+            let (mut scratch, _) = open_scratch_table(definition, "UTF-8")?;
             scratch.authorizer(Some(move |context: AuthContext<'_>| match context.action {
                 AuthAction::Read { column_name, .. } if hidden.contains(column_name) => Authorization::Deny,
                 _ => Authorization::Allow,
             }))?;
             restricted = Some(scratch);
         }
-        Ok(FilterChecker { scratch: open_scratch_table(definition)?, table, visible, of_visible, restricted })
+        Ok(FilterChecker { scratch: open_scratch_table(definition, "UTF-8")?, table, visible, of_visible, restricted })
     }
 
     /// Returns the parenthesized filter, or `1` if it is empty.

@@ -32,7 +32,7 @@ impl Scratch {
         let definition = plan.identity.definition.clone();
         let (connection, guard) = match reader.scratch_tables.remove(&definition) {
             Some(cached) => cached,
-            None => filter_functions::open_scratch_table(&definition)?,
+            None => filter_functions::open_scratch_table(&definition, &plan.identity.encoding)?,
         };
         let mut scratch = Scratch { definition, connection, guard };
         scratch.run("BEGIN")?;
