@@ -12,6 +12,7 @@ mod api {
     pub mod hrana;
     pub mod http2;
     pub mod media;
+    pub mod readers;
     pub mod shapes;
     pub mod sinks;
     pub mod transactions;

@@ -51,6 +51,8 @@ impl Readers {
 }
 
 fn inspect(connection: &mut ReadConnection, sql: &str) -> Result<Inspection, OperationError> {
+    // Preparing a statement does not notice a schema change, but running one does.
+    connection.state()?;
     let (kind, mode) = match query::classify(connection, sql)? {
         Kind::Read => (Kind::Read, query::mode(sql)),
         Kind::Write => (Kind::Write, Mode::Write),

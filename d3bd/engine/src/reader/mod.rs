@@ -344,6 +344,9 @@ impl Readers {
         let applied = self.progress().committed(db);
         let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
+            if query::lists_registrations(&statement.sql) {
+                *connection = self.shared.pool.open(id)?;
+            }
             let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
             connection.run_cancellable(token, query)
         })
@@ -363,6 +366,9 @@ impl Readers {
         let applied = self.progress().committed(db);
         let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
+            if statements.iter().any(|statement| query::lists_registrations(&statement.sql)) {
+                *connection = self.shared.pool.open(id)?;
+            }
             connection
                 .run_cancellable(token, |connection| query::batch(connection, statements, applied, token.reservation()))
         })

@@ -43,6 +43,8 @@ struct PoolState {
     fenced_at: Option<Instant>,
     /// Fenced databases whose intact parts may be read, see [`Readers::allow_degraded_reads`](super::Readers::serve_remains).
     degraded: HashSet<DatabaseId>,
+    /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
+    epoch: u64,
     /// Time of the last sweep for expired idle connections.
     closed_at: Instant,
 }
@@ -64,6 +66,7 @@ impl Pool {
                 fenced: BTreeMap::new(),
                 fenced_at: None,
                 degraded: HashSet::new(),
+                epoch: 0,
                 closed_at: Instant::now(),
             }),
             freed: Condvar::new(),
@@ -133,7 +136,12 @@ impl Pool {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
-                return Ok(Lease { pool: self, connection: Some(idle.connection), is_returned: false });
+                return Ok(Lease {
+                    pool: self,
+                    connection: Some(idle.connection),
+                    epoch: state.epoch,
+                    is_returned: false,
+                });
             }
             if state.open < self.connections_max || state.close_least_recently_used() {
                 break;
@@ -144,18 +152,28 @@ impl Pool {
             state = self.freed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
         state.open += 1;
+        let epoch = state.epoch;
         drop(state);
         // From here on, dropping the lease releases the pool slot.
-        let mut lease = Lease { pool: self, connection: None, is_returned: false };
+        let mut lease = Lease { pool: self, connection: None, epoch, is_returned: false };
+        lease.connection = Some(self.open(id)?);
+        Ok(lease)
+    }
+
+    /// Opens a connection, for which the caller holds a lease.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database was dropped, is corrupt or cannot be opened.
+    pub fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
         let path = database::path(&self.directory, id);
         if !path.exists() {
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
-        lease.connection = Some(ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
+        ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
             DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
             DatabaseError::Failed(error) => failed(&error),
-        })?);
-        Ok(lease)
+        })
     }
 
     /// Takes an idle connection, if there is one. Does not block.
@@ -165,13 +183,14 @@ impl Pool {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
-        Some(Lease { pool: self, connection: Some(idle.connection), is_returned: false })
+        Some(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch, is_returned: false })
     }
 }
 
 impl PoolState {
-    /// Closes all idle connections to a database.
+    /// Closes all connections to a database: idle ones now, and the others when they are released.
     fn close_all(&mut self, id: DatabaseId) {
+        self.epoch += 1;
         self.open -= self.idle.remove(&id).map_or(0, |idle| idle.len());
     }
 
@@ -203,6 +222,8 @@ pub(super) struct Lease<'p> {
     pool: &'p Pool,
     /// `None` until it is opened, and after it is returned.
     connection: Option<ReadConnection>,
+    /// [`PoolState::epoch`] at the start of the lease.
+    epoch: u64,
     /// Whether the connection was returned to the pool.
     is_returned: bool,
 }
@@ -221,7 +242,7 @@ impl Lease<'_> {
             state.closed_at = now;
             state.close_stale(now);
         }
-        if state.fenced.contains_key(&connection.id) {
+        if state.epoch != self.epoch || state.fenced.contains_key(&connection.id) {
             state.open -= 1;
         } else {
             state.idle.entry(connection.id).or_default().push(Idle { since: now, connection });

@@ -1,6 +1,6 @@
 //! Runs user statements on a read-only connection.
 
-use d3b::pragma::Pragma;
+use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
@@ -60,13 +60,34 @@ pub(super) fn query(
 ) -> Result<Slot, OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
+        let pragma = Pragma::parse(&statement.sql);
+        pragma.as_ref().map_or(Ok(()), check_lone_pragma)?;
         // SQLite's own value is per connection. The slot changes with every write and is comparable across replicas.
-        let version = Pragma::parse(&statement.sql).filter(|pragma| pragma.name == "data_version");
+        let version = pragma.filter(|pragma| pragma.name == "data_version");
         let version =
             version.map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0), ..statement.clone() });
         run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
         Ok(slot.max(applied))
     })
+}
+
+/// Rejects a PRAGMA that only affects later statements, when there are none. SQLite itself resets `defer_foreign_keys`
+/// after each transaction.
+fn check_lone_pragma(Pragma { name, value }: &Pragma) -> Result<(), Rejection> {
+    let is_switch = pragma::rule(name) == Some(PragmaRule::Switch) && !name.ends_with("foreign_keys");
+    if is_switch && value.as_deref().is_some_and(pragma::is_true) {
+        let detail = format!("PRAGMA {name}=ON would not apply to the next statement");
+        let hint = "send it together with its statements, in a batch, script or transaction";
+        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint));
+    }
+    Ok(())
+}
+
+/// Whether a statement may list the modules or collations of its connection. SQLite registers some of them on first use.
+pub(super) fn lists_registrations(sql: &str) -> bool {
+    let names = ["module_list", "pragma_module_list", "collation_list", "pragma_collation_list"];
+    sql.as_bytes().windows(5).any(|part| part.eq_ignore_ascii_case(b"_list"))
+        && d3b::sql::tokens(sql).any(|token| names.iter().any(|name| token.names(name)))
 }
 
 /// Runs reads in one snapshot. The database is known to be applied up to `applied`.
