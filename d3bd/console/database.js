@@ -6,7 +6,7 @@ import { showMedia } from "./media.js";
 import { owns, renewSession } from "./session.js";
 import { showSql } from "./sql.js";
 import { showTables } from "./tables.js";
-import { checkDatabaseFile, putFile, userError } from "./upload.js";
+import { checkDatabaseFile, putFile, showNotices, userError } from "./upload.js";
 
 const TABS = { tables: ["Tables", showTables], sql: ["SQL", showSql], media: ["Media", showMedia] };
 
@@ -78,6 +78,7 @@ async function replace({ name, size: bytes }) {
   });
   if (!done) return;
   toast(`Replaced ${name}.`);
+  await showNotices(name, done.notices);
   reload();
 }
 

@@ -3,7 +3,7 @@
 import { change, path, read } from "./api.js";
 import { dialog, field, h, number, onDrop, pageOf, size, time, toast } from "./dom.js";
 import { may, session } from "./session.js";
-import { checkDatabaseFile, putFile, userError } from "./upload.js";
+import { checkDatabaseFile, putFile, showNotices, userError } from "./upload.js";
 
 export async function databasesPage(container, _, signal) {
   const creates = await mayCreate(signal);
@@ -101,6 +101,7 @@ function createDatabase(dropped) {
   };
   choose.addEventListener("change", () => suggest(choose.files[0]));
   suggest(dropped);
+  let notices;
   return dialog({
     title: "New database",
     body: [
@@ -116,11 +117,14 @@ function createDatabase(dropped) {
       await checkNameIsFree(name.value, signal);
       const url = path`v1/db/${name.value}/file`;
       const headers = { "If-None-Match": "*" };
-      if (file) await putFile(url, file, { headers, signal, status });
+      if (file) ({ notices } = await putFile(url, file, { headers, signal, status }));
       else await change("PUT", url, { headers, signal });
       toast(`Created ${name.value}.`);
       return name.value;
     },
+  }).then(async (created) => {
+    await showNotices(created, notices);
+    return created;
   });
 }
 

@@ -1,7 +1,7 @@
 // File uploads with a progress bar.
 
 import { newKey, upload } from "./api.js";
-import { h, size } from "./dom.js";
+import { dialog, h, size } from "./dom.js";
 
 // Creates an error for a failed client-side check.
 export function userError(title, detail, hint) {
@@ -37,6 +37,12 @@ export async function putFile(url, file, { method, headers, signal, status }) {
     }
   };
   return upload(url, file, { method, headers: { "Idempotency-Key": newKey(), ...headers }, progress, signal });
+}
+
+// Shows what the server changed or found in an uploaded database, until the user closes the dialog.
+export async function showNotices(name, notices) {
+  if (!notices?.length) return;
+  await dialog({ title: `Notices for ${name}`, body: notices.map((notice) => h("p", {}, notice)), wide: true });
 }
 
 function duration(seconds) {

@@ -74,6 +74,9 @@ pub struct DatabaseChange {
     pub replaced: bool,
     /// The slot of the change.
     pub slot: u64,
+    /// What d3b changed in an uploaded file, and what in the file will not work as it did in its application.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 /// Response to `GET /v1/db/{db}/schema`.

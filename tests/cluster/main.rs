@@ -16,6 +16,7 @@ mod api {
     pub mod shapes;
     pub mod sinks;
     pub mod transactions;
+    pub mod uploads;
     pub mod websocket;
 }
 

@@ -109,6 +109,9 @@ fn describe(session: &Session, db: &str) -> Result<Option<String>> {
 fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Result<()> {
     let Some(response) = response else { return Ok(()) };
     let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
+    for notice in &change.notices {
+        crate::session::print_error(&format!("notice: {}", escaped(notice, false)));
+    }
     let what = if change.replaced { removal } else { "created" };
     let fields = fields(&change, columns![name, id, "replaced" = |it| cell(u8::from(it.replaced)), slot]);
     output.change(&body, &format!("{} {what} at slot {}", change.name, change.slot), fields)

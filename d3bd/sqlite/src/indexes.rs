@@ -81,6 +81,27 @@ impl IndexDefinition {
         }
     }
 
+    /// Rebuilds the index. Returns false if it needs a missing function or collation.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`rebuild`].
+    pub fn rebuild(&self, connection: &Connection) -> rusqlite::Result<bool> {
+        match connection.execute(&format!("REINDEX main.{}", quoted_name(&self.name)), []) {
+            Err(error) if missing::of(&error).is_some() => Ok(false),
+            rebuilt => rebuilt.map(|_| true),
+        }
+    }
+
+    /// Restores and rebuilds the index if it is suspended. Returns whether it was.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`rebuild`].
+    pub fn resume(&self, connection: &Connection) -> rusqlite::Result<bool> {
+        self.resumed().map_or(Ok(false), |sql| self.replace(connection, &sql).map(|()| true))
+    }
+
     fn replace(&self, connection: &Connection, sql: &str) -> rusqlite::Result<()> {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
         connection.execute(sql, []).map(drop)
@@ -119,13 +140,7 @@ pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition
 ///
 /// Fails on an I/O error, or if the rows violate a unique index.
 pub fn rebuild(connection: &Connection) -> rusqlite::Result<()> {
-    for index in computed(connection)? {
-        match connection.execute(&format!("REINDEX main.{}", quoted_name(&index.name)), []) {
-            Err(error) if missing::of(&error).is_none() => return Err(error),
-            Ok(_) | Err(_) => {}
-        }
-    }
-    Ok(())
+    computed(connection)?.iter().try_for_each(|index| index.rebuild(connection).map(drop))
 }
 
 /// Restores and rebuilds the suspended indexes.
@@ -134,8 +149,7 @@ pub fn rebuild(connection: &Connection) -> rusqlite::Result<()> {
 ///
 /// Same as [`rebuild`].
 pub fn resume(connection: &Connection) -> rusqlite::Result<()> {
-    let resume = |index: &IndexDefinition| index.resumed().map_or(Ok(()), |sql| index.replace(connection, &sql));
-    computed(connection)?.iter().try_for_each(resume)
+    computed(connection)?.iter().try_for_each(|index| index.resume(connection).map(drop))
 }
 
 /// Suspends the indexes of a copy that would not match their tables under another build's arithmetic, and returns their

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, respond, set_header, set_untrusted, with_slot, with_status};
+use super::context::{RequestContext, json, respond, set_header, set_untrusted, with_slot, with_status};
 use super::multipart;
 use super::openapi::Binary;
 use super::parameters::page_size;
@@ -177,9 +177,12 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
         InsertMode::CreateOnly => b"create",
     };
     let options = ctx.write_options(&db, &[b"upload", db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest])?;
-    let write = ctx.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
-    let replaced = matches!(write.result, OperationResult::Catalogue { replaced: true, .. });
-    let mut response = with_status(changed(&write), if replaced { StatusCode::OK } else { StatusCode::CREATED });
+    let (write, notices) = ctx.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
+    let OperationResult::Catalogue { id, name, replaced } = &write.result else { return Ok(changed(&write)) };
+    let replaced = *replaced;
+    let change = DatabaseChange { name: name.to_string(), id: id.to_string(), replaced, slot: write.slot.0, notices };
+    let response = with_write_headers(json(&change), &write);
+    let mut response = with_status(response, if replaced { StatusCode::OK } else { StatusCode::CREATED });
     set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
     Ok(response)
 }

@@ -425,7 +425,13 @@ mod tests {
         let change: d3b::api::DatabaseChange = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             change,
-            d3b::api::DatabaseChange { name: "shop".into(), id: id.to_string(), replaced: true, slot: 7 }
+            d3b::api::DatabaseChange {
+                name: "shop".into(),
+                id: id.to_string(),
+                replaced: true,
+                slot: 7,
+                notices: vec![]
+            }
         );
     }
 

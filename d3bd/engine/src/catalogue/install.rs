@@ -17,7 +17,7 @@ use d3b_sqlite::{checksum, connection, indexes};
 use rusqlite::{Connection, params};
 
 use crate::catalogue;
-use crate::catalogue::check::{CheckError, check_admitted, check_copy, fit_indexes};
+use crate::catalogue::check::{CheckError, check_admitted, check_copy};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, changes, requests};
 use crate::error::InstallError;
@@ -91,7 +91,11 @@ impl Plan<'_> {
             let Some((blob, source)) = self.image else { return write(building, create) };
             copy(blob, source, building)?;
             check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-            write_image(building, |connection| fit_indexes(connection).and_then(|()| create(connection)))
+            write_image(building, |connection| {
+                indexes::rebuild(connection)?;
+                indexes::resume(connection)?;
+                create(connection)
+            })
         })
     }
 }

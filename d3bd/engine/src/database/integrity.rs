@@ -55,6 +55,20 @@ pub(crate) fn find(
     check: &str,
     ignored: &[String],
 ) -> rusqlite::Result<Option<(Cause, String)>> {
+    find_each(connection, check, ignored, &mut |_| ())
+}
+
+/// Like [`find`], but also passes every finding to `visit`, including the ignored ones.
+///
+/// # Errors
+///
+/// Fails if the database cannot be read.
+pub(crate) fn find_each(
+    connection: &Connection,
+    check: &str,
+    ignored: &[String],
+    visit: &mut dyn FnMut(&str),
+) -> rusqlite::Result<Option<(Cause, String)>> {
     let has_missing_collations = !missing::add_collations(connection)?.is_empty();
     let mut worst = None;
     let mut has_missing_functions = false;
@@ -64,6 +78,7 @@ pub(crate) fn find(
         let mut rows = check.query([])?;
         while let Some(row) = rows.next()? {
             let finding: String = row.get(0)?;
+            visit(&finding);
             let cause = Cause::of(&finding);
             let is_ignored = has_missing_collations && finding.starts_with("row not in PRIMARY KEY order")
                 || has_missing_functions && finding.starts_with("NULL value in")

@@ -555,7 +555,7 @@ fn soon() -> CancelToken {
 }
 
 pub(crate) fn check_upload(path: &Path, token: &CancelToken) -> Result<(), crate::CheckError> {
-    crate::check_upload(path, tempfile::NamedTempFile::new().unwrap().path(), token)
+    crate::check_upload(path, tempfile::NamedTempFile::new().unwrap().path(), token).map(drop)
 }
 
 /// Runs a script against the database `shop`, routing each statement as a read or a write as a replica would. Each line

@@ -241,7 +241,7 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// Creates the database `name` from an uploaded file, or an empty database if `blob` is `None`.
+    /// Creates the database `name` from an uploaded file, or an empty database if `blob` is `None`. Also returns notices about the file.
     ///
     /// # Errors
     ///
@@ -254,12 +254,12 @@ impl DatabaseApi<'_> {
         blob: Option<BlobReference>,
         mode: InsertMode,
         options: WriteOptions,
-    ) -> Result<WriteResponse, ApiError> {
+    ) -> Result<(WriteResponse, Vec<String>), ApiError> {
         fence_catalogue(&name)?;
         let _pin = blob.as_ref().map(|blob| self.handle.parts().pin_blob(blob)).transpose()?;
-        let options = match &blob {
+        let (options, notices) = match &blob {
             Some(blob) => self.check_file(blob, options).await.map_err(|error| error.with_db(name.as_str()))?,
-            None => options,
+            None => (options, Vec::new()),
         };
         if mode == InsertMode::Replace {
             // A replacement inherits the old database's media and idempotency keys, so the old database must be
@@ -273,7 +273,7 @@ impl DatabaseApi<'_> {
         }
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
-        self.handle.write(Operation::Catalogue(change), options).await
+        Ok((self.handle.write(Operation::Catalogue(change), options).await?, notices))
     }
 
     /// Drops a database and its media files.
@@ -301,7 +301,11 @@ impl DatabaseApi<'_> {
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         let _pin = self.handle.parts().pin_blob(&blob)?;
-        let options = self.check_file(&blob, options).await?;
+        let (options, notices) = self.check_file(&blob, options).await?;
+        // The raw API's response has no field for them.
+        for notice in notices {
+            tracing::warn!(%file_id, notice, "notice about an uploaded database");
+        }
         self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
     }
 
@@ -321,10 +325,14 @@ impl DatabaseApi<'_> {
 
     /// Validates an uploaded file before its operation is proposed, and extends the write deadline by the time this
     /// took. A rejected file is unreferenced, so garbage collection deletes it.
-    async fn check_file(self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, ApiError> {
+    async fn check_file(
+        self,
+        blob: &BlobReference,
+        options: WriteOptions,
+    ) -> Result<(WriteOptions, Vec<String>), ApiError> {
         let started = Instant::now();
-        self.check_database(blob).await?;
-        Ok(WriteOptions { deadline: options.deadline + started.elapsed(), ..options })
+        let notices = self.check_database(blob).await?;
+        Ok((WriteOptions { deadline: options.deadline + started.elapsed(), ..options }, notices))
     }
 
     /// Checks that an uploaded file is a database that d3b can serve.
@@ -332,7 +340,7 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
-    async fn check_database(self, blob: &BlobReference) -> Result<(), ApiError> {
+    async fn check_database(self, blob: &BlobReference) -> Result<Vec<String>, ApiError> {
         let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
             return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
