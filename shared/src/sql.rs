@@ -160,9 +160,14 @@ pub fn words<'a>(sql: &'a str, keyword: &str, count_max: usize) -> Option<Vec<Sq
     rest.all(|token| is_end(&token)).then_some(words)
 }
 
-/// Whether a statement is `VACUUM` or `VACUUM main`.
+/// Whether a statement is `VACUUM`, `VACUUM main` or `VACUUM ERASE`.
 pub fn is_vacuum(sql: &str) -> bool {
-    words(sql, "VACUUM", 1).is_some_and(|words| words.iter().all(|schema| schema.names("main")))
+    words(sql, "VACUUM", 1).is_some_and(|words| words.iter().all(|word| word.names("main") || word.is("ERASE")))
+}
+
+/// Whether a statement is `VACUUM ERASE`. Unlike a plain `VACUUM`, it has a visible effect and must never be skipped.
+pub fn is_erasure(sql: &str) -> bool {
+    words(sql, "VACUUM", 1).is_some_and(|words| words.iter().any(|word| word.is("ERASE")))
 }
 
 /// Returns true if the statement frees space. Unlike other writes, it may use the last of the free disk space.

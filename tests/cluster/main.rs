@@ -52,6 +52,7 @@ mod operations {
     pub mod alerts;
     pub mod data_directory;
     pub mod diagnostics;
+    pub mod erasure;
     pub mod history;
     pub mod lifecycle;
     pub mod shutdown;

@@ -342,6 +342,7 @@ impl OpenReplica {
         let retained = settings.log_retain_bytes;
         let retained = DiskSpace::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
         let disk_pressure = Arc::new(DiskPressure::new(log.waits()));
+        let log_eraser = log.eraser();
         let applier = ApplierParts {
             engine,
             has_catalogue: lost_catalogue.is_none(),
@@ -357,7 +358,7 @@ impl OpenReplica {
             requests,
             snapshotter,
             grace: settings.blob_grace,
-            published,
+            published: published.clone(),
             retention: driver.retention(),
             retain: Retain { bytes: retained, age: settings.log_retain_age },
             clock,
@@ -382,6 +383,8 @@ impl OpenReplica {
         let steps = Arc::default();
         let handle = Handle::new(Parts {
             replica: settings.id,
+            log_eraser,
+            published,
             clients_max: clients_max(settings.database_memory, raise_file_limit()),
             incarnation,
             started: clock.started,

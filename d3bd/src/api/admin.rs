@@ -11,6 +11,7 @@ use super::context::{RequestContext, json, with_status};
 use super::parameters::Flag;
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
+use crate::server::error::bad_request;
 use crate::{Result, logging};
 
 pub(super) fn routes(api: &mut Router) {
@@ -46,12 +47,18 @@ async fn snapshot(ctx: &mut RequestContext) -> Result<Response> {
 struct CompactQuery {
     /// First slot to keep
     to_slot: Option<u64>,
+    /// Also withdraw the published snapshot, and fail unless all entries below `to_slot` are erased from the log's files
+    #[serde(default)]
+    erase: Flag,
 }
 
 /// Compacts the log as far as is safe, but not beyond `to_slot`.
 async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response> {
+    if query.erase.0 && query.to_slot.is_none() {
+        return Err(bad_request("erase requires to_slot"));
+    }
     let upto = query.to_slot.map_or(Slot(u64::MAX), Slot);
-    let base = ctx.handle().admin().compact(upto, ctx.deadline()).await?;
+    let base = ctx.handle().admin().compact(upto, query.erase.0, ctx.deadline()).await?;
     Ok(json(&Compacted { replica: ctx.handle().replica().0, base: base.0 }))
 }
 

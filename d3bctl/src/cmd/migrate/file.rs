@@ -43,7 +43,7 @@ impl MigrationFile {
             Some(ScriptControl::Set(ScriptSetting::ForeignKeys, _)) => false,
             Some(ScriptControl::Set(..) | ScriptControl::Get(_)) => true,
             Some(_) => false,
-            None => !sql::is_vacuum(statement),
+            None => !sql::is_vacuum(statement) || sql::is_erasure(statement),
         };
         let mut statements = ScriptReader::new(BufReader::new(self.up.rewound()?.take(self.up.length)));
         Ok(statements.all(|statement| statement.is_ok_and(|statement| fits(&statement.sql))))

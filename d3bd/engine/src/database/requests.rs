@@ -52,6 +52,8 @@ enum StoredResult {
     Omitted { db: DatabaseName, bytes: u64 },
     /// The database on which the request was executed was dropped or replaced.
     Dropped,
+    /// `VACUUM ERASE` removed the outcome.
+    Erased,
 }
 
 /// This build cannot read a stored outcome.
@@ -94,6 +96,7 @@ pub(crate) fn decode_result(bytes: &[u8], slot: Slot) -> Result<(Option<Database
             Ok(StoredResult::Outcome(db, outcome)) => Ok((Some(db), outcome)),
             Ok(StoredResult::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
             Ok(StoredResult::Dropped) => Ok((None, Err(dropped(slot)))),
+            Ok(StoredResult::Erased) => Ok((None, Err(erased(slot)))),
             Err(error) => Err(reason(error.to_string())),
         },
         Some((version, _)) => Err(reason(format!("unsupported version {version}, expected {VERSION}"))),
@@ -117,6 +120,16 @@ fn dropped(slot: Slot) -> Rejection {
          been dropped or replaced"
     );
     Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
+}
+
+fn erased(slot: Slot) -> Rejection {
+    let detail = format!("the request was executed once, at slot {slot}, but VACUUM ERASE has removed its result");
+    Rejection::new(Code::KeyExpired, detail).with_hint("do not retry; query the database to see its effect")
+}
+
+/// Removes all stored results. The keys remain, so a retried request is still not executed twice.
+pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
+    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([encode(&StoredResult::Erased)]).map(drop)
 }
 
 fn encode(stored: &StoredResult) -> Vec<u8> {

@@ -3,6 +3,9 @@
 //! SQLite's own VACUUM commits on its own, so a crash could separate it from its entry, and it renumbers rows. d3b
 //! instead writes a compact copy with `VACUUM INTO`, which preserves rowids, and concludes the entry in the copy. A
 //! single transaction then replaces all pages of the database with those of the copy. Readers are not blocked.
+//!
+//! `VACUUM ERASE` also removes the copies of deleted values that d3b itself keeps in the file: the change feed, and the
+//! results stored under idempotency keys.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +16,11 @@ use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::backup::{Backup, StepResult};
+use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 
-use crate::database::Database;
 use crate::database::apply::{self, Conclusion};
+use crate::database::{Database, changes, requests};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 
@@ -38,11 +42,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
-    let file = CompactFile(path.with_extension("vacuum.tmp"));
-    // SQLite would report a leftover from a failed attempt as an SQL error, which would become the outcome.
-    if let Err(error) = if_exists(std::fs::remove_file(&file.0)) {
-        return Err(rusqlite::Error::ToSqlConversionFailure(error.into()).into());
-    }
+    let mut file = CompactFile::new(path.with_extension("vacuum.tmp"))?;
     match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
         Ok(()) => {}
         Err(OperationError::Failed(error)) => return Err(error.into()),
@@ -50,6 +50,9 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
             database.begin()?;
             return Ok(apply::conclude(database, entry, Err(rejected), "")?);
         }
+    }
+    if entry.keyed.operation.only_statements().is_some_and(|mut all| all.any(|it| d3b::sql::is_erasure(&it.sql))) {
+        file = erase(&file, CompactFile::new(path.with_extension("erase.tmp"))?, database.id, entry)?;
     }
     let (connection, guard) = connection::open_unfinished(&file.0)?;
     let mut copy = Database::with(connection, guard, database.id)?;
@@ -75,6 +78,22 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
         Ok(()) | Err(_) => super::check_syncs()?,
     }
     Ok(conclusion)
+}
+
+/// Removes the change feed and the stored results from a copy. Deleting rows leaves their bytes in the file, so the rest is
+/// copied again, to `to`.
+fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) -> Result<CompactFile, DatabaseError> {
+    let (connection, guard) = connection::open_unfinished(&from.0)?;
+    let copy = Database::with(connection, guard, id)?;
+    // A failure discards the copy, and the journal would be held in memory.
+    copy.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    copy.connection.execute_batch("PRAGMA journal_mode=OFF")?;
+    requests::erase_results(&copy)?;
+    changes::restart(&copy.connection, entry.slot)?;
+    copy.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
+    copy.own("/*d3b*/VACUUM INTO ?")?.execute([to.0.to_string_lossy()])?;
+    checksum::check(&copy.connection)?;
+    Ok(to)
 }
 
 /// Rejects a VACUUM whose copies may not fit. Measures rows rather than pages, because page layout may differ between
@@ -133,6 +152,15 @@ fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError
 
 /// Deletes the compact copy on drop. After a crash, it is deleted at the next startup.
 struct CompactFile(PathBuf);
+
+impl CompactFile {
+    /// Removes any leftover from a failed attempt. SQLite would report it as an SQL error, which would become the outcome.
+    fn new(path: PathBuf) -> rusqlite::Result<CompactFile> {
+        if_exists(std::fs::remove_file(&path))
+            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+        Ok(CompactFile(path))
+    }
+}
 
 impl Drop for CompactFile {
     fn drop(&mut self) {

@@ -43,10 +43,18 @@ impl AdminApi<'_> {
 
     /// Compacts the log up to slot `upto`, or up to the highest safe slot below it. Returns the new log base.
     ///
+    /// If few records remain, the removed ones are also erased from the log's files. With `must_erase`, the published
+    /// snapshot is withdrawn first, and the call fails unless every record below `upto` was erased.
+    ///
     /// # Errors
     ///
-    /// Returns `overloaded`, `request-timeout`, or `not-ready` if the replica is shutting down.
-    pub async fn compact(self, upto: Slot, deadline: Instant) -> Result<Slot, ApiError> {
+    /// Returns `overloaded`, `request-timeout`, or `not-ready` if the replica is shutting down, and `precondition` if a
+    /// required erasure is not possible now.
+    pub async fn compact(self, upto: Slot, must_erase: bool, deadline: Instant) -> Result<Slot, ApiError> {
+        if must_erase {
+            let published = self.handle.parts().published.clone();
+            blocking(move || published.withdraw_if_contains(|_| true)).await?;
+        }
         let (reply, done) = oneshot::channel();
         let base = self.ask_applier(ApplierRequest::Cut { upto, reply }, done, deadline).await?;
         // Compaction is asynchronous: it passes through the driver and then the log writer.
@@ -56,7 +64,18 @@ impl AdminApi<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(self.handle.parts().log.base())
+        let base = self.handle.parts().log.base();
+        let (reply, done) = oneshot::channel();
+        self.handle.parts().log_eraser.erase(move |is_erased| _ = reply.send(is_erased));
+        let is_erased = tokio::time::timeout_at(deadline.into(), done).await.map_err(|_| timed_out())?;
+        let is_erased = is_erased.map_err(|_| stopping())?;
+        let cause = match (must_erase, base < upto, is_erased) {
+            (false, ..) | (true, false, true) => return Ok(base),
+            (true, true, _) => format!("slot {base} is not applied yet, or a backup or a new snapshot still needs it"),
+            (true, false, false) => "too many entries remain, the disk is full, or the log is being read".to_owned(),
+        };
+        Err(ApiError::new(Code::Precondition, format!("cannot erase the log below slot {upto}: {cause}"))
+            .with_hint("retry later, with a recent slot"))
     }
 
     async fn ask_applier(

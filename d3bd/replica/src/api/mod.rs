@@ -150,6 +150,8 @@ pub(crate) struct Parts {
     pub(crate) progress: watch::Receiver<Slot>,
     pub(crate) readers: Readers,
     pub(crate) log: LogReader,
+    pub(crate) log_eraser: crate::storage::log::LogEraser,
+    pub(crate) published: crate::storage::snapshot::PublishedSnapshot,
     pub(crate) steps: Arc<Mutex<Timeline>>,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,

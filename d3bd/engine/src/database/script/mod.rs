@@ -149,7 +149,7 @@ impl ScriptRun {
                 None => self.execute(database, sql)?,
             },
             // VACUUM cannot run inside an operation, and would not change any row.
-            None if !self.nesting.is_open() && sql::is_vacuum(&sql) => {}
+            None if !self.nesting.is_open() && sql::is_vacuum(&sql) && !sql::is_erasure(&sql) => {}
             None => {
                 self.execute(database, sql)?;
                 self.autocommit(database)?;

@@ -34,6 +34,7 @@ pub use recovery::Survivor;
 pub(crate) use reserve::Reserve;
 pub use store::LogStart;
 pub use writer::Log;
+pub(crate) use writer::LogEraser;
 
 use directory::Directory;
 use reader::RecordCache;

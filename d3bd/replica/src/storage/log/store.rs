@@ -174,6 +174,34 @@ impl Store {
         }
     }
 
+    /// Rewrites the file and empties the WAL, so that neither contains bytes of deleted records. Returns `false` if the
+    /// remaining records exceed `bytes_max`, the disk is full, or a reader or the checkpointer is in the way.
+    pub(super) fn erase_deleted(&self, base: Slot, bytes_max: u64) -> Result<bool, LogError> {
+        let erase = || -> rusqlite::Result<bool> {
+            let sql = "SELECT (page_count - freelist_count) * page_size \
+                       FROM temp.pragma_page_count, temp.pragma_freelist_count, temp.pragma_page_size";
+            if self.connection.query_row(sql, [], |row| row.get::<_, u64>(0))? > bytes_max {
+                return Ok(false);
+            }
+            // A full disk may have ended the compaction early.
+            if self.connection.prepare("SELECT 1 FROM records WHERE slot < ?")?.exists([slot_to_sql(base)])? {
+                return Ok(false);
+            }
+            self.connection.execute_batch("PRAGMA temp_store = MEMORY; VACUUM")?;
+            // Votes wait meanwhile.
+            self.connection.busy_timeout(std::time::Duration::from_millis(200))?;
+            let is_busy = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
+            self.connection.busy_timeout(std::time::Duration::from_secs(10))?;
+            Ok(!is_busy?)
+        };
+        match erase() {
+            Err(error) if matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy)) => {
+                Ok(false)
+            }
+            erased => erased.map_err(sqlite("erasing deleted log records")),
+        }
+    }
+
     /// See [`super::Locked::begin_at`].
     pub(super) fn begin_at(&mut self, beginning: &LogStart) -> Result<bool, LogError> {
         let LogStart { record, configuration, snapshot_applied_max } = beginning;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -34,6 +34,8 @@ const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
 /// Maximum number of records, and approximate number of bytes, deleted per compaction step.
 const CUT_RECORDS: u32 = 1_000;
 const CUT_BYTES: u64 = 1 << 20;
+/// Maximum size of a log that is rewritten to erase deleted records. Writes wait for the rewrite.
+const ERASE_BYTES_MAX: u64 = 16 << 20;
 /// Under load, one compaction step runs after this many batches.
 const BATCHES_PER_CUT: u32 = 8;
 /// Retry interval for a write that hit a full disk.
@@ -65,12 +67,26 @@ enum LogRequest {
     Configuration(Box<Configuration>, Then<Configuration>),
     Starts(Box<Starts>, Then<Box<Starts>>),
     Cut(Slot),
+    Erase(Then<bool>),
+}
+
+/// Erases compacted records from the log's files. The reference is weak because the writer exits when [`Log`] is dropped.
+#[derive(Debug)]
+pub(crate) struct LogEraser(Weak<Sender<LogRequest>>);
+
+impl LogEraser {
+    /// Calls `then` on the log thread once any compaction has finished, with the result of [`Store::erase_deleted`].
+    pub(crate) fn erase(&self, then: impl FnOnce(bool) + Send + 'static) {
+        if let Some(requests) = self.0.upgrade() {
+            drop(requests.send(LogRequest::Erase(Box::new(then))));
+        }
+    }
 }
 
 /// Handle to the log's threads. Dropping it stops them.
 #[derive(Debug)]
 pub struct Log {
-    requests: Sender<LogRequest>,
+    requests: Arc<Sender<LogRequest>>,
     /// Whether a write is waiting for disk space.
     waits: Arc<AtomicBool>,
     /// Aborts that wait.
@@ -120,7 +136,7 @@ impl Log {
             closing: Arc::clone(&closing),
         };
         let work = move || {
-            let writer = LogThread { store, cache, wal, cutting: None, retry };
+            let writer = LogThread { store, cache, wal, cutting: None, erasing: Vec::new(), retry };
             writer.run(&inbox, &on_durable);
             closed.store(true, Ordering::Relaxed);
             // Release the lock last, after all writes.
@@ -128,7 +144,7 @@ impl Log {
             drop(directory);
         };
         let writer = spawn("d3bd-log", Box::new(work))?;
-        Ok(Log { requests, waits, closing, writer, checkpointer, surveyor })
+        Ok(Log { requests: Arc::new(requests), waits, closing, writer, checkpointer, surveyor })
     }
 
     /// Writes a batch. The [`OnDurable`] callback is called when it is durable.
@@ -157,6 +173,10 @@ impl Log {
         Arc::clone(&self.waits)
     }
 
+    pub(crate) fn eraser(&self) -> LogEraser {
+        LogEraser(Arc::downgrade(&self.requests))
+    }
+
     /// Deletes the records below `base` in the background. The caller must ensure that they are no longer needed.
     pub fn cut(&self, base: Slot) {
         drop(self.requests.send(LogRequest::Cut(base)));
@@ -182,6 +202,8 @@ struct LogThread {
     wal: Arc<Wal>,
     /// Records below this slot are being removed.
     cutting: Option<Slot>,
+    /// Erasure requests that wait for that removal.
+    erasing: Vec<Then<bool>>,
     retry: WriteRetry,
 }
 
@@ -276,6 +298,11 @@ impl LogThread {
             LogRequest::Starts(starts, then) => {
                 self.retry.wait(|| self.store.persist_starts(&starts)).map(|()| then(starts))
             }
+            LogRequest::Erase(then) => {
+                self.cutting = Some(self.cache.ends().0);
+                self.erasing.push(then);
+                Ok(())
+            }
             LogRequest::Cut(base) => {
                 if base > self.cache.ends().0 {
                     // Update the cache first, so that a reader that misses a record sees that it was compacted. Delete
@@ -299,9 +326,23 @@ impl LogThread {
             }
             None => {
                 self.cutting = None;
-                Ok(())
+                self.erase(base)
             }
         }
+    }
+
+    /// Serves the waiting erasure requests.
+    fn erase(&mut self, base: Slot) -> Result<(), LogError> {
+        if self.erasing.is_empty() {
+            return Ok(());
+        }
+        let is_erased = self.store.erase_deleted(base, ERASE_BYTES_MAX)?;
+        if is_erased {
+            self.wal.bytes.store(0, Ordering::Relaxed);
+            self.store.preallocate_wal(WAL_BYTES)?;
+        }
+        self.erasing.drain(..).for_each(|then| then(is_erased));
+        Ok(())
     }
 
     /// Finishes a checkpoint if the checkpointer has requested it.
