@@ -1,4 +1,4 @@
-//! How d3b handles each SQLite PRAGMA. `docs/reference/sql.md` has the same table for users.
+//! How d3b handles each SQLite PRAGMA. `docs/reference/differences-from-sqlite.md` describes this for users.
 //!
 //! Like SQLite, d3b ignores unknown PRAGMAs.
 
@@ -17,8 +17,10 @@ pub enum PragmaRule {
     Fixed,
     /// Changes the behavior of writes until the end of the batch, transaction or stream.
     Switch,
-    /// A setting managed by d3b. Querying returns this SQL value, and setting it has no effect.
+    /// A tuning setting, which cannot change any result. Querying returns this SQL value, and setting it has no effect.
     Setting(&'static str),
+    /// A setting that promises behavior. Querying returns this SQL value, and another value is rejected with the reason.
+    Pinned(&'static str, &'static str),
     /// A command that has no effect. This statement supplies its result.
     Command(&'static str),
     /// A flag that must keep the given value, with the reason.
@@ -27,7 +29,7 @@ pub enum PragmaRule {
     Denied(&'static str),
 }
 
-use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Setting, Stored, Switch};
+use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Pinned, Setting, Stored, Switch};
 
 /// A statement that does nothing, and has no columns.
 pub const NO_OPERATION: &str = "PRAGMA no_operation";
@@ -65,7 +67,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("full_column_names", Only(false, DEPRECATED)),
     ("fullfsync", Setting("0")),
     ("function_list", Local),
-    ("hard_heap_limit", Setting("0")),
+    ("hard_heap_limit", Pinned("0", "the server enforces its own memory limits")),
     ("ignore_check_constraints", Switch),
     ("incremental_vacuum", Command(NO_OPERATION)),
     ("index_info", Deterministic),
@@ -75,19 +77,19 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("journal_mode", Setting("'wal'")),
     ("journal_size_limit", Setting("-1")),
     ("legacy_alter_table", Switch),
-    ("locking_mode", Setting("'normal'")),
-    ("max_page_count", Setting("4294967294")),
+    ("locking_mode", Pinned("'normal'", "a client cannot lock others out; use a transaction")),
+    ("max_page_count", Pinned("4294967294", "page counts differ between replicas, so they cannot be limited")),
     ("mmap_size", Setting("0")),
     ("module_list", Local),
     ("optimize", Command("SELECT NULL AS optimize WHERE 0")),
     ("page_count", Local),
     ("page_size", Fixed),
     ("pragma_list", Local),
-    ("query_only", Setting("0")),
+    ("query_only", Pinned("0", "it applies only to scripts and libsql streams; use a read-only token instead")),
     ("quick_check", Local),
     ("read_uncommitted", Setting("0")),
     ("recursive_triggers", Switch),
-    ("reverse_unordered_selects", Setting("0")),
+    ("reverse_unordered_selects", Pinned("0", "use ORDER BY to choose the order of rows")),
     ("schema_version", Fixed),
     ("secure_delete", Setting("2")),
     ("short_column_names", Only(true, DEPRECATED)),
@@ -100,10 +102,10 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("temp_store", Setting("0")),
     ("temp_store_directory", Denied("it refers to a directory on the server")),
     ("threads", Setting("0")),
-    ("trusted_schema", Setting("0")),
+    ("trusted_schema", Pinned("0", "a schema may come from another client, so it is never trusted")),
     ("user_version", Stored),
     ("wal_autocheckpoint", Setting("1000")),
-    ("wal_checkpoint", Command("SELECT 0 AS busy, 0 AS log, 0 AS checkpointed")),
+    ("wal_checkpoint", Command("SELECT 0 AS busy, -1 AS log, -1 AS checkpointed")),
     ("writable_schema", Only(false, "a mistake in the schema would corrupt the database; use ALTER TABLE")),
 ];
 
@@ -123,6 +125,16 @@ pub fn is_true(value: &str) -> bool {
             .strip_prefix("0x")
             .map_or_else(|| value.parse(), |hex| u64::from_str_radix(hex, 16))
             .is_ok_and(|number| number != 0)
+}
+
+/// Whether setting a [`PragmaRule::Pinned`] PRAGMA to `value` asks for the behavior that it already has.
+pub fn keeps_pinned(name: &str, value: &str) -> bool {
+    match name {
+        "locking_mode" => !value.eq_ignore_ascii_case("exclusive"),
+        // Applications lift the limit by setting it to a default of some SQLite version.
+        "max_page_count" => value.parse::<i64>().is_ok_and(|pages| !(1..1_073_741_823).contains(&pages)),
+        _ => !is_true(value),
+    }
 }
 
 /// A PRAGMA statement.
@@ -171,8 +183,13 @@ impl Pragma {
             (Setting(_), value) if name == "busy_timeout" => {
                 format!("SELECT {} AS timeout", value.as_ref().and_then(|it| it.parse::<u32>().ok()).unwrap_or(0))
             }
-            (Setting(_), Some(_)) if !ECHOED.split(' ').any(|known| known == name) => NO_OPERATION.to_owned(),
-            (Setting(result), _) => format!("SELECT {result} AS {}", name.trim_start_matches("default_")),
+            (Pinned(..), Some(value)) if !keeps_pinned(name, value) => return None,
+            (Setting(_) | Pinned(..), Some(_)) if !ECHOED.split(' ').any(|known| known == name) => {
+                NO_OPERATION.to_owned()
+            }
+            (Setting(result) | Pinned(result, _), _) => {
+                format!("SELECT {result} AS {}", name.trim_start_matches("default_"))
+            }
             _ => return None,
         })
     }

@@ -9,6 +9,7 @@ mod api {
     pub mod console;
     pub mod copies;
     pub mod databases;
+    pub mod differences;
     pub mod hrana;
     pub mod http2;
     pub mod media;

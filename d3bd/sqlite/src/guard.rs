@@ -537,15 +537,25 @@ impl HookState {
             (_, PragmaRule::Only(only, reason), Some(asked)) if asked != only => {
                 Ruling::Deny("this PRAGMA cannot be changed", Some(reason))
             }
+            (_, PragmaRule::Pinned(_, reason), _) if value.is_some_and(|it| !pragma::keeps_pinned(&name, it)) => {
+                Ruling::Deny("this PRAGMA cannot be changed", Some(reason))
+            }
+            ("schema_version", _, Some(_)) => {
+                Ruling::Deny("this PRAGMA cannot be changed", Some("use PRAGMA user_version to number your schemas"))
+            }
             (_, PragmaRule::Denied(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
             // A setting only gets here as a table-valued function, such as `pragma_journal_mode`. See
             // `Pragma::substitute`.
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) if mode == Mode::Read => Ruling::Allow,
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) => {
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_) | PragmaRule::Pinned(..), None)
+                if mode == Mode::Read =>
+            {
+                Ruling::Allow
+            }
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_) | PragmaRule::Pinned(..), None) => {
                 Ruling::Deny(PHYSICAL, Some("send it as a separate query, outside a batch or transaction"))
             }
             (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(_), Some(_))
-            | (_, PragmaRule::Command(_), _) => Ruling::Ignore,
+            | (_, PragmaRule::Command(_) | PragmaRule::Pinned(..), _) => Ruling::Ignore,
         }
     }
 }

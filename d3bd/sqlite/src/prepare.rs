@@ -100,6 +100,28 @@ impl<'c> DerefMut for Prepared<'c> {
     }
 }
 
+/// Rejects a PRAGMA that would silently fail to do what it asks for in this particular database.
+fn unmet_pragma(connection: &Connection, pragma: &Pragma) -> rusqlite::Result<Option<Rejection>> {
+    const INCREMENTAL: u8 = 2;
+    let deny = |detail: String, hint| Rejection::new(Code::StatementDenied, detail).with_hint(hint);
+    let _limited = Limited::apart();
+    Ok(match (pragma.name.as_str(), &pragma.value) {
+        ("encoding", Some(wanted)) => {
+            let actual: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
+            let normalized = |name: &str| name.to_ascii_lowercase().replace('-', "");
+            (!normalized(&actual).starts_with(&normalized(wanted))).then(|| {
+                let hint = "create the file with SQLite, then upload it";
+                deny(format!("cannot change the text encoding from {actual} to {wanted}"), hint)
+            })
+        }
+        ("incremental_vacuum", _) => {
+            let mode: u8 = connection.query_row("PRAGMA auto_vacuum", [], |row| row.get(0))?;
+            (mode == INCREMENTAL).then(|| deny("PRAGMA incremental_vacuum is not supported".into(), "use VACUUM"))
+        }
+        _ => None,
+    })
+}
+
 /// Prepares exactly one statement with the guard's current permissions.
 ///
 /// # Errors
@@ -115,7 +137,13 @@ pub fn prepare_single<'c>(
         let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
         return Ok(Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }));
     }
-    let substitute = Pragma::parse(sql).and_then(|pragma| pragma.substitute());
+    let pragma = Pragma::parse(sql);
+    match pragma.as_ref().map_or(Ok(None), |pragma| unmet_pragma(connection, pragma)) {
+        Ok(None) => {}
+        Ok(Some(unmet)) => return Ok(Err(unmet)),
+        Err(error) => return rejection(error, guard).map(Err),
+    }
+    let substitute = pragma.and_then(|pragma| pragma.substitute());
     // The engine executes these itself. A reader only describes them.
     let is_engine_command = guard.is_read_only() && (d3b::sql::is_vacuum(sql) || ColumnChange::parse(sql).is_some());
     let sql = substitute.as_deref().unwrap_or(if is_engine_command { NO_OPERATION } else { sql });

@@ -93,6 +93,10 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
             Some("split it into smaller operations, or add an index that matches its sort order".to_owned()),
         ),
         (_, ErrorCode::DiskFull) => ("the table has exhausted its AUTOINCREMENT values".to_owned(), None),
+        _ if message.as_deref() == Some("local time unavailable") => (
+            "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone".to_owned(),
+            Some("use an explicit offset, such as '+02:00', or convert times in the application".to_owned()),
+        ),
         _ if message.as_deref() == Some("no query solution") => (
             "no query solution".to_owned(),
             Some(

@@ -3,7 +3,7 @@
 //!
 //! **Time.** SQLite asks its VFS for the current time in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
 //! While a thread is applying an entry, the VFS returns the entry's log time on that thread; otherwise it returns the
-//! wall clock. Local time is always UTC, regardless of the process's time zone.
+//! wall clock. Conversions to or from local time fail, because the client's time zone is unknown.
 //!
 //! **Failed syncs.** After a failed sync the disk contents are unknown, and SQLite does not always report the failure.
 //!
@@ -162,17 +162,10 @@ pub fn register() {
             vfs.xCurrentTimeInt64 = Some(current_time_int64);
             let vfs = Box::leak(Box::new(vfs));
             assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "failed to register the d3b VFS");
-            let local_time: unsafe extern "C" fn(*const libc::time_t, *mut libc::tm) -> c_int = local_time;
-            // Mode 2 replaces localtime_r with the given function.
-            ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 2 as c_int, local_time);
+            // Makes every conversion to or from local time fail.
+            ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 1 as c_int);
         }
     });
-}
-
-/// Converts a timestamp to UTC, in place of local time. Returns 0 on success.
-unsafe extern "C" fn local_time(time: *const libc::time_t, out: *mut libc::tm) -> c_int {
-    // SAFETY: SQLite passes valid pointers.
-    c_int::from(unsafe { libc::gmtime_r(time, out) }.is_null())
 }
 
 unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, out: *mut f64) -> c_int {
@@ -698,15 +691,6 @@ mod tests {
         assert_eq!(at, "2000-02-29 00:00:00");
         let later: bool = connection.query_row("SELECT datetime('now') > '2020-01-01'", [], |row| row.get(0)).unwrap();
         assert!(later, "the wall clock is restored");
-    }
-
-    #[test]
-    fn local_time_is_utc() {
-        let directory = tempfile::TempDir::new().unwrap();
-        let connection = connection(&directory);
-        let shifted = "SELECT datetime('2020-07-01 12:00', 'localtime') || ' ' || datetime('2020-07-01 12:00', 'utc')";
-        let found: String = connection.query_row(shifted, [], |row| row.get(0)).unwrap();
-        assert_eq!(found, "2020-07-01 12:00:00 2020-07-01 12:00:00");
     }
 
     #[test]

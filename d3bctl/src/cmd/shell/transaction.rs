@@ -39,7 +39,9 @@ impl Shell {
         let has_unwanted_keys = !self.settings.has_chosen_keys();
         self.transaction =
             Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder, has_unwanted_keys });
-        self.settings.statements().iter().try_for_each(|pragma| self.query(pragma))
+        // The shell enforces `query_only` itself.
+        let pragmas = self.settings.statements();
+        pragmas.iter().filter(|it| !it.contains(ScriptSetting::QueryOnly.name())).try_for_each(|it| self.query(it))
     }
 
     pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &str) -> Result<()> {

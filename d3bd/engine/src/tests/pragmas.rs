@@ -1,28 +1,15 @@
-//! Checks the PRAGMA table against the bundled SQLite and the documentation.
+//! Checks the PRAGMA table against the bundled SQLite.
 
 use d3b::pragma::{PRAGMAS, Pragma, PragmaRule};
 
 use super::*;
 
 #[test]
-fn table_and_docs_cover_every_pragma() {
+fn table_covers_every_pragma() {
     let plain = rusqlite::Connection::open_in_memory().unwrap();
     let sql = "SELECT group_concat(name, ' ' ORDER BY name) FROM pragma_pragma_list WHERE name <> 'lock_proxy_file'";
     let known: String = plain.query_row(sql, [], |row| row.get(0)).unwrap();
     assert_eq!(PRAGMAS.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" "), known);
-    for (name, rule) in PRAGMAS {
-        let kind = match rule {
-            PragmaRule::Deterministic => "| Supported |",
-            PragmaRule::Local => "| Supported outside",
-            PragmaRule::Stored => "| Stored",
-            PragmaRule::Fixed => "| Read-only",
-            PragmaRule::Switch => "| Applies",
-            PragmaRule::Setting(_) | PragmaRule::Command(_) => "| Ignored",
-            PragmaRule::Only(..) | PragmaRule::Denied(_) => "| Rejected",
-        };
-        let mut docs = include_str!("../../../../docs/reference/sql.md").lines();
-        assert!(docs.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
-    }
 }
 
 #[test]
@@ -49,7 +36,7 @@ fn pragmas_succeed_and_leave_no_state_behind() {
          PRAGMA temp.table_info(t)
          SELECT 1 && SELECT name, file FROM pragma_database_list() => main|
          PRAGMA case_sensitive_like = ON !> cannot be changed
-         PRAGMA recursive_triggers = ON
+         PRAGMA recursive_triggers = ON && DELETE FROM t
          PRAGMA recursive_triggers => 0
          CREATE TRIGGER g AFTER INSERT ON t WHEN new.id % 10 < 5 BEGIN INSERT INTO t(id) VALUES(new.id + 1); END
          PRAGMA recursive_triggers = ON && INSERT INTO t(id) VALUES(1) && SELECT count(*) FROM t => 5
