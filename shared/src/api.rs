@@ -37,6 +37,8 @@ pub struct DatabaseInfo {
     pub size: u64,
     /// The last slot that changed the database, among those the responding replica has applied.
     pub slot: u64,
+    /// The same slot as a position. They differ only in a restored database.
+    pub position: u64,
     /// Creation time, in log time (RFC 3339).
     pub created: String,
     /// A hash chain over all changes, in hexadecimal. Identical on every replica at the same slot.

@@ -12,13 +12,13 @@ use crate::digest::{Digest, Hasher};
 use crate::error::InvalidId;
 use crate::hex::hex_id;
 
-/// A position in the replicated log. The first entry has slot 1; 0 means "before every entry".
+/// An index into the replicated log. The first entry has slot 1; 0 means "before every entry".
 #[derive(Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Slot(pub u64);
 
 impl Slot {
-    /// The position before the first entry.
+    /// The slot before the first entry.
     pub const ZERO: Slot = Slot(0);
 
     /// The slot after this one.
@@ -31,6 +31,35 @@ impl Slot {
     #[must_use]
     pub fn previous(self) -> Slot {
         Slot(self.0.saturating_sub(1))
+    }
+}
+
+/// A slot plus the offset of its database. JavaScript represents it exactly.
+#[derive(Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position(pub u64);
+
+/// The difference between a database's positions and its slots. Zero unless it was restored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PositionOffset(pub u64);
+
+impl PositionOffset {
+    /// The offset for a restore at this log time. It exceeds all earlier positions if no cluster averaged a million slots
+    /// per second.
+    #[must_use]
+    pub fn restored_at(time_ms: u64) -> PositionOffset {
+        PositionOffset(time_ms.saturating_mul(1_000))
+    }
+
+    /// Converts a slot to a position.
+    #[must_use]
+    pub fn position(self, slot: Slot) -> Position {
+        Position(slot.0.saturating_add(self.0))
+    }
+
+    /// Converts a position to a slot. A position before the offset becomes [`Slot::ZERO`].
+    #[must_use]
+    pub fn slot(self, position: Position) -> Slot {
+        Slot(position.0.saturating_sub(self.0))
     }
 }
 
@@ -90,6 +119,27 @@ impl DiskId {
 pub struct DatabaseId(pub Digest);
 
 impl DatabaseId {
+    /// Marks an ID whose last eight bytes are a position offset. The offset travels with the ID, so it is known wherever
+    /// the database is: in snapshots, repairs and sinks.
+    const HAS_OFFSET: [u8; 8] = *b"position";
+
+    /// Embeds a position offset, see [`crate::position`].
+    #[must_use]
+    pub fn with_offset(mut self, offset: PositionOffset) -> DatabaseId {
+        if offset.0 > 0 {
+            self.0.0[16..24].copy_from_slice(&Self::HAS_OFFSET);
+            self.0.0[24..].copy_from_slice(&offset.0.to_be_bytes());
+        }
+        self
+    }
+
+    /// Returns the difference between the database's positions and its slots.
+    #[must_use]
+    pub fn offset(self) -> PositionOffset {
+        let offset = self.0.0.last_chunk().filter(|_| self.0.0[16..24] == Self::HAS_OFFSET);
+        PositionOffset(offset.map_or(0, |bytes| u64::from_be_bytes(*bytes)))
+    }
+
     /// Returns the catalogue's ID, which is the same in every cluster.
     pub fn catalogue() -> DatabaseId {
         static CATALOGUE: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::derive(&DatabaseName::catalogue(), ""));

@@ -20,6 +20,7 @@ pub mod fair_share;
 pub mod fs;
 pub mod json;
 pub mod operation;
+pub mod position;
 pub mod pragma;
 pub mod restore;
 pub mod script;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::position::PositionOffset;
 use crate::{DatabaseId, DatabaseName, Slot};
 
 /// The first execution version that supports sinks.
@@ -100,6 +101,17 @@ pub enum SinkSource {
     /// The database was dropped at this slot. The sink is removed once its receiver has been notified, and never
     /// attaches to a later database with the same name.
     Dropped(Slot),
+}
+
+impl SinkSource {
+    /// Converts the sink's slots to positions. The offset of a dropped database is no longer known.
+    #[must_use]
+    pub fn offset(self) -> PositionOffset {
+        match self {
+            SinkSource::Database(id) => id.offset(),
+            SinkSource::Dropped(_) => PositionOffset::default(),
+        }
+    }
 }
 
 /// A change to the sinks.

@@ -13,6 +13,7 @@ mod api {
     pub mod hrana;
     pub mod http2;
     pub mod media;
+    pub mod positions;
     pub mod readers;
     pub mod shapes;
     pub mod sinks;

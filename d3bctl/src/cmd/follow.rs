@@ -21,6 +21,8 @@ pub(super) struct LineFollower<'a> {
     reader: Option<BufReader<Response>>,
     /// The slot of the last line, or the slot after everything sent so far.
     slot: u64,
+    /// The history that `slot` belongs to, if the stream has one.
+    history: Option<String>,
     /// The number of lines for `slot` already returned, and the number received from the current replica.
     returned: usize,
     received: usize,
@@ -37,7 +39,16 @@ struct LinePosition {
 impl<'a> LineFollower<'a> {
     pub fn new(session: &'a Session, request: Request, from: u64, to: Option<u64>) -> LineFollower<'a> {
         let request = request.optional("to", to).endless();
-        LineFollower { session, request, has_end: to.is_some(), reader: None, slot: from, returned: 0, received: 0 }
+        LineFollower {
+            session,
+            request,
+            has_end: to.is_some(),
+            reader: None,
+            slot: from,
+            history: None,
+            returned: 0,
+            received: 0,
+        }
     }
 
     /// Records that there are no more lines before `slot`.
@@ -61,7 +72,9 @@ impl<'a> LineFollower<'a> {
                 flush()?;
             }
             let Some(reader) = &mut self.reader else {
-                let response = self.session.send(&self.request.clone().parameter("from", self.slot))?;
+                let request = self.request.clone().parameter("from", self.slot);
+                let response = self.session.send(&request.optional("history", self.history.as_ref()))?;
+                self.history = response.header("d3b-history").map(str::to_owned);
                 self.reader = Some(BufReader::new(response));
                 self.received = 0;
                 continue;

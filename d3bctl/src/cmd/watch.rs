@@ -1,6 +1,6 @@
 //! The `watch` command: streams a database's row changes.
 
-use d3b::api::SlotResponse;
+use d3b::api::{DatabaseInfo, SlotResponse};
 use d3b::client::{Method, Request};
 use d3b::json::ObjectMembers;
 use serde::Deserialize;
@@ -73,7 +73,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
     }
     let next = match from {
         Some(from) => from,
-        None => session.cluster()?.commit + 1,
+        None => session.cluster()?.commit + position_offset(db, session)? + 1,
     };
     let columns = ["slot", "time", "account", "table", "op", "row"].map(str::to_owned);
     let mut sheet = output.sheet(columns.into()).blank();
@@ -93,9 +93,16 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
     output.end(&mut sheet)
 }
 
+/// Returns the difference between a database's positions and the log's slots.
+fn position_offset(db: &str, session: &Session) -> Result<u64> {
+    let info: DatabaseInfo = session.send(&session.local(&["v1", "db", db]).parameter("level", "stale"))?.json()?;
+    Ok(info.position.saturating_sub(info.slot))
+}
+
 /// Returns descriptions of a database's changes at one slot.
 pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<String>> {
-    let request = session.local(&["v1", "db", db, "changes"]).parameter("from", slot).parameter("to", slot);
+    let at = slot + position_offset(db, session)?;
+    let request = session.local(&["v1", "db", db, "changes"]).parameter("from", at).parameter("to", at);
     let lines = session.send(&request)?.read_all()?;
     let changes = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
     Ok(changes.map(|change: WatchedChange<'_>| change.describe()).collect())

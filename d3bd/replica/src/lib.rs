@@ -37,8 +37,8 @@ pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};
 pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};
 pub use api::{
-    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, SinkSlots, StoredRequest, WriteOptions,
-    WriteResponse, client, offline,
+    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
+    WriteOptions, WriteResponse, client, offline,
 };
 pub use backup::RestoreTarget;
 pub use backup::api::{BackupStream, RestoreResponse};

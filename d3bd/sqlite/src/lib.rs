@@ -36,6 +36,7 @@ pub mod reservation;
 pub mod testing;
 pub mod text;
 pub mod time_slice;
+pub mod txid;
 pub mod vfs;
 pub mod wal_index;
 

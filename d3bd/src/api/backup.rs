@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use d3b::api::Restore;
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
+use d3b::position::History;
 use d3b::restore::RestorePoint;
 use d3b::{ApiError, Code, DatabaseName, Digest};
 use d3b_backup::archive;
@@ -175,7 +176,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         left_out: restored.left_out,
         unverified: restored.unverified,
     };
-    Ok(with_write_headers(json(&body), &restored.write))
+    Ok(with_write_headers(json(&body), &restored.write, History::default()))
 }
 
 fn parse_time(time: &str) -> Result<u64> {

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::SlotResponse;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
+use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, Slot, Value};
-use d3b_replica::{ChangedEntry, ChangesPage, Handle, PermitPool, WriteOptions};
+use d3b_replica::{ChangedEntry, ChangesPage, Handle, Level, PermitPool, PositionApi, ReadOptions, WriteOptions};
 use hyper::Method;
 use hyper::header::HeaderName;
 use schemars::JsonSchema;
@@ -15,9 +16,8 @@ use serde::Deserialize;
 use serde_json::json;
 use warp::reply::Response;
 
-use super::context::{RequestContext, json as json_response, set_header, with_slot};
-use super::parameters::IntegerFormat;
-use super::parameters::integers;
+use super::context::{RequestContext, json as json_response, set_header, with_history, with_position};
+use super::parameters::{IntegerFormat, client_position, integers};
 use super::route::{EVENT_STREAM, NDJSON};
 use super::router::{DatabaseRouter, READ, WRITE, path};
 use crate::Result;
@@ -54,8 +54,9 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
         )
         .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
     }
-    let slot = ctx.handle().databases().keep_changes(db, keep, options).await?;
-    Ok(with_slot(json_response(&SlotResponse { slot: slot.0 }), slot))
+    let slot = ctx.handle().databases().keep_changes(db.clone(), keep, options).await?;
+    let history = ctx.history(&db).await;
+    Ok(with_position(json_response(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
 
 /// Returns the write options for enabling (`keep`) or disabling change data capture.
@@ -70,9 +71,11 @@ async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool> {
 
 #[derive(Deserialize, JsonSchema)]
 struct FollowQuery {
-    /// First slot; defaults to the next one
+    /// First position; defaults to the next one
     from: Option<u64>,
-    /// Last slot; by default, stream until the client disconnects
+    /// With from: the D3b-History header of the response that the position came from
+    history: Option<String>,
+    /// Last position; by default, stream until the client disconnects
     to: Option<u64>,
     /// Only changes to this table
     table: Option<String>,
@@ -81,25 +84,42 @@ struct FollowQuery {
 }
 
 async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let FollowQuery { from, to, table, ints } = query;
-    let to = to.map(Slot);
+    let FollowQuery { from, history, to, table, ints } = query;
     let integers = integers(ints);
     let as_events = ctx.accepted().any(|media_type| media_type == EVENT_STREAM);
     // A reconnecting browser sends the ID of the last event it received.
     let from = match ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
-        None => from,
-        Some(id) => Some(id.parse().map_err(|_| bad_request("invalid Last-Event-ID header: expected a slot number"))?),
+        None if from.is_none() && history.is_some() => return Err(bad_request("history requires from")),
+        None => from.map(|from| client_position(from, history.as_deref())).transpose()?,
+        Some(id) => {
+            let (from, history) = id.split_once('@').map_or((id, None), |(from, history)| (from, Some(history)));
+            let invalid = |_| bad_request(format!("invalid Last-Event-ID header {id:?}: expected POSITION@HISTORY"));
+            Some(client_position(from.parse().map_err(invalid)?, history)?)
+        }
     };
     let handle = ctx.handle().clone();
-    let next = from.map_or_else(|| handle.newest_slot().next(), Slot);
+    let deadline = Instant::now() + READ_TIMEOUT;
+    let positions = PositionApi { handle: &handle, db: &db };
+    let (history, next) = match from {
+        Some(from) => positions.locate(from, 1, deadline).await?,
+        None => {
+            let next = handle.newest_slot().next();
+            let recent = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
+            handle.wait_until_fresh(recent, Some(&db)).await?;
+            (positions.history().await?, next)
+        }
+    };
+    let to = to.map(|to| history.offset.slot(Position(to)));
     // Read once before streaming starts, so that unavailable changes result in an error status.
-    handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
+    handle.databases().changes(db.clone(), next, deadline).await?;
+    // The database may have been created since the lookup.
+    let history = if history.id.is_some() { history } else { positions.history().await? };
     let memory = ctx.shared.result_memory.clone();
-    let feed = Feed { handle, memory, db, table, integers, next, to, as_events, unsent: None };
+    let feed = Feed { handle, memory, db, history, table, integers, next, to, as_events, unsent: None };
     let mut response = follow::response(ctx, READ, feed)?;
     set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
     set_header(&mut response, "cache-control", "no-store");
-    Ok(response)
+    Ok(with_history(response, history))
 }
 
 /// A subscriber's position in the change stream.
@@ -107,6 +127,7 @@ struct Feed {
     handle: Handle,
     memory: PermitPool,
     db: DatabaseName,
+    history: History,
     /// If set, changes to other tables are skipped.
     table: Option<String>,
     integers: Integers,
@@ -138,6 +159,7 @@ impl Lines for Feed {
                 None => {
                     let deadline = Instant::now() + READ_TIMEOUT;
                     let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
+                    self.check_history().await?;
                     // A deferred entry is reported as applied, but may still take a long time to execute.
                     if page.next <= self.next {
                         break;
@@ -160,15 +182,16 @@ impl Lines for Feed {
     fn heartbeat(&self) -> Bytes {
         if self.as_events {
             // Browsers do not dispatch an event without data, but they do record its ID.
-            return format!("id: {}\n\n", self.next).into();
+            return format!("{}\n", self.event_id(self.next)).into();
         }
-        format!("{{\"next\":{}}}\n", self.next).into()
+        format!("{{\"next\":{}}}\n", self.history.position(self.next)).into()
     }
 
     fn last(&self, error: Option<&ApiError>) -> Bytes {
+        let next = self.history.position(self.next).0;
         let line = match error {
-            Some(error) => json!({ "error": error.to_json(), "next": self.next.0 }),
-            None => json!({ "end": true, "next": self.next.0 }),
+            Some(error) => json!({ "error": error.to_json(), "next": next }),
+            None => json!({ "end": true, "next": next }),
         };
         if self.as_events {
             // The browser reconnects after the stream ends, and then receives the cause as an error status.
@@ -179,6 +202,21 @@ impl Lines for Feed {
 }
 
 impl Feed {
+    /// Fails if the database has been replaced since the stream started.
+    async fn check_history(&self) -> Result<()> {
+        if (PositionApi { handle: &self.handle, db: &self.db }).history().await? == self.history {
+            return Ok(());
+        }
+        Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced", self.db))
+            .with_hint("reread the tables, then start a new stream"))
+    }
+
+    /// Returns the `id` line of an event. The browser sends its value when it reconnects.
+    fn event_id(&self, slot: Slot) -> String {
+        let history = self.history.id.map(|id| format!("@{id}")).unwrap_or_default();
+        format!("id: {}{history}\n", self.history.position(slot))
+    }
+
     /// Writes about [`CHUNK_BYTES`] of lines. Returns the next line's slot, or `None` at the end of the page.
     fn write_chunk(&self, out: &mut Vec<u8>, unsent: &mut Unsent, memory: &mut Memory) -> Result<Option<Slot>> {
         let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
@@ -194,7 +232,7 @@ impl Feed {
                     memory.grow(out.len() + values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
                 }
                 if self.as_events {
-                    out.extend_from_slice(format!("id: {}\ndata: ", entry.slot).as_bytes());
+                    out.extend_from_slice(format!("{}data: ", self.event_id(entry.slot)).as_bytes());
                 }
                 encoder.write(out, item);
                 out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
@@ -247,7 +285,7 @@ pub(crate) struct EntryEncoder<'e> {
 impl EntryEncoder<'_> {
     pub(crate) fn new(entry: &ChangedEntry, style: Style) -> EntryEncoder<'_> {
         let time = d3b::time::rfc3339(entry.time_ms);
-        let mut head = json!({ "slot": entry.slot.0, "time": time, "account": entry.account }).to_string();
+        let mut head = json!({ "slot": entry.position.0, "time": time, "account": entry.account }).to_string();
         head.pop();
         let tables = entry.changes.tables.iter().map(|table| {
             let names: Vec<String> = table.columns.iter().flatten().cloned().collect();

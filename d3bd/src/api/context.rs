@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
+use d3b::position::History;
 use d3b::sink::StoredSink;
 use d3b::{ApiError, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Slot};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
@@ -23,9 +24,10 @@ use crate::server::error::header_text;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Handle, Level, PermitPool, ReadOptions, WriteOptions};
+use d3b_replica::{Handle, Level, PermitPool, PositionApi, ReadOptions, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
+static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// State shared by all requests.
@@ -164,9 +166,17 @@ impl RequestContext {
         self.handle().newest_slot()
     }
 
-    /// Builds the JSON response to a read, with this replica's newest slot in `D3b-Slot`.
-    pub(crate) fn read_response(&self, body: &impl serde::Serialize) -> Response {
-        with_slot(json(body), self.newest_slot())
+    /// Returns the history in which to report a slot of `db`. Call it after the operation: if the database has been
+    /// replaced since, the position precedes the history and will be rejected. A failed lookup must not hide the
+    /// operation's outcome, so it yields no history.
+    pub(crate) async fn history(&self, db: &DatabaseName) -> History {
+        PositionApi { handle: self.handle(), db }.history().await.unwrap_or_default()
+    }
+
+    /// Builds the JSON response to a read of `db`, with this replica's newest position in `D3b-Slot`.
+    pub(crate) async fn read_response(&self, db: &DatabaseName, body: impl serde::Serialize) -> Response {
+        let slot = self.newest_slot();
+        with_position(json(&body), self.history(db).await, slot)
     }
 
     /// Returns a header's value as a string.
@@ -285,7 +295,23 @@ pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {
     line
 }
 
-/// Sets the `D3b-Slot` header.
+/// Sets the `D3b-Slot` and `D3b-History` headers for a slot of a database.
+pub(crate) fn with_position(mut response: Response, history: History, slot: Slot) -> Response {
+    response.headers_mut().insert(&D3B_SLOT, history.position(slot).0.into());
+    with_history(response, history)
+}
+
+/// Sets the `D3b-History` header.
+pub(crate) fn with_history(mut response: Response, history: History) -> Response {
+    if let Some(id) = history.id {
+        let mut buffer = [0; 16];
+        let id = HeaderValue::from_str(data_encoding::HEXLOWER.encode_mut_str(&id.0, &mut buffer));
+        response.headers_mut().insert(&D3B_HISTORY, id.expect("hexadecimal digits are a valid header value"));
+    }
+    response
+}
+
+/// Sets the `D3b-Slot` header for a slot that concerns no particular database.
 pub(crate) fn with_slot(mut response: Response, slot: Slot) -> Response {
     response.headers_mut().insert(&D3B_SLOT, slot.0.into());
     response

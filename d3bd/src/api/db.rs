@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, RequestOutcome, Schema};
+use d3b::position::History;
 use d3b::{ApiError, Code, DatabaseName, IdempotencyKey, InsertMode, OperationResult};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
@@ -10,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, json, respond, set_header, set_untrusted, with_slot, with_status};
+use super::context::{RequestContext, json, respond, set_header, set_untrusted, with_position, with_status};
 use super::multipart;
 use super::openapi::Binary;
 use super::parameters::page_size;
@@ -74,33 +75,44 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         Some(_) => databases.list(page, options).await?,
         None => databases.list_at_once(page, options).await?,
     };
-    Ok(ctx.read_response(&list))
+    Ok(ctx.read_response(&DatabaseName::catalogue(), list).await)
 }
 
 async fn info(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let info = ctx.handle().databases().full_info(db, ctx.read_options()).await?;
-    Ok(ctx.read_response(&info))
+    let info = ctx.handle().databases().full_info(db.clone(), ctx.read_options()).await?;
+    Ok(ctx.read_response(&db, info).await)
 }
 
 async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     let options = ctx.write_options(&db, &[b"drop", db.as_str().as_bytes()])?;
     let write = ctx.handle().databases().delete(db, options).await?;
-    Ok(changed(&write))
+    Ok(changed(&write, ctx))
 }
 
-fn changed(write: &WriteResponse) -> Response {
-    with_write_headers(respond("application/json", encode::operation_result(&write.result, write.slot)), write)
+/// Returns the history of the database that a write created or dropped.
+fn catalogue_history(write: &WriteResponse, ctx: &RequestContext) -> History {
+    match (&write.result, ctx.handle().members().cluster()) {
+        (OperationResult::Catalogue { id, .. }, Some(cluster)) => History::new(cluster, *id, write.slot),
+        _ => History::default(),
+    }
+}
+
+fn changed(write: &WriteResponse, ctx: &RequestContext) -> Response {
+    let history = catalogue_history(write, ctx);
+    let body = encode::operation_result(&write.result, history.position(write.slot));
+    with_write_headers(respond("application/json", body), write, history)
 }
 
 async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let schema = ctx.handle().databases().schema(db, ctx.read_options()).await?;
-    Ok(ctx.read_response(&schema))
+    let schema = ctx.handle().databases().schema(db.clone(), ctx.read_options()).await?;
+    Ok(ctx.read_response(&db, schema).await)
 }
 
 async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
     let StoredRequest { key, slot, time, outcome } =
-        ctx.handle().databases().request_outcome(db, key, ctx.read_options()).await?;
+        ctx.handle().databases().request_outcome(db.clone(), key, ctx.read_options()).await?;
+    let slot = ctx.history(&db).await.position(slot);
     let (outcome, answer) = match outcome {
         Ok(result) => (
             "ok".to_owned(),
@@ -109,7 +121,7 @@ async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext
         Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
     };
     let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
-    Ok(ctx.read_response(&found))
+    Ok(ctx.read_response(&db, found).await)
 }
 
 async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
@@ -145,7 +157,7 @@ pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<
         format!("filename*=UTF-8''{encoded}.sqlite3")
     };
     set_header(&mut response, "content-disposition", &format!("attachment; {name}"));
-    Ok(with_slot(response, slot))
+    Ok(with_position(response, ctx.history(&db).await, slot))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -178,10 +190,12 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     };
     let options = ctx.write_options(&db, &[b"upload", db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest])?;
     let (write, notices) = ctx.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
-    let OperationResult::Catalogue { id, name, replaced } = &write.result else { return Ok(changed(&write)) };
+    let OperationResult::Catalogue { id, name, replaced } = &write.result else { return Ok(changed(&write, ctx)) };
     let replaced = *replaced;
-    let change = DatabaseChange { name: name.to_string(), id: id.to_string(), replaced, slot: write.slot.0, notices };
-    let response = with_write_headers(json(&change), &write);
+    let history = catalogue_history(&write, ctx);
+    let slot = history.position(write.slot).0;
+    let change = DatabaseChange { name: name.to_string(), id: id.to_string(), replaced, slot, notices };
+    let response = with_write_headers(json(&change), &write, history);
     let mut response = with_status(response, if replaced { StatusCode::OK } else { StatusCode::CREATED });
     set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
     Ok(response)

@@ -1,6 +1,7 @@
 //! `/v1/db/{db}/media`: files stored alongside a database.
 
 use d3b::api::{MediaInfo, MediaList, SlotResponse};
+use d3b::position::{History, Position};
 use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
@@ -62,8 +63,8 @@ struct ListQuery {
 
 async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
-    let list = ctx.handle().media().list(db, query.after, limit, ctx.read_options()).await?;
-    Ok(ctx.read_response(&list))
+    let list = ctx.handle().media().list(db.clone(), query.after, limit, ctx.read_options()).await?;
+    Ok(ctx.read_response(&db, list).await)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -173,7 +174,8 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     let stored = StoredFile { db, file_id, blob, media_type };
     let write = ctx.handle().write(stored.operation(Vec::new()), options).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-    Ok(with_status(stored.respond(json(&stored.info(write.slot)), &write), status))
+    let history = ctx.history(&stored.db).await;
+    Ok(with_status(stored.respond(json(&stored.info(history.position(write.slot))), &write, history), status))
 }
 
 /// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
@@ -224,8 +226,9 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
         ctx.write_options(&db, &[b"media", db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest])?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let write = ctx.handle().write(stored.operation(statements), options).await?;
-    let body = stored.info_with_results(&write, ctx.json_form());
-    Ok(with_status(stored.respond(respond("application/json", body), &write), StatusCode::CREATED))
+    let history = ctx.history(&stored.db).await;
+    let body = stored.info_with_results(&write, history, ctx.json_form());
+    Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
 }
 
 fn read_post(text: &str) -> Result<(FileId, Vec<Statement>)> {
@@ -243,10 +246,11 @@ async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> 
     let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
-    let operation = Operation::Sql { db, statements: Vec::new(), deferred_foreign_keys: false, media };
+    let operation = Operation::Sql { db: db.clone(), statements: Vec::new(), deferred_foreign_keys: false, media };
     let write = ctx.handle().write(operation, options).await?;
-    body["slot"] = write.slot.0.into();
-    Ok(with_write_headers(json(&body), &write))
+    let history = ctx.history(&db).await;
+    body["slot"] = history.position(write.slot).0.into();
+    Ok(with_write_headers(json(&body), &write, history))
 }
 
 struct StoredFile {
@@ -263,19 +267,20 @@ impl StoredFile {
         Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: Some(media) }
     }
 
-    fn info(&self, slot: Slot) -> MediaInfo {
+    fn info(&self, position: Position) -> MediaInfo {
         MediaInfo {
             file_id: self.file_id.as_str().to_owned(),
             size: self.blob.size,
             sha256: self.blob.digest.to_string(),
             r#type: self.media_type.clone(),
-            slot: slot.0,
+            slot: position.0,
         }
     }
 
     /// Encodes the file's metadata together with the statement results.
-    fn info_with_results(&self, write: &WriteResponse, form: Form) -> Vec<u8> {
-        let mut body = serde_json::to_vec(&self.info(write.slot)).expect("MediaInfo serializes to JSON");
+    fn info_with_results(&self, write: &WriteResponse, history: History, form: Form) -> Vec<u8> {
+        let mut body =
+            serde_json::to_vec(&self.info(history.position(write.slot))).expect("MediaInfo serializes to JSON");
         body.pop();
         body.push(b',');
         encode::write_results(&mut body, &write.result, form);
@@ -283,12 +288,12 @@ impl StoredFile {
         body
     }
 
-    fn respond(&self, mut response: Response, write: &WriteResponse) -> Response {
+    fn respond(&self, mut response: Response, write: &WriteResponse, history: History) -> Response {
         let path = d3b::percent_encoded(self.file_id.as_str());
         set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
         set_header(&mut response, "etag", &entity_tag(&self.blob.digest));
         set_digest(&mut response, &self.blob.digest);
-        with_write_headers(response, write)
+        with_write_headers(response, write, history)
     }
 }
 

@@ -8,7 +8,8 @@ use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::json::Integers;
-use d3b::{ApiError, DatabaseName, Slot, parse_duration, time};
+use d3b::position::{ClientPosition, Position};
+use d3b::{ApiError, DatabaseName, parse_duration, time};
 use d3b_replica::{Level, ReadOptions};
 use percent_encoding::percent_decode_str;
 use schemars::generate::SchemaSettings;
@@ -243,8 +244,10 @@ impl TimeoutQuery {
 pub(crate) struct ConsistencyQuery {
     /// Read consistency level
     level: Option<LevelName>,
-    /// With level=at-least: the slot that the read must reflect
+    /// With level=at-least: the position that the read must reflect
     slot: Option<u64>,
+    /// With slot: the D3b-History header of the same response
+    history: Option<String>,
     /// With level=stale: the maximum age of the data
     max_staleness: Option<DurationValue>,
 }
@@ -257,13 +260,23 @@ enum LevelName {
     AtLeast,
 }
 
+/// Parses a position and the ID of its history.
+pub(crate) fn client_position(position: u64, history: Option<&str>) -> Result<ClientPosition> {
+    Ok(ClientPosition { position: Position(position), history: history.map(str::parse).transpose()? })
+}
+
 impl ConsistencyQuery {
     pub(crate) fn level(self) -> Result<Option<Level>> {
+        if self.history.is_some() && self.slot.is_none() {
+            return Err(bad_request("history requires level=at-least and slot"));
+        }
         match (self.level, self.slot, self.max_staleness.map(|staleness| staleness.0)) {
             (None, None, None) => Ok(None),
             (Some(LevelName::Linearizable), None, None) => Ok(Some(Level::Linearizable)),
             (Some(LevelName::Stale), None, max_staleness) => Ok(Some(Level::Stale { max_staleness })),
-            (Some(LevelName::AtLeast), Some(slot), None) => Ok(Some(Level::AtLeast(Slot(slot)))),
+            (Some(LevelName::AtLeast), Some(slot), None) => {
+                Ok(Some(Level::Position(client_position(slot, self.history.as_deref())?)))
+            }
             (Some(LevelName::AtLeast), None, _) => {
                 Err(bad_request("level=at-least requires slot, the D3b-Slot header of an earlier response"))
             }
@@ -404,7 +417,7 @@ mod tests {
         assert_eq!(level("level=stale"), Some(Level::Stale { max_staleness: None }));
         let max_staleness = Some(Duration::from_millis(1500));
         assert_eq!(level("level=stale&max_staleness=1500ms"), Some(Level::Stale { max_staleness }));
-        assert_eq!(level("slot=7&level=at-least"), Some(Level::AtLeast(Slot(7))));
+        assert_eq!(level("slot=7&level=at-least"), Some(Level::Position(client_position(7, None).unwrap())));
     }
 
     #[test]

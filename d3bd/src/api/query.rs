@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{RequestContext, request_digest, respond, with_slot};
+use super::context::{RequestContext, request_digest, respond, with_position};
 use super::openapi::{BatchResults, QueryResult, ScriptResults};
 use super::parameters::Flag;
 use super::results::{MakeWriteOptions, Run, with_write_headers};
@@ -91,19 +91,21 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
         if statements.iter().any(|statement| statement.expect.is_some()) {
             return Err(bad_request("expect is not supported in a read_only batch"));
         }
-        let (results, slot) = ctx.handle().databases().read_batch(db, statements, ctx.read_options()).await?;
-        let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), slot);
-        return Ok(with_slot(respond("application/json", out), slot));
+        let (results, slot) = ctx.handle().databases().read_batch(db.clone(), statements, ctx.read_options()).await?;
+        let history = ctx.history(&db).await;
+        let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), history.position(slot));
+        return Ok(with_position(respond("application/json", out), history, slot));
     }
     if ctx.options.level.is_some() {
         return Err(bad_request("level requires read_only=true in a batch"));
     }
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
-    let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
+    let operation = Operation::Sql { db: db.clone(), statements, deferred_foreign_keys, media: None };
     let response = ctx.handle().write(operation, options).await?;
-    let out = encode::batch(&response.result, ctx.json_form(), response.slot);
-    Ok(with_write_headers(respond("application/json", out), &response))
+    let history = ctx.history(&db).await;
+    let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
+    Ok(with_write_headers(respond("application/json", out), &response, history))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -135,10 +137,13 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
     let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
     options.counters = counters;
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
-    let response = ctx.handle().write(Operation::Script { db, text }, options).await?;
+    let response = ctx.handle().write(Operation::Script { db: db.clone(), text }, options).await?;
+    let history = ctx.history(&db).await;
     let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];
     encode::write_results(&mut out, &response.result, ctx.json_form());
-    out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", response.slot).as_bytes());
-    Ok(with_write_headers(respond("application/json", out), &response))
+    out.extend_from_slice(
+        format!(",\"changes\":{changes},\"slot\":{}}}\n", history.position(response.slot)).as_bytes(),
+    );
+    Ok(with_write_headers(respond("application/json", out), &response, history))
 }

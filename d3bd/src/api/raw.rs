@@ -107,9 +107,11 @@ async fn with_media(
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
                 ctx.handle().databases().raw_delete(statement, file_id, options).await?
             } else {
-                ctx.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
+                ctx.handle()
+                    .write(operation(table.clone(), statement, MediaChange::Delete { file_id }), options)
+                    .await?
             };
-            Ok(write_response(Form::Legacy, &response))
+            Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
         }
         MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" requires a file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
@@ -147,9 +149,9 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
         handle.databases().raw_upload(statement, file_id, blob, options).await?
     } else {
         let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
-        handle.write(operation(table, statement, media), options).await?
+        handle.write(operation(table.clone(), statement, media), options).await?
     };
-    Ok(write_response(Form::Legacy, &response))
+    Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
 }
 
 /// Finds the database that was uploaded under `file_id`, using local state. The original API treats databases as media

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::operation::StatementResult;
-use d3b::{ApiError, Code, DatabaseName, RowSink, Slot, Statement};
+use d3b::position::{History, Position};
+use d3b::{ApiError, Code, DatabaseName, RowSink, Statement};
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use warp::reply::Response;
 
-use super::context::{RequestContext, respond, set_header, with_slot};
+use super::context::{RequestContext, respond, set_header, with_history, with_position};
 use super::parameters::{Options, RESULT_BYTES_MAX};
 use crate::Result;
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
@@ -49,14 +50,16 @@ impl Run {
         let sink = BufferSink::new(form, bytes_max, ctx.result_memory());
         let overflow = sink.overflow();
         let options = self.options.read();
-        match self.execute(handle, options, sink).await {
-            Ok(Executed::Read { sink, slot }) => {
-                let (mut bytes, memory) = sink.finish(read_counts(slot));
+        let db = self.db.clone();
+        let executed = self.execute(handle, options, sink).await.map_err(|error| overflow.explain(error, too_large))?;
+        let history = ctx.history(&db).await;
+        match executed {
+            Executed::Read { sink, slot } => {
+                let (mut bytes, memory) = sink.finish(read_counts(history.position(slot)));
                 end_line(form, &mut bytes);
-                Ok(with_slot(streams::whole(form.content_type(), bytes, memory), slot))
+                Ok(with_position(streams::whole(form.content_type(), bytes, memory), history, slot))
             }
-            Ok(Executed::Write(write_result)) => Ok(write_response(form, &write_result)),
-            Err(error) => Err(overflow.explain(error, too_large)),
+            Executed::Write(write_result) => Ok(write_response(form, &write_result, history)),
         }
     }
 
@@ -75,21 +78,26 @@ impl Run {
     async fn run_streamed(self, ctx: &RequestContext) -> Result<Response> {
         let form = self.form;
         let request_id = ctx.request_id.clone();
+        let db = self.db.clone();
         let mut result = self.begin(ctx.handle().clone(), ctx.result_memory()).await?;
         // If the statement finishes before the first chunk fills, send a buffered response, which can still carry the
         // slot header or an error status.
-        let first = match result.next().await? {
+        let first = result.next().await?;
+        let history = ctx.history(&db).await;
+        let first = match first {
             Continue(chunk) => futures_util::stream::iter([Ok(chunk)]),
-            Break(Executed::Read { sink, slot }) => return Ok(whole(form, sink.finish(read_counts(slot)), slot)),
-            Break(Executed::Write(write_result)) => return Ok(write_response(form, &write_result)),
+            Break(Executed::Read { sink, slot }) => {
+                return Ok(with_position(whole(form, sink.finish(read_counts(history.position(slot)))), history, slot));
+            }
+            Break(Executed::Write(write_result)) => return Ok(write_response(form, &write_result, history)),
         };
         let rest = futures_util::stream::unfold(Some(result), move |result| {
             let request_id = request_id.clone();
-            async { result?.next_chunk(request_id).await }
+            async move { result?.next_chunk(request_id, history).await }
         });
         let mut response = streams::response(first.chain(rest));
         set_header(&mut response, "content-type", form.content_type());
-        Ok(response)
+        Ok(with_history(response, history))
     }
 
     async fn execute<S: RowSink + 'static>(
@@ -130,10 +138,14 @@ impl StreamedResult {
     }
 
     /// Returns the next body chunk, and the remaining stream unless this chunk is the last.
-    async fn next_chunk(mut self, request_id: String) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
+    async fn next_chunk(
+        mut self,
+        request_id: String,
+        history: History,
+    ) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
         let last = match self.next().await {
             Ok(Continue(chunk)) => return Some((Ok(chunk), Some(self))),
-            Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(read_counts(slot))),
+            Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(read_counts(history.position(slot)))),
             Ok(Break(Executed::Write(_))) => return None,
             Err(error) => {
                 let error = ApiError { request_id: Some(request_id), ..error };
@@ -144,8 +156,8 @@ impl StreamedResult {
     }
 }
 
-fn read_counts(slot: Slot) -> RowCounts {
-    RowCounts { slot: Some(slot), ..RowCounts::default() }
+fn read_counts(position: Position) -> RowCounts {
+    RowCounts { slot: Some(position), ..RowCounts::default() }
 }
 
 /// Appends a newline to JSON results, except in the original API's format.
@@ -155,26 +167,26 @@ pub(crate) fn end_line(form: Form, bytes: &mut Vec<u8>) {
     }
 }
 
-fn whole(form: Form, mut bytes: Vec<u8>, slot: Slot) -> Response {
+fn whole(form: Form, mut bytes: Vec<u8>) -> Response {
     end_line(form, &mut bytes);
-    with_slot(respond(form.content_type(), bytes), slot)
+    respond(form.content_type(), bytes)
 }
 
-pub(crate) fn write_response(form: Form, write_result: &WriteResponse) -> Response {
+pub(crate) fn write_response(form: Form, write_result: &WriteResponse, history: History) -> Response {
     let mut out = Vec::with_capacity(encode::INITIAL_CAPACITY);
     let none = StatementResult::default();
     let result = encode::results(&write_result.result).first().unwrap_or(&none);
-    encode::write_result(&mut out, result, form, Some(write_result.slot));
+    encode::write_result(&mut out, result, form, Some(history.position(write_result.slot)));
     end_line(form, &mut out);
-    with_write_headers(respond(form.content_type(), out), write_result)
+    with_write_headers(respond(form.content_type(), out), write_result, history)
 }
 
-/// Adds a write's slot, and the idempotency key under which its outcome is stored.
-pub(crate) fn with_write_headers(mut response: Response, write_result: &WriteResponse) -> Response {
+/// Adds a write's position, and the idempotency key under which its outcome is stored.
+pub(crate) fn with_write_headers(mut response: Response, write_result: &WriteResponse, history: History) -> Response {
     if let Some(key) = &write_result.key {
         set_header(&mut response, "idempotency-key", key.as_str());
     }
-    with_slot(response, write_result.slot)
+    with_position(response, history, write_result.slot)
 }
 
 fn too_large() -> ApiError {

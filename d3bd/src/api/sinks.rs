@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use super::context::{RequestContext, json, with_slot, with_status};
+use super::context::{RequestContext, json, with_position, with_status};
 use super::router::{DatabaseRouter, Router, path};
 use crate::Result;
 use crate::auth::access::Permission::Admin;
@@ -79,7 +79,7 @@ pub(crate) fn summary(sinks: &[StoredSink], now_ms: u64) -> Option<SinkSummary> 
     (summary.count > 0).then_some(summary)
 }
 
-fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> SinkInfo {
+fn info(StoredSink { id, db, target, is_paused, progress, source }: StoredSink) -> SinkInfo {
     let state = match (is_paused, &progress.problem, progress.backlog.bytes) {
         (true, ..) => "paused",
         (false, Some(_), _) => "failing",
@@ -95,7 +95,7 @@ fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> S
         headers: target.headers.into_keys().collect(),
         signed: target.secret.is_some(),
         state: state.to_owned(),
-        next: progress.next.0,
+        next: source.offset().position(progress.next).0,
         backlog_bytes: progress.backlog.bytes,
         backlog_since: progress.backlog.since_ms.map(d3b::time::rfc3339),
         gaps: progress.gaps,
@@ -112,6 +112,9 @@ fn parse_id(id: &str) -> Result<u64> {
 
 async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Result<Response> {
     let options = ctx.write_options(&DatabaseName::catalogue(), &[b"sink", request.as_bytes()])?;
-    let changed = ctx.handle().sinks().change(change, options).await?;
-    Ok(with_slot(json(&changed), d3b::Slot(changed.slot)))
+    let db = if let SinkChange::Add { db, .. } = &change { db.clone() } else { DatabaseName::catalogue() };
+    let SinkChanged { id, slot } = ctx.handle().sinks().change(change, options).await?;
+    let history = ctx.history(&db).await;
+    let slot = d3b::Slot(slot);
+    Ok(with_position(json(&SinkChanged { id, slot: history.position(slot).0 }), history, slot))
 }

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, json, respond, set_header, with_slot, with_status};
+use super::context::{RequestContext, json, respond, set_header, with_position, with_status};
 use super::results::end_line;
 use super::router::{DatabaseRouter, READ, path};
 use crate::Result;
@@ -77,8 +77,9 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author_for(&db);
-    let slot = ctx.handle().transactions().commit(db, &id.parse()?, author, ctx.deadline()).await?;
-    Ok(with_slot(json(&SlotResponse { slot: slot.0 }), slot))
+    let slot = ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, ctx.deadline()).await?;
+    let history = ctx.history(&db).await;
+    Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
 
 /// Executes a statement for `/v1/db/{db}/query?transaction={id}`.

@@ -14,7 +14,8 @@ use d3b::json::{
     self, Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings,
 };
 use d3b::operation::StatementResult;
-use d3b::{ApiError, OperationResult, ResultParts, Slot, Value, ValueRef};
+use d3b::position::Position;
+use d3b::{ApiError, OperationResult, ResultParts, Value, ValueRef};
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
@@ -93,8 +94,8 @@ impl Form {
 /// Values that are only known once a statement has finished.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RowCounts {
-    /// The slot of a write, or the slot that a read was consistent with. `None` for statements in a batch.
-    pub(crate) slot: Option<Slot>,
+    /// The position of a write, or the one that a read was consistent with. `None` for statements in a batch.
+    pub(crate) slot: Option<Position>,
     /// Rows inserted, updated or deleted.
     pub(crate) rows_affected: u64,
     /// The rowid of the last INSERT, or 0.
@@ -276,7 +277,7 @@ fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
 }
 
 /// Encodes a complete result.
-pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Form, slot: Option<Slot>) {
+pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Form, slot: Option<Position>) {
     let mut encoder = Encoder::new(form);
     encoder.columns(out, &result.columns, &result.types);
     for row in &result.rows {
@@ -299,7 +300,7 @@ pub(crate) fn write_results(out: &mut Vec<u8>, outcome: &OperationResult, form: 
 }
 
 /// Encodes the response to a batch as one line of JSON.
-pub(crate) fn batch(outcome: &OperationResult, form: Form, slot: Slot) -> Vec<u8> {
+pub(crate) fn batch(outcome: &OperationResult, form: Form, slot: Position) -> Vec<u8> {
     let mut out = vec![b'{'];
     write_results(&mut out, outcome, form);
     out.extend_from_slice(format!(",\"slot\":{slot}}}\n").as_bytes());
@@ -307,7 +308,7 @@ pub(crate) fn batch(outcome: &OperationResult, form: Form, slot: Slot) -> Vec<u8
 }
 
 /// Encodes the response to a batch or a catalogue change.
-pub(crate) fn operation_result(outcome: &OperationResult, slot: Slot) -> Vec<u8> {
+pub(crate) fn operation_result(outcome: &OperationResult, slot: Position) -> Vec<u8> {
     let OperationResult::Catalogue { id, name, replaced } = outcome else {
         return batch(outcome, Form::Json(Rows::Arrays, Integers::Numbers), slot);
     };
@@ -337,7 +338,7 @@ mod tests {
     #[track_caller]
     fn check(form: Form, expected: &str) {
         let mut out = Vec::new();
-        write_result(&mut out, &result(), form, Some(Slot(42)));
+        write_result(&mut out, &result(), form, Some(Position(42)));
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
@@ -400,7 +401,7 @@ mod tests {
     fn encodes_empty_results() {
         let encode = |form| {
             let mut out = Vec::new();
-            write_result(&mut out, &StatementResult::default(), form, Some(Slot(1)));
+            write_result(&mut out, &StatementResult::default(), form, Some(Position(1)));
             String::from_utf8(out).unwrap()
         };
         assert_eq!(encode(Form::Legacy), "[]");
@@ -413,7 +414,7 @@ mod tests {
 
     #[test]
     fn encodes_batch_and_catalogue_responses() {
-        let out = operation_result(&OperationResult::Results(vec![result(), StatementResult::default()]), Slot(7));
+        let out = operation_result(&OperationResult::Results(vec![result(), StatementResult::default()]), Position(7));
         let batch: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(batch["slot"], 7);
         assert_eq!(batch["results"][0]["last_insert_rowid"], 8);
@@ -421,7 +422,7 @@ mod tests {
 
         let name = d3b::DatabaseName::new("shop").unwrap();
         let id = d3b::DatabaseId::derive(&name, "k");
-        let out = operation_result(&OperationResult::Catalogue { id, name, replaced: true }, Slot(7));
+        let out = operation_result(&OperationResult::Catalogue { id, name, replaced: true }, Position(7));
         let change: d3b::api::DatabaseChange = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             change,

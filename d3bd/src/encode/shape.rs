@@ -8,6 +8,7 @@
 use std::fmt::Write as _;
 
 use d3b::json::{write, write_string};
+use d3b::position::Position;
 use d3b::{Slot, Value};
 use d3b_replica::{ShapeChange, ShapeColumn, ShapePlan, ShapeRow};
 use serde_json::json;
@@ -55,15 +56,17 @@ pub(crate) fn write_messages(
     let (before, after) = if frame == MessageFrame::Event { ("data: ", "\n\n") } else { ("", ",") };
     let of_slot = |changes: &[ShapeChange]| {
         let start = (changes[0].slot, out.len());
-        for (position, change) in changes.iter().enumerate() {
+        for (count, change) in changes.iter().enumerate() {
             let row_values = change.old.iter().chain(&change.new).flat_map(|row| &row.values);
             memory.grow(out.len() + row_values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
             out.extend_from_slice(before.as_bytes());
             write_message(out, plan, change, values);
             if values != MessageValues::Copy {
-                let slot = change.slot;
-                let last = position + 1 == changes.len();
-                let headers = format!(r#","txids":[{slot}],"lsn":"{slot}","op_position":{position},"last":{last}"#);
+                let lsn = plan.offset().position(change.slot);
+                let txid = change.txid.map(|txid| format!(",{txid}")).unwrap_or_default();
+                let order = change.order;
+                let last = count + 1 == changes.len();
+                let headers = format!(r#","txids":[{lsn}{txid}],"lsn":"{lsn}","op_position":{order},"last":{last}"#);
                 out.extend_from_slice(headers.as_bytes());
             }
             out.extend_from_slice(b"}}");
@@ -162,13 +165,13 @@ pub(crate) fn schema(plan: &ShapePlan) -> String {
     })
 }
 
-/// The control message that tells a client it is up to date as of `slot`.
-pub(crate) fn up_to_date(slot: Slot) -> String {
-    format!(r#"{{"headers":{{"control":"up-to-date","global_last_seen_lsn":"{slot}"}}}}"#)
+/// The control message that tells a client it is up to date as of `position`.
+pub(crate) fn up_to_date(position: Position) -> String {
+    format!(r#"{{"headers":{{"control":"up-to-date","global_last_seen_lsn":"{position}"}}}}"#)
 }
 
-/// Describes the state at `slot` as a Postgres snapshot, using slots as transaction IDs.
-pub(crate) fn snapshot(slot: Slot) -> serde_json::Value {
-    let next = slot.next().to_string();
+/// Describes the state at `position` as a Postgres snapshot, using positions as transaction IDs.
+pub(crate) fn snapshot(position: Position) -> serde_json::Value {
+    let next = (position.0 + 1).to_string();
     json!({ "xmin": next, "xmax": next, "xip_list": [], "database_lsn": next })
 }

@@ -1,10 +1,13 @@
-//! Resolves the database that a libsql client addresses: from the URL path, the host name, or the configured default.
+//! Resolves the database that a libsql or Electric client addresses: from the URL path, the host name, or the configured default.
 
 use d3b::{ApiError, Code, DatabaseName};
 use hyper::header::{HOST, SEC_WEBSOCKET_KEY};
 use hyper::{HeaderMap, Method, Uri};
 
 use crate::Result;
+
+/// The path of Electric's shape route.
+pub(crate) const SHAPE_PATH: &str = "/v1/shape";
 
 /// Maps URLs without a database path to a database.
 #[derive(Debug, Clone, Default)]
@@ -16,7 +19,7 @@ pub struct Addressing {
 }
 
 impl Addressing {
-    /// Rewrites a libsql client's URI to the canonical route. Returns `None` for other requests, whose empty segments
+    /// Rewrites such a client's URI to the canonical route. Returns `None` for other requests, whose empty segments
     /// must remain errors: `DELETE /v1/db/$UNSET/changes` must not drop the database `changes`.
     ///
     /// # Errors
@@ -48,6 +51,9 @@ impl Addressing {
                 let hint = "end the URL with a slash: http://HOST:PORT/v1/db/DATABASE/";
                 return Err(ApiError::new(Code::NotFound, detail).with_hint(hint));
             }
+            // Electric's examples append `/v1/shape` to a base URL.
+            ["v1", "db", db, "v1", "shape"] if uri.path().ends_with(SHAPE_PATH) => format!("/v1/db/{db}/shape"),
+            ["v1", "shape"] if uri.path().ends_with(SHAPE_PATH) => path_for_host(&["shape"])?,
             ["v1", "db", _, "health"] | ["health"] => "/readyz".to_owned(),
             ["v1", "db", _, "dump"] | ["dump"] => {
                 let error = ApiError::new(Code::NotFound, "dumps are not supported over HTTP");

@@ -79,8 +79,9 @@ impl HttpService {
         let sender = sender.behind(&self.proxies, version, &headers);
         let resolved = self.addressing.resolve(&method, &uri, &headers);
         let routed = resolved.as_ref().ok().and_then(Option::as_ref).unwrap_or(&uri).clone();
-        let is_libsql = resolved.map(|uri| uri.is_some()).map_err(Box::new);
-        let has_hrana_errors = !matches!(is_libsql, Ok(false));
+        let is_electric = uri.path().ends_with(super::addressing::SHAPE_PATH);
+        let is_libsql = resolved.map(|uri| uri.is_some() && !is_electric).map_err(Box::new);
+        let has_hrana_errors = !is_electric && !matches!(is_libsql, Ok(false));
         let default_database = self.addressing.default_database.clone();
         let head = Arc::new(Head { method, uri: routed, headers, request_id, default_database, json: OnceLock::new() });
         let source = Source::Client { sender, uri: uri.clone(), is_libsql };

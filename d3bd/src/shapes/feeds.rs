@@ -78,6 +78,8 @@ pub(crate) struct RecentChanges {
     pub plan: Arc<ShapePlan>,
     after: Slot,
     pub last: Slot,
+    /// The newest [`ShapePage::shared`].
+    pub shared: Slot,
     /// Oldest first. No page is empty.
     pages: VecDeque<EncodedChanges>,
     /// Number of subscribers that have fetched changes since the newest page was added.
@@ -103,7 +105,8 @@ impl Feeds {
         lock(&self.running).get(key).map(watch::Sender::subscribe)
     }
 
-    /// Subscribes to a feed. If it does not exist, starts it after slot `after` and charges it to `client`.
+    /// Subscribes to a feed. If it does not exist, starts it and charges it to `client`. The shape must have
+    /// no changes in the slots `(after, last]`.
     ///
     /// # Errors
     ///
@@ -115,6 +118,7 @@ impl Feeds {
         key: &FeedKey,
         plan: &Arc<ShapePlan>,
         after: Slot,
+        last: Slot,
     ) -> Result<watch::Receiver<RecentChanges>> {
         let mut running = lock(&self.running);
         if let Some(feed) = running.get(key) {
@@ -124,7 +128,8 @@ impl Feeds {
         let plan = Arc::clone(plan);
         let pages = VecDeque::new();
         let fetches = AtomicU32::new(0);
-        let (recent, receiver) = watch::channel(RecentChanges { plan, after, last: after, pages, fetches });
+        let (recent, receiver) =
+            watch::channel(RecentChanges { plan, after, last, shared: Slot::ZERO, pages, fetches });
         running.insert(key.clone(), recent.clone());
         let task = FeedTask { feeds: self.clone(), handle: handle.clone(), client, key: key.clone(), recent, _permit };
         drop(running);
@@ -155,7 +160,7 @@ impl RecentChanges {
                 || self.pages.len() > RETAINED_PAGES_MAX
                 || oldest.read_at.elapsed() > RETENTION)
         {
-            self.after = oldest.last;
+            self.after = oldest.events.starts.last().map_or(oldest.last, |(slot, _)| *slot);
             bytes = bytes.saturating_sub(size(oldest));
             self.pages.pop_front();
         }
@@ -237,11 +242,15 @@ impl FeedTask {
             };
             let elements = encode(MessageFrame::Element)?;
             let events = encode(MessageFrame::Event)?;
-            Ok::<_, ApiError>((EncodedChanges { read_at: Instant::now(), last, elements, events }, last >= page.newest))
+            Ok::<_, ApiError>((
+                EncodedChanges { read_at: Instant::now(), last, elements, events },
+                page.shared,
+                last >= page.newest,
+            ))
         };
         let db = self.key.db.clone();
         let offset = ShapeOffset::Following(after);
-        let (page, is_all) = self.handle.databases().read_shape(db, plan, offset, options, encode).await??;
+        let (page, shared, is_all) = self.handle.databases().read_shape(db, plan, offset, options, encode).await??;
 
         let last = page.last;
         let has_changes = !page.events.starts.is_empty();
@@ -249,6 +258,7 @@ impl FeedTask {
         self.recent.send_if_modified(|recent| {
             recent.pages.extend(has_changes.then_some(page));
             recent.last = last;
+            recent.shared = recent.shared.max(shared);
             *recent.fetches.get_mut() = 0;
             recent.drop_old();
             has_changes

@@ -98,7 +98,7 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     }
     let mut response = match (request.live, offset, key) {
         (Some(frame), ShapeOffset::Following(slot), Some(key)) => {
-            let handle = ShapeHandle::new(cluster, plan.digest, request, offset);
+            let handle = ShapeHandle::new(cluster, &plan, request, offset);
             let mut response = ShapeSubscriber::new(ctx, key, plan, feed, *slot).respond(frame, request.cursor).await?;
             set_header(&mut response, "electric-handle", &handle.to_string());
             response
@@ -136,19 +136,20 @@ async fn read(
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut body = if is_subset { b"{\"data\":[".to_vec() } else { b"[".to_vec() };
             write_messages(&mut body, plan, &page.changes, values, MessageFrame::Element, &mut memory)?;
-            Ok::<_, ApiError>((body, memory, page.next, page.newest))
+            Ok::<_, ApiError>((body, memory, page.next, page.shared, page.newest))
         };
         let options = options(Level::AtLeast(Slot::ZERO));
         ctx.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
-    let (mut body, mut memory, mut next, newest) =
+    let (mut body, mut memory, mut next, shared, newest) =
         read_with_capture(ctx, &request.db, request.slot().is_none(), read).await??;
 
+    let base = plan.offset();
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {
-        _ if is_up_to_date => body.extend_from_slice(up_to_date(newest).as_bytes()),
+        _ if is_up_to_date => body.extend_from_slice(up_to_date(base.position(newest)).as_bytes()),
         ShapeOffset::Following(slot) if is_copy && !is_subset => {
-            let mut headers = snapshot(*slot);
+            let mut headers = snapshot(base.position(*slot));
             headers["control"] = json!("snapshot-end");
             d3b::json::write(&mut body, &json!({ "headers": headers }));
         }
@@ -156,7 +157,7 @@ async fn read(
     }
     body.push(b']');
     if is_subset {
-        let mut metadata = snapshot(newest);
+        let mut metadata = snapshot(base.position(newest));
         metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
         body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
         // The client resumes at its previous offset and skips changes that these rows already include.
@@ -166,9 +167,12 @@ async fn read(
             (next, _) => next,
         };
     }
-    let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
+    let handle = ShapeHandle::new(cluster, &plan, request, &next);
 
-    let tag = format!("W/\"{handle}:{}:{}\"", offset_text(&offset), offset_text(&next));
+    let tag = format!("W/\"{handle}:{}:{}\"", offset_text(&offset, base), offset_text(&next, base));
+    if is_up_to_date && let ShapeOffset::Following(requested) = offset {
+        next = ShapeOffset::Following(requested.max(shared));
+    }
     let mut response = if !is_subset && ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
@@ -176,7 +180,7 @@ async fn read(
         streams::whole("application/json", body, memory)
     };
     set_header(&mut response, "electric-handle", &handle.to_string());
-    set_header(&mut response, "electric-offset", &offset_text(&next));
+    set_header(&mut response, "electric-offset", &offset_text(&next, base));
     set_header(&mut response, "electric-schema", &schema(&plan));
     if is_subset {
         set_header(&mut response, "electric-snapshot", "true");

@@ -5,8 +5,10 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use d3b::position::{Position, PositionOffset};
 use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
 use d3b::{ClusterId, DatabaseName, Slot};
+use d3b_replica::ShapePlan;
 use hyper::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -115,7 +117,8 @@ impl ShapeRequest {
             return Err(bad_request(format!("the {name} parameter is not supported"))
                 .with_hint("send an Authorization header, or a shape token in the token parameter"));
         }
-        let offset = parse_offset(&query.offset)
+        let handle = query.handle.map(|handle| ShapeHandle::parse(&handle));
+        let offset = parse_offset(&query.offset, handle.as_ref().map(|handle| handle.base).unwrap_or_default())
             .ok_or_else(|| bad_request("invalid offset").with_hint("start with offset=-1"))?;
         let only_changes = query.log == Some(LogMode::ChangesOnly);
         let offset = if only_changes && offset == ShapeOffset::Start { ShapeOffset::Now } else { offset };
@@ -141,7 +144,6 @@ impl ShapeRequest {
         let grant = ctx.caller.grant(&db, &table)?;
         let shape = Shape { table, columns, queryable_columns, filter, grant, subset };
 
-        let handle = query.handle.map(|handle| ShapeHandle::parse(&handle));
         let values =
             if query.replica == Some(ReplicaMode::Full) { MessageValues::Whole } else { MessageValues::Changed };
         let as_events = query.live_sse.0 || query.experimental_live_sse.0;
@@ -246,23 +248,24 @@ fn table_name(text: String) -> String {
     }
 }
 
-/// Clients construct `SLOT_0` themselves from the last `up-to-date` message, and treat all other offsets as opaque.
-pub(super) fn offset_text(offset: &ShapeOffset) -> String {
+/// Clients construct `POSITION_0` themselves from the last `up-to-date` message, and treat all other offsets as opaque.
+pub(super) fn offset_text(offset: &ShapeOffset, base: PositionOffset) -> String {
     match offset {
         ShapeOffset::Start => "-1".to_owned(),
         ShapeOffset::Now => "now".to_owned(),
         ShapeOffset::Copying { slot, after } => {
-            format!("{slot}_{}", URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("values are serializable")))
+            let after = URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("values are serializable"));
+            format!("{}_{after}", base.position(*slot))
         }
-        ShapeOffset::Following(slot) => format!("{slot}_0"),
+        ShapeOffset::Following(slot) => format!("{}_0", base.position(*slot)),
     }
 }
 
-fn parse_offset(text: &str) -> Option<ShapeOffset> {
-    let Some((slot, after)) = text.split_once('_') else {
-        return [ShapeOffset::Start, ShapeOffset::Now].into_iter().find(|offset| offset_text(offset) == text);
+fn parse_offset(text: &str, base: PositionOffset) -> Option<ShapeOffset> {
+    let Some((position, after)) = text.split_once('_') else {
+        return [ShapeOffset::Start, ShapeOffset::Now].into_iter().find(|offset| offset_text(offset, base) == text);
     };
-    let slot = Slot(slot.parse::<i64>().ok()?.try_into().ok()?);
+    let slot = base.slot(Position(position.parse::<i64>().ok()?.try_into().ok()?));
     if after == "0" {
         return Some(ShapeOffset::Following(slot));
     }
@@ -275,6 +278,8 @@ fn parse_offset(text: &str) -> Option<ShapeOffset> {
 pub(super) struct ShapeHandle {
     /// A prefix of the cluster ID.
     cluster: String,
+    /// Converts the positions in offsets to slots, even on a replica that has another database by that name.
+    base: PositionOffset,
     /// The digest of the shape's plan.
     pub digest: u64,
     /// Incremented on every refetch, because the client rejects a handle that it has used before.
@@ -285,9 +290,15 @@ pub(super) struct ShapeHandle {
 
 impl ShapeHandle {
     /// `next` is the offset in the response. A resuming request must have passed [`ShapeRequest::may_resume`].
-    pub fn new(cluster: ClusterId, digest: u64, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
+    pub fn new(cluster: ClusterId, plan: &ShapePlan, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
         let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
-        let mut handle = ShapeHandle { cluster: cluster_prefix(cluster), digest, generation, history: None };
+        let mut handle = ShapeHandle {
+            cluster: cluster_prefix(cluster),
+            base: plan.offset(),
+            digest: plan.digest,
+            generation,
+            history: None,
+        };
         handle.history = request.access.as_ref().and_then(|access| match request.slot() {
             Some(_) => request.handle.as_ref()?.history.clone(),
             None => Some(access.bound(&handle.scope(&request.shape), slot_of(next)?)),
@@ -301,6 +312,8 @@ impl ShapeHandle {
         let parse = || {
             let parts: Vec<&str> = text.split('-').collect();
             let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
+            let (cluster, base) = cluster.split_once('.').unwrap_or((cluster, "0"));
+            let base = PositionOffset(u64::from_str_radix(base, 16).ok()?);
             let digest = u64::from_str_radix(digest, 16).ok()?;
             let generation = generation.parse().ok()?;
             let history = match history {
@@ -310,7 +323,7 @@ impl ShapeHandle {
                 }
                 _ => return None,
             };
-            Some(ShapeHandle { cluster: cluster.to_owned(), digest, generation, history })
+            Some(ShapeHandle { cluster: cluster.to_owned(), base, digest, generation, history })
         };
         parse().unwrap_or_default()
     }
@@ -331,7 +344,11 @@ impl ShapeHandle {
 
 impl fmt::Display for ShapeHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:x}-{}", self.cluster, self.digest, self.generation)?;
+        f.write_str(&self.cluster)?;
+        if self.base.0 > 0 {
+            write!(f, ".{:x}", self.base.0)?;
+        }
+        write!(f, "-{:x}-{}", self.digest, self.generation)?;
         self.history.iter().try_for_each(|bound| write!(f, "-{}-{:x}", bound.slot, bound.mac))
     }
 }

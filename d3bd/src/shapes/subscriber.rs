@@ -37,6 +37,8 @@ pub(super) struct ShapeSubscriber {
     feed: Option<watch::Receiver<RecentChanges>>,
     /// The client has received all changes up to this slot.
     slot: Slot,
+    /// Where the next long poll starts, see [`ShapePage::shared`]. The shape has no changes between this and `slot`.
+    resume: Slot,
 }
 
 impl ShapeSubscriber {
@@ -49,7 +51,7 @@ impl ShapeSubscriber {
     ) -> ShapeSubscriber {
         let shared = Arc::clone(&ctx.shared);
         let auth = AuthGuard::new(ctx, Permission::Shape);
-        ShapeSubscriber { shared, auth, key, plan, feed, slot }
+        ShapeSubscriber { shared, auth, key, plan, feed, slot, resume: slot }
     }
 
     /// `cursor` is the request's `cursor` parameter.
@@ -62,32 +64,35 @@ impl ShapeSubscriber {
         // is available.
         let timeout = if frame == MessageFrame::Event { Duration::ZERO } else { POLL_TIMEOUT };
         let requested = self.slot;
+        let base = self.plan.offset();
         let mut chunks = self.next(frame, timeout).await?;
         let (mut response, slot) = if frame == MessageFrame::Event {
             (self.into_events(chunks), requested)
         } else {
             chunks.insert(0, Bytes::from_static(b"["));
-            chunks.push((up_to_date(self.slot) + "]").into());
+            chunks.push((up_to_date(base.position(self.slot)) + "]").into());
             let length: usize = chunks.iter().map(Bytes::len).sum();
             let mut response = streams::response(iter(chunks).map(Ok));
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
             set_header(&mut response, "content-type", "application/json");
             set_header(&mut response, "cache-control", LIVE);
             set_header(&mut response, "electric-up-to-date", "");
-            (response, self.slot)
+            (response, self.resume)
         };
         // Concurrent pollers get the same cursor, and each client's next URL differs from its last.
         let period = d3b::time::now_ms() / 1_000 / POLL_TIMEOUT.as_secs();
         let cursor = if slot == requested { period.max(cursor.saturating_add(1)) } else { period };
         set_header(&mut response, "electric-cursor", &cursor.to_string());
-        set_header(&mut response, "electric-offset", &format!("{slot}_0"));
+        set_header(&mut response, "electric-offset", &format!("{}_0", base.position(slot)));
         Ok(response)
     }
 
     /// Any error ends the event stream. The client reconnects and receives the error then.
     fn into_events(self, first: Vec<Bytes>) -> Response {
-        let batch =
-            |chunks: Vec<Bytes>, slot| iter(chunks).chain(iter([format!("data: {}\n\n", up_to_date(slot)).into()]));
+        let base = self.plan.offset();
+        let batch = move |chunks: Vec<Bytes>, slot| {
+            iter(chunks).chain(iter([format!("data: {}\n\n", up_to_date(base.position(slot))).into()]))
+        };
         let first = batch(first, self.slot);
         let rest = unfold(self, move |mut subscriber| async move {
             let chunks = subscriber.next(MessageFrame::Event, POLL_TIMEOUT).await.ok()?;
@@ -133,6 +138,7 @@ impl ShapeSubscriber {
         let recent = self.feed.as_mut()?.borrow_and_update();
         let chunks = recent.take(self.slot, frame)?;
         self.slot = self.slot.max(recent.last);
+        self.resume = self.resume.max(recent.shared);
         Some(chunks)
     }
 
@@ -144,17 +150,19 @@ impl ShapeSubscriber {
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut bytes = Vec::new();
             write_messages(&mut bytes, plan, &page.changes, values, frame, &mut memory)?;
-            Ok::<_, ApiError>((bytes, memory, page.next, page.newest))
+            Ok::<_, ApiError>((bytes, memory, page.next, page.shared, page.newest))
         };
         let db = self.key.db.clone();
         let plan = Arc::clone(&self.plan);
         let offset = ShapeOffset::Following(self.slot);
         let Shared { handle, shapes, .. } = &*self.shared;
         let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
-        let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else {
+        let (bytes, memory, ShapeOffset::Following(slot), shared, newest) = read.await?? else {
             unreachable!("reading from a change offset returns a change offset")
         };
-        self.feed = (slot >= newest).then(|| shapes.join(handle, client, &self.key, &self.plan, slot)).transpose()?;
+        self.resume = self.resume.max(shared);
+        let join = || shapes.join(handle, client, &self.key, &self.plan, self.resume, slot);
+        self.feed = (slot >= newest).then(join).transpose()?;
         self.slot = slot;
         Ok(if bytes.is_empty() { Vec::new() } else { vec![held(bytes, memory)] })
     }

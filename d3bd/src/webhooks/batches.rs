@@ -79,7 +79,9 @@ impl Packer<'_> {
 
     /// Adds a notice that does not come from a log entry.
     fn add_notice(&mut self, slot: Slot, op: &'static str) {
-        let entry = ChangedEntry { slot, time_ms: d3b::time::now_ms(), account: None, changes: Changes::default() };
+        let position = self.sink.source.offset().position(slot);
+        let entry =
+            ChangedEntry { slot, position, time_ms: d3b::time::now_ms(), account: None, changes: Changes::default() };
         self.add(&entry, [FeedItem::Notice(op)].into_iter(), 0, usize::MAX);
     }
 
@@ -166,7 +168,7 @@ mod tests {
         });
         let tables = vec![ChangedTable { name: "t".to_owned(), columns, booleans: Vec::new() }];
         let changes = Changes { tables, rows: rows.collect(), ..Changes::default() };
-        ChangedEntry { slot: Slot(slot), time_ms: 5, account: None, changes }
+        ChangedEntry { slot: Slot(slot), position: d3b::position::Position(slot), time_ms: 5, account: None, changes }
     }
 
     fn page(gap: Option<u64>, entries: &[ChangedEntry], from: LinePosition) -> SinkPage {

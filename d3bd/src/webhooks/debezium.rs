@@ -29,7 +29,7 @@ pub(super) fn write(
     let source = |table: Option<&str>| {
         json!({
             "version": env!("CARGO_PKG_VERSION"), "connector": "d3b", "name": db, "ts_ms": entry.time_ms, "snapshot": "false",
-            "db": db, "schema": "main", "table": table, "slot": entry.slot.0, "index": index, "account": entry.account,
+            "db": db, "schema": "main", "table": table, "slot": entry.position.0, "index": index, "account": entry.account,
         })
     };
     let message = |op: &str, table: Option<&str>| {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::position::HistoryId;
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
 use d3b::{Code, Slot};
 use d3b_replica::{Handle, SinkPage, SinkSlots};
@@ -173,8 +174,14 @@ impl Delivery {
         // Standard Webhooks does not allow periods in IDs.
         let id = format!("{}-{}-{first}-{after}", state.cluster, self.sink.id).replace('.', "_");
         let db = self.sink.db.in_path().to_string();
-        let position = first.to_string();
-        state.webhook.post(&id, &[("d3b-database", &db), ("d3b-position", &position)], body.clone().into()).await
+        let position = format!("{}.{}", self.sink.source.offset().position(first.slot), first.index);
+        let history = match (self.sink.source, handle.members().cluster()) {
+            (SinkSource::Database(id), Some(cluster)) => Some(HistoryId::new(cluster, id).to_string()),
+            _ => None,
+        };
+        let mut headers = vec![("d3b-database", db.as_str()), ("d3b-position", position.as_str())];
+        headers.extend(history.as_deref().map(|history| ("d3b-history", history)));
+        state.webhook.post(&id, &headers, body.clone().into()).await
     }
 
     /// Keeps the backlog measurement current, even while a request hangs or the sink is paused.

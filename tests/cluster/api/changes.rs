@@ -104,7 +104,8 @@ fn changes_include_rows_and_account() {
     let events = cluster.http.send("GET", &url, &headers, ureq::SendBody::none()).expect(200);
     assert_eq!(events.header("content-type"), Some("text/event-stream"));
     let text = events.text();
-    assert!(text.starts_with(&format!("id: {last}\ndata: {{\"account\":null,")), "{text}");
+    let history = events.header("d3b-history").expect("missing history header");
+    assert!(text.starts_with(&format!("id: {last}@{history}\ndata: {{\"account\":null,")), "{text}");
     assert!(text.ends_with("\n\n"), "{text}");
 
     let output =

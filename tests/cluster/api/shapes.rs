@@ -451,3 +451,69 @@ fn first_subset_replays_recent_changes() {
         assert_eq!(replayed(&[("token", &token)]), expected);
     }
 }
+
+#[test]
+fn changes_carry_transaction_id_and_order() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--default-database", "shop"));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    replica.run("shop", "CREATE TABLE u(id INTEGER PRIMARY KEY)");
+    let mut clients = ["/v1/shape?table=t", "/v1/db/shop/v1/shape?table=u"]
+        .map(|path| ShapeClient { path: path.to_owned(), ..ShapeClient::new("") });
+    replica.get("/v1/shape?table=none&offset=-1").expect_error(Code::NotFound);
+    replica.try_sql("shop", "SELECT d3b_txid()", json!([])).expect_error(Code::SqlError);
+    replica.run("shop", "CREATE VIEW v AS SELECT d3b_txid()");
+    replica.try_sql("shop", "INSERT INTO t SELECT * FROM v", json!([])).expect_error(Code::SqlError);
+    clients.iter_mut().for_each(|client| drop(client.catch_up(replica)));
+
+    let opened: Value = replica.post("/v1/db/shop/transactions", &json!({})).expect(201).json();
+    let id = opened["transaction"].as_str().expect("expected a transaction ID");
+    let run = |sql| replica.post(&format!("/v1/db/shop/query?transaction={id}"), &json!({ "sql": sql })).expect(200);
+    let txid = run("SELECT d3b_txid()").rows()[0][0].as_u64().expect("expected an integer");
+    assert!((1 << 52..1 << 53).contains(&txid));
+    // The first write moves the transaction to this newer state.
+    let other = replica.run("shop", "INSERT INTO t VALUES(9) RETURNING d3b_txid()")[0][0].clone();
+    assert_ne!(other, txid);
+    run("INSERT INTO t VALUES(1), (2)");
+    assert_eq!(run("INSERT INTO u VALUES(1) RETURNING d3b_txid()").rows(), json!([[txid]]));
+    run("UPDATE t SET id = 3 WHERE id = 1");
+    let slot = replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200).slot();
+
+    let [t, u] = clients.each_mut().map(|client| client.poll(replica, "").json::<Value>());
+    assert_eq!(t[0]["headers"]["txids"][1], other);
+    let in_order = [&t[1], &t[2], &u[0], &t[3], &t[4]].map(|message| &message["headers"]);
+    assert!(in_order.iter().all(|headers| headers["txids"] == json!([slot, txid])), "{in_order:?}");
+    assert!(in_order.is_sorted_by(|one, next| one["op_position"].as_u64() < next["op_position"].as_u64()));
+
+    cluster.create_with("other", "t(n)");
+    let elsewhere = cluster.replica(1).try_sql("other", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
+    let idle: Value = clients[0].poll(replica, "").json();
+    let seen = idle[0]["headers"]["global_last_seen_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
+    assert!(seen >= Some(elsewhere), "{idle}");
+}
+
+#[test]
+fn clients_of_quiet_shape_share_an_offset() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    replica.run("shop", "CREATE TABLE busy(x)");
+    let mut clients = [(); 2].map(|()| ShapeClient::new("table=t"));
+    clients.iter_mut().for_each(|client| drop(client.catch_up(replica)));
+    let mut poll_between_writes = |more| {
+        for client in &mut clients {
+            replica.run("shop", "INSERT INTO busy VALUES(1)");
+            client.poll(replica, more);
+        }
+        assert_eq!(clients[0].position, clients[1].position);
+        clients[0].position.clone()
+    };
+    let first = poll_between_writes("");
+    replica.run("shop", "INSERT INTO t VALUES(1)");
+    let changed = poll_between_writes("&live=true");
+    assert_ne!(changed, first);
+    assert_eq!(poll_between_writes(""), changed);
+    // The offset must keep up with the feed's retention.
+    replica.run("shop", "INSERT INTO busy VALUES(zeroblob(300000))");
+    assert_ne!(poll_between_writes(""), changed);
+}

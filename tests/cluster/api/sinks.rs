@@ -285,12 +285,19 @@ fn receiver_is_notified_of_gaps() {
 
     let copy = Cluster::with(ClusterOptions::replicas(1));
     d3bctl(&copy, &["restore", &backup]);
-    insert(&copy, 1);
+    let position = insert(&copy, 1);
     let id = list(&copy)[0].id;
     wait_for_sink(&copy, id, |sink| sink.state == "paused" && sink.backlog_bytes > 0);
     assert_eq!(hook.lines().len(), 4, "a restored sink must stay paused");
     d3bctl(&copy, &["sink", "resume", &id.to_string()]);
     hook.wait_for_ops(&["left-out", "gap", "schema", "dropped", "gap", "insert"]);
+    let lines = hook.lines();
+    assert!(lines[3]["slot"].as_u64() < lines[4]["slot"].as_u64() && lines[5]["slot"] == position, "{lines:?}");
+    let requests = hook.requests();
+    let last = &requests.last().expect("expected a request").headers;
+    assert_eq!(last["d3b-position"], format!("{}.0", lines[4]["slot"]));
+    assert_eq!(Some(&*last["d3b-history"]), copy.replica(1).get("/v1/db/shop").header("d3b-history"));
+    assert_ne!(last["d3b-history"], requests[0].headers["d3b-history"]);
     d3bctl(&copy, &["sink", "remove", &id.to_string()]);
     copy.replica(1).delete("/v1/db/shop/changes").expect(200);
 }

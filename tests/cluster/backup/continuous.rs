@@ -64,7 +64,10 @@ pub(crate) fn wait_for_backup(cluster: &Cluster, holds: impl Fn(&BackupStatus) -
 
 /// Writes to the database `db`, waits until the write is backed up and returns its slot.
 fn write(cluster: &Cluster, sql: &str) -> u64 {
-    let slot = cluster.replica(cluster.leader()).try_sql("db", sql, json!([])).expect(200).slot();
+    let leader = cluster.replica(cluster.leader());
+    leader.run("db", sql);
+    // The response has a position, which differs from the slot once the database has been restored.
+    let slot = leader.get("/v1/db/db").expect(200).json::<d3b::api::DatabaseInfo>().slot;
     wait_for_backup(cluster, |backup| backup.slot >= Some(slot));
     slot
 }

@@ -20,6 +20,7 @@ pub(crate) mod sinks;
 
 use std::collections::BTreeMap;
 
+use d3b::position::PositionOffset;
 use d3b::{
     CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection, Slot, Statement,
     StatementResult,
@@ -252,7 +253,11 @@ pub(crate) fn change(
                     .with_hint("replace it explicitly, or choose another name")
                     .into());
             }
-            let id = new_id(name, keyed.key.as_str(), slot);
+            let offset = match change {
+                CatalogueChange::RestoreDatabase { .. } => PositionOffset::restored_at(entry.time_ms),
+                _ => inherited_offset(replaced),
+            };
+            let id = new_id(name, keyed.key.as_str(), slot).with_offset(offset);
             let before = owner_of(catalogue, name)?;
             let owner = access::owner_after(entry.author, owner, before.as_deref());
             if replaced.is_some() {
@@ -299,6 +304,11 @@ fn check_reserved(name: &DatabaseName) -> Result<(), Rejection> {
 /// and any client may reuse an expired idempotency key.
 fn new_id(name: &DatabaseName, unique: &str, slot: Slot) -> DatabaseId {
     DatabaseId::derive(name, &format!("{unique}\0{slot}"))
+}
+
+/// Positions keep increasing when a database is replaced.
+fn inherited_offset(replaced: Option<DatabaseId>) -> PositionOffset {
+    replaced.map(DatabaseId::offset).unwrap_or_default()
 }
 
 fn record_created(
@@ -371,7 +381,7 @@ pub(crate) fn restore(
         if files.get(&old) != Some(&name) {
             return Err(invalid_backup(format!("the backup is missing the file for database {name}")).into());
         }
-        let id = new_id(&name, unique, slot);
+        let id = new_id(&name, unique, slot).with_offset(PositionOffset::restored_at(entry.time_ms));
         let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid, created) VALUES(?, ?, ?, ?, ?)";
         let owner = value(row, 2)?;
         let file_id = value(row, 3)?;
@@ -440,7 +450,7 @@ fn raw_upload(
     if row_count(catalogue)? != before + i64::from(replaced.is_none()) {
         return Err(broken("it removed another row"));
     }
-    let id = new_id(&name, file_id.as_str(), slot);
+    let id = new_id(&name, file_id.as_str(), slot).with_offset(inherited_offset(replaced));
     catalogue
         .own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?
         .execute(params![id.to_string(), result.counters.last_insert_rowid])?;

@@ -16,6 +16,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, Limited, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
+use d3b_sqlite::txid::TxidScope;
 use d3b_sqlite::{random, vfs};
 use rusqlite::ErrorCode;
 
@@ -146,7 +147,9 @@ fn execute_transaction(
     entry: Entry<'_>,
     transaction: &Transaction,
 ) -> rusqlite::Result<Execution> {
-    let entry = Entry { counters: transaction.counters, ..entry };
+    // The client saw a transaction ID that was derived from the first statement's seed.
+    let seed = transaction.steps.first().map_or(entry.seed, |step| step.seed);
+    let entry = Entry { counters: transaction.counters, seed, ..entry };
     database.set_foreign_keys(transaction.foreign_keys)?;
     database.guard.set_interactive(true);
     let replay = |database: &mut Database| transaction::replay(database, entry, transaction);
@@ -347,7 +350,13 @@ pub(crate) fn atomically<T>(
         let _random = random::enter_entry(mutants::wall_clock_if(mutant!(WallClockSeedsRng), entry.seed));
         // Clear any disk-full flag left by an earlier write, such as a checkpoint.
         let _ = vfs::take_disk_full();
+        let txid = TxidScope::enter(entry.seed, database.id.offset());
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
+        if let Some(txid) = txid.finish()
+            && let Some(changes) = &mut *database.recorder.changes()
+        {
+            changes.set_txid(txid);
+        }
         database.has_long_tail |= result.is_err() && limits::has_written_much();
         result
     };

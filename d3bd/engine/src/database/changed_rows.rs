@@ -36,6 +36,9 @@ pub struct Changes {
     /// `left_out` is set.
     #[serde(skip)]
     pub incomplete: Vec<String>,
+    /// The result of `d3b_txid()`, if the entry called it.
+    #[serde(skip)]
+    pub txid: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -74,7 +77,7 @@ impl Changes {
         let counted = bytes.len();
         let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
         let booleans: Vec<_> = self.tables.iter().map(|table| &table.booleans).collect();
-        let skipped = (rowids, booleans, &self.incomplete);
+        let skipped = (rowids, booleans, &self.incomplete, self.txid);
         (postcard::to_extend(&skipped, bytes).expect("serializing to a Vec cannot fail"), counted)
     }
 
@@ -107,6 +110,7 @@ impl Changes {
         } else {
             changes.incomplete = take(&mut bytes)?;
         }
+        changes.txid = if bytes.is_empty() { None } else { take(&mut bytes)? };
         Ok(changes)
     }
 }
@@ -230,6 +234,10 @@ impl Collector {
     pub fn schema_changed(&mut self) {
         self.changes.schema = true;
         self.current = self.changes.tables.len();
+    }
+
+    pub fn set_txid(&mut self, txid: u64) {
+        self.changes.txid = Some(txid);
     }
 
     /// The number of changes so far, for use with [`Collector::return_to`].

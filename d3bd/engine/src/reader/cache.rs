@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use d3b::access::Accounts;
-use d3b::{DatabaseId, DatabaseName, lock};
+use d3b::{DatabaseId, DatabaseName, Slot, lock};
 use foldhash::HashMap;
 
 /// Capacity of the name cache. It is cleared when full.
@@ -22,6 +22,9 @@ const SQL_BYTES_MAX: usize = 4 << 10;
 /// Number of reads for which a slow statement skips the non-blocking path. It is then tried again, because its
 /// arguments or the data may have changed.
 const SLOW_FOR: u8 = 32;
+
+/// A database's ID and the slot that created it.
+pub type Origin = (DatabaseId, Slot);
 
 /// Whether a statement reads or writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +50,7 @@ pub(super) struct Cache {
 struct Names {
     /// The catalogue generation that `ids` was read at.
     generation: u64,
-    ids: HashMap<DatabaseName, DatabaseId>,
+    ids: HashMap<DatabaseName, Origin>,
 }
 
 #[derive(Default)]
@@ -76,7 +79,7 @@ impl Cache {
     /// # Errors
     ///
     /// Returns the current generation on a cache miss.
-    pub fn id(&self, name: &DatabaseName) -> Result<DatabaseId, u64> {
+    pub fn id(&self, name: &DatabaseName) -> Result<Origin, u64> {
         let generation = self.generation.load(Ordering::Acquire);
         let names = lock(&self.names);
         let known = names.ids.get(name).filter(|_| names.generation == generation);
@@ -85,7 +88,7 @@ impl Cache {
 
     /// Caches the ID for a name. `generation` must have been read before the catalogue; if the catalogue has changed
     /// since, the entry is ignored.
-    pub fn set_id(&self, name: &DatabaseName, id: DatabaseId, generation: u64) {
+    pub fn set_id(&self, name: &DatabaseName, id: Origin, generation: u64) {
         let mut names = lock(&self.names);
         if names.generation < generation || names.ids.len() >= NAMES_MAX {
             names.ids.clear();
@@ -179,16 +182,16 @@ mod tests {
         let cache = Cache::default();
         let (name, id) = shop();
         let before = cache.id(&name).unwrap_err();
-        cache.set_id(&name, id, before);
-        assert_eq!(cache.id(&name), Ok(id));
+        cache.set_id(&name, (id, Slot(1)), before);
+        assert_eq!(cache.id(&name), Ok((id, Slot(1))));
         cache.forget_names();
         let after = cache.id(&name).unwrap_err();
-        cache.set_id(&name, id, before);
+        cache.set_id(&name, (id, Slot(1)), before);
         assert_eq!(cache.id(&name), Err(after), "the old generation is ignored");
         let other = DatabaseId::derive(&name, "again");
-        cache.set_id(&name, other, after);
-        cache.set_id(&name, id, before);
-        assert_eq!(cache.id(&name), Ok(other));
+        cache.set_id(&name, (other, Slot(2)), after);
+        cache.set_id(&name, (id, Slot(1)), before);
+        assert_eq!(cache.id(&name), Ok((other, Slot(2))));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Reads a database's change feed, see [`crate::database::changes`].
 
+use d3b::position::{Position, PositionOffset};
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::reservation::Reservation;
@@ -8,6 +9,9 @@ use rusqlite::Row;
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers};
 use crate::database::changed_rows::Changes;
+
+/// The distance between milestones, see [`milestone`].
+const MILESTONE_BYTES: u64 = 256 << 10;
 
 /// A page of the change feed.
 #[derive(Debug, Default)]
@@ -24,6 +28,8 @@ pub struct ChangesPage {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChangedEntry {
     pub slot: Slot,
+    /// The slot as clients see it.
+    pub position: Position,
     /// Log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The account that sent the write.
@@ -71,8 +77,9 @@ pub(super) fn check(
             .with_hint(format!("enable it with d3bctl watch --keep {db}, or PUT /v1/db/{}/changes", db.in_path()))
             .into()),
         Some(sentinel) if from.0 <= sentinel => {
-            let detail = format!("the change feed of database {db} only retains changes from slot {}", sentinel + 1);
-            let hint = format!("reread the tables, then resume from slot {}", applied.next());
+            let [oldest, next] = [Slot(sentinel), applied].map(|slot| connection.id.offset().position(slot.next()));
+            let detail = format!("the change feed of database {db} only retains changes from slot {oldest}");
+            let hint = format!("reread the tables, then resume from slot {next}");
             Err(Rejection::new(Code::SlotCompacted, detail).with_hint(hint).into())
         }
         Some(_) => Ok(()),
@@ -91,7 +98,7 @@ pub(super) fn read(
     let mut rows = statement.query([from.0])?;
     let mut page = ChangesPage { entries: Vec::new(), next: from.max(applied.next()), memory };
     while let Some(row) = rows.next()? {
-        let entry = entry(row, &mut page.memory)?;
+        let entry = entry(row, connection.id.offset(), &mut page.memory)?;
         let next = entry.slot.next();
         page.entries.push(entry);
         if page.memory.bytes() >= bytes_max {
@@ -100,6 +107,19 @@ pub(super) fn read(
         }
     }
     Ok(page)
+}
+
+/// Returns the last milestone in the slots `(after, last]`. The milestones are the entries with which the feed's total
+/// size passes a multiple of [`MILESTONE_BYTES`], so they are the same for all readers and replicas.
+pub(super) fn milestone(connection: &ReadConnection, after: Slot, last: Slot) -> rusqlite::Result<Option<Slot>> {
+    let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes WHERE slot <= ? ORDER BY slot DESC LIMIT 1";
+    let total_at = |slot: Slot| connection.own(sql)?.query_row([slot.0], |row| row.get::<_, u64>(0));
+    let boundary = total_at(last)? / MILESTONE_BYTES * MILESTONE_BYTES;
+    if total_at(after)? >= boundary {
+        return Ok(None);
+    }
+    let sql = "/*d3b*/SELECT slot FROM sqlite_d3b_changes WHERE slot > ? AND total >= ? ORDER BY slot LIMIT 1";
+    connection.own(sql)?.query_row([after.0, boundary], |row| row.get(0).map(Slot).map(Some))
 }
 
 /// Returns the slot before the changes made since `from_ms`. Stops early after about `bytes_max` bytes, or at an entry
@@ -121,7 +141,7 @@ pub(super) fn rewind(
         && let Some(row) = rows.next()?
         && row.get::<_, u64>(1)? >= from_ms
     {
-        let ChangedEntry { slot, changes, .. } = entry(row, &mut memory)?;
+        let ChangedEntry { slot, changes, .. } = entry(row, connection.id.offset(), &mut memory)?;
         if tables.iter().any(|table| changes.invalidates(table)) {
             break;
         }
@@ -130,7 +150,8 @@ pub(super) fn rewind(
     Ok(before)
 }
 
-fn entry(row: &Row<'_>, memory: &mut Reservation) -> Result<ChangedEntry, OperationError> {
+fn entry(row: &Row<'_>, offset: PositionOffset, memory: &mut Reservation) -> Result<ChangedEntry, OperationError> {
     let changes = Changes::decode(row.get_ref(3)?.as_blob().map_err(rusqlite::Error::from)?, memory)?;
-    Ok(ChangedEntry { slot: Slot(row.get(0)?), time_ms: row.get(1)?, account: row.get(2)?, changes })
+    let slot = Slot(row.get(0)?);
+    Ok(ChangedEntry { slot, position: offset.position(slot), time_ms: row.get(1)?, account: row.get(2)?, changes })
 }

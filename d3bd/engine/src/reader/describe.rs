@@ -216,7 +216,7 @@ impl Describer<'_> {
     pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
         self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
-            Ok(connection.own(sql)?.query_row([file_id.as_str()], media_of).optional()?)
+            Ok(connection.own(sql)?.query_row([file_id.as_str()], |row| media_of(row, connection.id)).optional()?)
         })
     }
 
@@ -232,7 +232,7 @@ impl Describer<'_> {
                        ORDER BY file_id LIMIT ?";
             let mut media: Vec<MediaInfo> = connection
                 .own(sql)?
-                .query_map(params![after.unwrap_or_default(), limit + 1], |row| Ok(media_of(row)?.0))?
+                .query_map(params![after.unwrap_or_default(), limit + 1], |row| Ok(media_of(row, connection.id)?.0))?
                 .collect::<rusqlite::Result<_>>()?;
             let more = media.len() > limit as usize;
             media.truncate(limit as usize);
@@ -307,6 +307,7 @@ fn new_info(name: String, id: String, owner: String, created: String) -> Databas
         created,
         size: 0,
         slot: 0,
+        position: 0,
         fingerprint: String::new(),
         media: 0,
         complaint: None,
@@ -320,14 +321,14 @@ fn info_of(row: &Row<'_>) -> rusqlite::Result<DatabaseInfo> {
     Ok(new_info(row.get(0)?, text(1)?, text(2)?, row.get(3)?))
 }
 
-fn media_of(row: &Row<'_>) -> rusqlite::Result<(MediaInfo, Digest)> {
+fn media_of(row: &Row<'_>, database: DatabaseId) -> rusqlite::Result<(MediaInfo, Digest)> {
     let digest = Digest(row.get(1)?);
     let info = MediaInfo {
         file_id: row.get(0)?,
         size: row.get(2)?,
         sha256: digest.to_string(),
         r#type: row.get(3)?,
-        slot: row.get(4)?,
+        slot: database.offset().position(Slot(row.get(4)?)).0,
     };
     Ok((info, digest))
 }

@@ -5,6 +5,7 @@
 //!
 //! * `query` runs user statements, and `export` copies a database for download.
 //! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
+//! * `names` resolves database names.
 //! * `summaries` caches the per-database details shown in listings.
 //! * [`shape`] reads the row subsets that subscribers keep in sync.
 //! * [`overlay`] runs interactive transactions on a private copy-on-write view.
@@ -21,6 +22,7 @@ mod describe;
 mod export;
 mod filter_functions;
 mod inspect;
+mod names;
 mod outcomes;
 pub mod overlay;
 mod pool;
@@ -48,7 +50,7 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text;
 use d3b_sqlite::wal_index::log_path;
 
-use crate::catalogue::{id_of, not_found};
+use crate::catalogue::not_found;
 use crate::database;
 use crate::database::files::{self, fenced_rejection};
 use crate::database::integrity::IntegrityWarnings;
@@ -59,12 +61,13 @@ use outcomes::LastOutcomes;
 use pool::Pool;
 use summaries::Summaries;
 
-pub use cache::Kind;
+pub use cache::{Kind, Origin};
 pub use cancel_token::CancelToken;
 pub use changes::{ChangedEntry, ChangesPage};
 pub use compare::{Comparisons, PinnedSnapshot};
 pub use describe::{DatabasePage, Describer, StoredRequest};
 pub use inspect::Inspection;
+pub use names::NameReader;
 pub(crate) use pool::failed;
 pub use pool::timed_out;
 pub use progress::{CommitProgress, Demand};
@@ -241,41 +244,13 @@ impl Readers {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn resolve(&self, name: &DatabaseName) -> Result<Option<DatabaseId>, Rejection> {
-        if name.is_catalogue() {
-            return Ok(Some(DatabaseId::catalogue()));
-        }
-        let generation = match self.shared.cache.id(name) {
-            Ok(id) => return Ok(Some(id)),
-            Err(generation) => generation,
-        };
-        let committed = self.progress().committed(name);
-        let history = self.on_catalogue(|catalogue| {
-            let sql =
-                "/*d3b*/SELECT id, from_slot, until_slot FROM sqlite_d3b_history WHERE name = ? ORDER BY from_slot DESC";
-            let read = |row: &rusqlite::Row<'_>| Ok((id_of(row, 0)?, Slot(row.get(1)?), row.get::<_, Option<u64>>(2)?));
-            catalogue.own(sql)?.query_map([name.as_str()], read)?.collect::<rusqlite::Result<Vec<_>>>()
-        })?;
-        // Until a replacement's file is built, reads see the database that it replaces.
-        let mut replaced_at = None;
-        for (id, from, until) in history {
-            if until != replaced_at {
-                break;
-            }
-            if from <= committed || database::path(self.directory(), id).exists() || self.fenced(id).is_some() {
-                if until.is_none() {
-                    self.shared.cache.set_id(name, id, generation);
-                }
-                return Ok(Some(id));
-            }
-            replaced_at = Some(from.0);
-        }
-        Ok(None)
+        Ok(NameReader(self).origin(name)?.map(|(id, _)| id))
     }
 
     /// Resolves a name from the cache only. Does not block.
     #[must_use]
     pub fn known_id(&self, db: &DatabaseName) -> Option<DatabaseId> {
-        if db.is_catalogue() { Some(DatabaseId::catalogue()) } else { self.shared.cache.id(db).ok() }
+        NameReader(self).known_origin(db).map(|(id, _)| id)
     }
 
     /// The size of a database's WAL in bytes, or 0 if its name is not cached. Does not block.

@@ -41,7 +41,8 @@ impl DatabaseSummary {
 
     pub fn complete(self, info: DatabaseInfo) -> DatabaseInfo {
         let DatabaseSummary { size, slot, fingerprint, media } = self;
-        DatabaseInfo { size, slot: slot.0, fingerprint: fingerprint.to_string(), media, ..info }
+        let position = info.id.parse().map_or(slot.0, |id: DatabaseId| id.offset().position(slot).0);
+        DatabaseInfo { size, slot: slot.0, position, fingerprint: fingerprint.to_string(), media, ..info }
     }
 }
 

@@ -10,7 +10,7 @@ use super::*;
 /// (`d3b_sqlite::functions`), or has arguments that SQLite bounds, and none overflows the stack. If a new SQLite
 /// version adds functions, the test fails until they are reviewed too.
 const KNOWN: &str = "-> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 ceil ceiling changes char coalesce concat \
-    concat_ws cos cosh count cume_dist current_date current_time current_timestamp date datetime degrees dense_rank exp \
+    concat_ws cos cosh count cume_dist current_date current_time current_timestamp d3b_txid date datetime degrees dense_rank exp \
     first_value floor format fts3_tokenizer fts5 fts5_get_locale fts5_insttoken fts5_locale fts5_source_id glob \
     group_concat hex highlight if ifnull iif instr json json_array json_array_insert json_array_length \
     json_error_position json_extract json_group_array json_group_object json_insert json_object json_patch json_pretty \

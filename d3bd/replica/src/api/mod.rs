@@ -12,6 +12,7 @@ mod members;
 mod metrics;
 pub mod offline;
 pub(crate) mod open_transactions;
+mod positions;
 mod reads;
 mod relay;
 mod sinks;
@@ -62,6 +63,7 @@ use log::LogApi;
 use media::MediaApi;
 pub use media::MediaFile;
 use members::MemberApi;
+pub use positions::PositionApi;
 use relay::RelayApi;
 use sinks::SinkApi;
 pub use sinks::SinkSlots;
@@ -89,6 +91,8 @@ pub enum Level {
     },
     /// The read sees every entry up to this slot.
     AtLeast(Slot),
+    /// The read sees every entry up to a client's position, which must be in the database's current history.
+    Position(d3b::position::ClientPosition),
 }
 
 #[derive(Debug, Clone, Copy)]

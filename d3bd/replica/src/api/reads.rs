@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
+use super::positions::PositionApi;
 use super::statements::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, acquire_permit, client, stopping, unavailable};
 use crate::metrics;
@@ -246,6 +247,13 @@ impl Handle {
         let slot = match options.level {
             Level::Linearizable => self.read_index(options.deadline).await?,
             Level::AtLeast(slot) => slot,
+            Level::Position(at) => match db {
+                Some(db) => {
+                    let reach = PositionApi { handle: self, db }.reach(at, options.deadline);
+                    return Box::pin(reach).await.map(Level::AtLeast);
+                }
+                None => Slot(at.position.0),
+            },
             Level::Stale { max_staleness } => {
                 max_staleness.map_or(Ok(()), |bound| self.check_staleness(bound))?;
                 self.wait_for_recent(db).await;

@@ -14,8 +14,8 @@
 //! * `charges` charges for the remaining expensive built-ins.
 //! * `math` replaces the libm functions whose results differ between CPUs.
 //!
-//! [`register`] adds the functions that SQLite does not have: libsql's `vector` and `vector_index`, and the
-//! table-valued functions in `tables`.
+//! [`register`] adds the functions that SQLite does not have: [`crate::txid`], libsql's `vector` and
+//! `vector_index`, and the table-valued functions in `tables`.
 
 pub mod changes;
 mod charges;
@@ -60,6 +60,7 @@ pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
         connection.create_scalar_function(name, count, flags, move |_| Err::<bool, _>(message()))?;
     }
+    crate::txid::register(connection)?;
     vector::register(connection)?;
     vector_index::TOP_K.register(connection)?;
     tables::DATABASE_LIST.register(connection)

@@ -151,6 +151,8 @@ impl Overlay {
         let outcome = {
             let steps_max = self.database.guard.steps_max();
             let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
+            let first = self.transaction.steps.first().unwrap_or(&step);
+            let _txid = d3b_sqlite::txid::TxidScope::enter(first.seed, self.database.id.offset());
             transaction::run(&mut self.database, &step, time_ms, self.execution)
         };
         if vfs::take_full() {

@@ -43,7 +43,11 @@ pub struct ShapePage {
     pub changes: Vec<ShapeChange>,
     /// The offset from which the client resumes.
     pub next: ShapeOffset,
-    /// The database's last applied slot.
+    /// The last slot in the page that changed the shape or is a milestone of the change feed, otherwise zero. Clients that
+    /// resume from there instead of `next` send equal requests, however often other tables change. The milestones keep
+    /// them from falling behind the retained changes.
+    pub shared: Slot,
+    /// The database has no unread entries up to this slot, once `next` has reached it.
     pub newest: Slot,
     /// Memory reservation for `changes`.
     pub memory: Reservation,
@@ -54,6 +58,10 @@ pub struct ShapePage {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShapeChange {
     pub slot: Slot,
+    /// Orders the changes of one entry across all shapes.
+    pub order: usize,
+    /// The result of `d3b_txid()`, if the entry called it.
+    pub txid: Option<u64>,
     pub old: Option<ShapeRow>,
     pub new: Option<ShapeRow>,
 }
@@ -85,12 +93,17 @@ impl ShapeReader<'_> {
     /// Returns `slot-compacted` if the client must refetch the shape; `precondition` if the change feed is disabled;
     /// `sql-error` if the filter fails for a row; or `overloaded` if the client's reads hold too much memory.
     pub fn read(self, plan: &ShapePlan, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
-        let ShapeReader { db, token, .. } = self;
+        let ShapeReader { readers, db, token } = self;
+        let committed = readers.progress().committed(db);
         self.in_snapshot(|connection| {
             if TableIdentity::read(connection, &plan.table)?.as_ref() != Some(&plan.identity) {
                 return Err(must_refetch("the table was changed or replaced"));
             }
-            let newest = connection.state()?.0;
+            let mut newest = connection.state()?.0;
+            // A client that merges the shapes of several databases waits for the idle ones to catch up.
+            if let ShapeOffset::Following(_) = offset {
+                newest = newest.max(committed);
+            }
             let since = match offset {
                 ShapeOffset::Start | ShapeOffset::Now => newest,
                 ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
@@ -118,7 +131,7 @@ impl ShapeReader<'_> {
                 }
                 ShapeOffset::Now => {
                     let next = ShapeOffset::Following(newest);
-                    Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
+                    Ok(ShapePage { changes: Vec::new(), next, shared: Slot::ZERO, newest, memory: token.reservation() })
                 }
                 ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
                 ShapeOffset::Copying { .. } => Err(must_refetch("the offset is not valid for this table")),
@@ -150,6 +163,14 @@ fn redact(rejection: Rejection) -> Rejection {
 
 fn must_refetch(cause: &str) -> OperationError {
     Rejection::new(Code::SlotCompacted, cause).with_hint("refetch the shape from the start").into()
+}
+
+/// The entry that changed a row.
+struct RowSource {
+    slot: Slot,
+    /// The row's index among the entry's changes.
+    index: usize,
+    txid: Option<u64>,
 }
 
 /// A single read within a database snapshot.
@@ -228,9 +249,10 @@ impl ShapeReading<'_> {
         }
 
         let slot = self.since;
-        let changes = rows.into_iter().map(|row| ShapeChange { slot, old: None, new: Some(row) }).collect();
+        let changes =
+            rows.into_iter().map(|row| ShapeChange { slot, order: 0, txid: None, old: None, new: Some(row) }).collect();
         let next = last.map_or(ShapeOffset::Following(slot), |after| ShapeOffset::Copying { slot, after });
-        Ok(ShapePage { changes, next, newest: self.newest, memory })
+        Ok(ShapePage { changes, next, shared: Slot::ZERO, newest: self.newest, memory })
     }
 
     /// Returns the next changes. A row that enters or leaves the filter, or whose key changes, appears as an insert or
@@ -240,23 +262,29 @@ impl ShapeReading<'_> {
         let mut changes = Vec::new();
         let mut scratch = None;
         let mut memory = self.token.reservation();
-        let last = self.changed_rows(self.since, &mut scratch, |scratch, slot, old, new| {
-            let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));
-            if memory.bytes() > PAGE_BYTES_MAX {
-                return Err(must_refetch("the changed rows are too large for one response"));
-            }
-            match (old?, new?) {
-                (old, new) if old == new => {}
-                (Some(old), Some(new)) if old.key != new.key => {
-                    changes.push(ShapeChange { slot, old: Some(old), new: None });
-                    changes.push(ShapeChange { slot, old: None, new: Some(new) });
+        let last =
+            self.changed_rows(self.since, &mut scratch, |scratch, RowSource { slot, index, txid }, old, new| {
+                // A key change takes two places.
+                let order = 2 * index;
+                let [old, new] =
+                    [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));
+                if memory.bytes() > PAGE_BYTES_MAX {
+                    return Err(must_refetch("the changed rows are too large for one response"));
                 }
-                (old, new) => changes.push(ShapeChange { slot, old, new }),
-            }
-            Ok(())
-        })?;
+                match (old?, new?) {
+                    (old, new) if old == new => {}
+                    (Some(old), Some(new)) if old.key != new.key => {
+                        changes.push(ShapeChange { slot, order, txid, old: Some(old), new: None });
+                        changes.push(ShapeChange { slot, order: order + 1, txid, old: None, new: Some(new) });
+                    }
+                    (old, new) => changes.push(ShapeChange { slot, order, txid, old, new }),
+                }
+                Ok(())
+            })?;
         scratch.map_or(Ok(()), |scratch| scratch.release(self.connection))?;
-        Ok(ShapePage { changes, next: ShapeOffset::Following(last), newest: self.newest, memory })
+        let milestone = changes::milestone(self.connection, self.since, last)?;
+        let shared = milestone.max(changes.last().map(|change| change.slot)).unwrap_or_default();
+        Ok(ShapePage { changes, next: ShapeOffset::Following(last), shared, newest: self.newest, memory })
     }
 
     /// Reads one page of the change feed after slot `after`, and calls `take` for each changed row of the table.
@@ -265,7 +293,12 @@ impl ShapeReading<'_> {
         &mut self,
         after: Slot,
         scratch: &mut Option<Scratch>,
-        mut take: impl FnMut(&Scratch, Slot, Option<StoredRow<'_>>, Option<StoredRow<'_>>) -> Result<(), OperationError>,
+        mut take: impl FnMut(
+            &Scratch,
+            RowSource,
+            Option<StoredRow<'_>>,
+            Option<StoredRow<'_>>,
+        ) -> Result<(), OperationError>,
     ) -> Result<Slot, OperationError> {
         let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
         if let Some(entry) = page.entries.iter().find(|entry| entry.changes.invalidates(&self.plan.table)) {
@@ -276,7 +309,9 @@ impl ShapeReading<'_> {
             }));
         }
         for changes::ChangedEntry { slot, changes, .. } in &page.entries {
-            for row in changes.rows.iter().filter(|row| changes.tables[row.table].name == self.plan.table) {
+            for (index, row) in
+                changes.rows.iter().enumerate().filter(|(_, row)| changes.tables[row.table].name == self.plan.table)
+            {
                 let [old, new] =
                     row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;
                 let scratch = match scratch {
@@ -284,7 +319,8 @@ impl ShapeReading<'_> {
                     None => scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),
                 };
                 let old = row.old.as_deref().map(|values| StoredRow { rowid: old, values });
-                take(scratch, *slot, old, row.new.as_deref().map(|values| StoredRow { rowid: new, values }))?;
+                let source = RowSource { slot: *slot, index, txid: changes.txid };
+                take(scratch, source, old, row.new.as_deref().map(|values| StoredRow { rowid: new, values }))?;
             }
         }
         Ok(page.next.previous())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use d3b::position::PositionOffset;
 use d3b::shape::Shape;
 use d3b::sql::quoted_text;
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
@@ -146,6 +147,12 @@ impl TableIdentity {
 }
 
 impl ShapePlan {
+    /// Converts the database's slots to positions.
+    #[must_use]
+    pub fn offset(&self) -> PositionOffset {
+        self.identity.database.offset()
+    }
+
     pub(super) fn new(
         reader: &mut ReadConnection,
         shape: &Shape,
