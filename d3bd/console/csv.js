@@ -1,13 +1,15 @@
-// CSV parsing, compatible with d3bctl: an empty field is NULL, and a quoted empty field is an empty string.
+// Reads delimited text and detects its dialect, as `d3bctl import` does. An ambiguous file is an error.
 
 import { count } from "./dom.js";
+import { isNumeric } from "./profile.js";
+import { folded } from "./syntax.js";
 import { userError } from "./upload.js";
-import { Exact, numberIn } from "./values.js";
 
-export const SEPARATORS = { ",": "Comma", ";": "Semicolon", "\t": "Tab", "|": "Pipe" };
-// How common programs write a missing value. These are ordinary words too: NA is also Namibia.
-const NULL_MARKERS = new Set(["NA", "N/A", "#N/A", "NaN", "nan", "NULL", "null", "\\N"]);
-const INFINITY = /^-?[iI]nf$/;
+const DELIMITERS = [",", ";", "\t", "|"];
+const SAMPLE_ROWS = 100;
+// A first line that declares the delimiter, as in files written for Excel.
+const DECLARATION = /^sep=(.)\r?\n/;
+const DIALECT_HINT = "If the line is correct, set the delimiter or the quotes.";
 
 // Decodes a file and returns its text and encoding. Spreadsheets also write UTF-16 and Windows-1252.
 export async function decode(file) {
@@ -27,153 +29,121 @@ export async function decode(file) {
   }
 }
 
-// Guesses the separator from the first line, ignoring quoted text.
-export function guessSeparator(text) {
-  const [first] = text
-    .slice(0, 100_000)
-    .replace(/"[^"]*"/g, "")
-    .split(/[\r\n]/, 1);
-  const frequency = (separator) => first.split(separator).length;
-  return Object.keys(SEPARATORS).reduce((best, other) => (frequency(other) > frequency(best) ? other : best));
+// Completes a dialect. `quote` is "" for a file without quoting, and `isTsv` says that the file's name ends with .tsv.
+export function detectDialect(text, { delimiter, quote }, isTsv) {
+  const lines = text.slice(0, 64 << 10).split(/\r?\n/, 20);
+  if (quote === undefined && /^'.*'$/.test(lines[0])) {
+    throw userError(
+      "The fields appear to be in single quotes",
+      "Choose single quotes, or double to keep them as text.",
+    );
+  }
+  const dialect = { quote: quote ?? '"' };
+  dialect.delimiter = delimiter ?? DECLARATION.exec(text)?.[1] ?? detectDelimiter(text, lines, dialect.quote, isTsv);
+  if (dialect.delimiter !== "\t" || quote !== undefined || text.startsWith('"') || !text.includes('"')) return dialect;
+  // Many TSV files have no quoting. In those, treating a leading " as a quote would merge rows.
+  const unquoted = { delimiter: "\t", quote: "" };
+  const { isRegular, isMultiline } = survey(text, dialect, Infinity);
+  if ((isRegular && !isMultiline) || !survey(text, unquoted, Infinity).isRegular) return dialect;
+  if (!isRegular) return unquoted;
+  throw userError(
+    'The rows depend on whether " is a quote',
+    "Choose no quotes if every line is a row, or else double.",
+  );
 }
 
-// Many TSV files have no quoting. In those, treating a leading " as a quote would merge rows.
-export function guessQuoting(text, separator) {
-  if (separator !== "\t" || text.startsWith('"') || !text.includes('"')) return true;
-  const length = (quoting) => {
-    let found = 0;
-    try {
-      for (const _ of records(text, separator, quoting)) found += 1;
-    } catch {
-      return 0;
+function detectDelimiter(text, lines, quote, isTsv) {
+  const surveys = DELIMITERS.map((delimiter) => ({ delimiter, ...survey(text, { delimiter, quote }, SAMPLE_ROWS) }));
+  const found = surveys.filter(({ width }) => width > 1);
+  if (isTsv && found.some(({ delimiter }) => delimiter === "\t")) return "\t";
+  const [one, other] = found.filter(({ isRegular }) => isRegular).map(({ delimiter }) => delimiter);
+  if (other)
+    throw userError(`The delimiter could be ${[one, other].map(shownDelimiter).join(" or ")}`, "Enter one of them.");
+  if (found.length > 0) return one ?? found.sort((one, other) => other.width - one.width)[0].delimiter;
+  const words = lines.filter(Boolean).map((line) => line.trim().split(/\s+/));
+  if (words[1]?.some(isNumeric) && words.every(({ length }) => length > 1 && length === words[0].length)) {
+    throw userError(
+      "The fields appear to be separated by spaces",
+      "Enter a space as the delimiter, or a comma for one column.",
+    );
+  }
+  return isTsv ? "\t" : ",";
+}
+
+export const shownDelimiter = (delimiter) => (delimiter === "\t" ? "tab" : delimiter);
+
+// Reads the start of the file in a candidate dialect.
+function survey(text, dialect, rowsMax) {
+  const found = { width: 0, isMultiline: false };
+  try {
+    for (const { fields } of records(text, dialect)) {
+      found.width = fields.length;
+      found.isMultiline ||= fields.some((field) => field?.includes("\n"));
+      if (--rowsMax === 0) break;
     }
-    return found;
-  };
-  return length(true) >= length(false);
+  } catch {
+    return { ...found, isRegular: false };
+  }
+  return { ...found, isRegular: true };
 }
 
-export const isJson = (text) => /^\s*(\[\s*[[\]{"]|\{\s*")/.test(text);
-
-// Yields each record's `fields`, which of them are `quoted`, and its starting `line`. Every record must have as many
-// fields as the first.
-export function* records(text, separator, quoting = true) {
-  const plain = new RegExp(`[^${separator}\\r\\n]*`, "y");
-  let at = 0;
-  let line = 1;
+// Yields each record's `fields`, which of them are `quoted`, and its starting `line`. An empty field is null, and a
+// quoted empty field is an empty string. Every record must have as many fields as the first.
+export function* records(text, { delimiter, quote }) {
+  let at = DECLARATION.exec(text)?.[0].length ?? 0;
+  let line = at > 0 ? 2 : 1;
   let width;
-  const fail = (line, detail, hint) => userError("Invalid CSV file", `Line ${line} ${detail}.`, hint);
+  const fail = (line, detail) => userError("Invalid CSV file", `Line ${line} ${detail}.`, DIALECT_HINT);
+  const isLineEnd = () =>
+    at >= text.length || text[at] === "\n" || (text[at] === "\r" && (text[at + 1] ?? "\n") === "\n");
 
   function field(quoted) {
-    quoted.push(quoting && text[at] === '"');
+    const start = at;
+    quoted.push(text[at] === quote);
     if (!quoted.at(-1)) {
-      plain.lastIndex = at;
-      const [value] = plain.exec(text);
-      at += value.length;
-      return value || null;
+      while (text[at] !== delimiter && !isLineEnd()) at += 1;
+      return text.slice(start, at) || null;
     }
-    let end = text.indexOf('"', at + 1);
-    while (end >= 0 && text[end + 1] === '"') end = text.indexOf('"', end + 2);
+    let end = text.indexOf(quote, at + 1);
+    while (end >= 0 && text[end + 1] === quote) end = text.indexOf(quote, end + 2);
     if (end < 0) throw fail(line, "has an unterminated quote");
-    const value = text.slice(at + 1, end);
+    const value = text.slice(start + 1, end);
     at = end + 1;
     line += value.split("\n").length - 1;
-    return value.replaceAll('""', '"');
+    return value.replaceAll(quote + quote, quote);
   }
 
   while (at < text.length) {
     const quoted = [];
     const record = { line, quoted, fields: [field(quoted)] };
-    while (text[at] === separator) {
+    while (text[at] === delimiter) {
       at += 1;
       record.fields.push(field(quoted));
     }
-    if (at < text.length && text[at] !== "\n" && text[at] !== "\r") {
-      throw fail(line, "has text after a closing quote", "Check the separator. Escape a quote by doubling it.");
-    }
+    if (!isLineEnd()) throw fail(line, "has text after a closing quote");
     at += text.startsWith("\r\n", at) ? 2 : 1;
     line += 1;
     const { length } = record.fields;
     // In a single-column file, an empty line is a NULL row.
     if (length === 1 && record.fields[0] === null && width !== 1) continue;
     width ??= length;
-    if (length !== width)
-      throw fail(record.line, `has ${count(length, "field")} instead of ${width}`, "Check the separator.");
+    if (length !== width) throw fail(record.line, `has ${count(length, "field")} instead of ${width}`);
     yield record;
   }
 }
 
-// Returns the type that stores a field losslessly. 007, +5 and numbers too precise for a REAL are text.
-function typeOf(field) {
-  if (INFINITY.test(field)) return "REAL";
-  if (/^(0|-?[1-9]\d*)$/.test(field)) {
-    if (field.length < 16 || Number.isSafeInteger(Number(field))) return "INTEGER";
-    return numberIn(field) ? "LARGE" : "TEXT";
-  }
-  if (field === "-0" || !/^-?((0|[1-9]\d*)(\.\d+)?|\.\d+)(e[+-]?\d+)?$/i.test(field)) return "TEXT";
-  if (field.length < 16 && !/e/i.test(field)) return "REAL";
-  const real = Number(field);
-  const digitsOf = (text) => text.replace(/e.*|\D/gi, "").replace(/^0+|0+$/g, "");
-  const digits = digitsOf(field);
-  const printed = [real.toExponential(), real.toExponential(Math.min(Math.max(digits.length - 1, 0), 100))];
-  return Number.isFinite(real) && printed.some((text) => digitsOf(text) === digits) ? "REAL" : "TEXT";
-}
-
-// What the fields of one column have in common.
-export class Profile {
-  #types = new Set();
-  #hasCommas = false;
-  #hasWords = false;
-  // The name and all text are quoted, as R writes them. An unquoted marker then cannot be text.
-  #quotesText;
-  #detectsNull;
-  #markers = new Set();
-
-  constructor(isNameQuoted, detectsNull) {
-    this.#quotesText = isNameQuoted;
-    this.#detectsNull = detectsNull;
-  }
-
-  add(field, isQuoted) {
-    if (field === null) return;
-    if (this.#detectsNull && !isQuoted && NULL_MARKERS.has(field)) {
-      this.#markers.add(field);
-      return;
+// Names the columns. The third is c3 if it has no name, and a repeated y becomes y_2.
+export function columnNames({ fields, quoted }, hasHeader) {
+  const given = fields.map((name, index) => (!hasHeader || name === null ? "" : quoted[index] ? name : name.trim()));
+  const reserved = new Set(given.map(folded));
+  const used = new Set();
+  return given.map((given, index) => {
+    const base = given || `c${index + 1}`;
+    let name = base;
+    for (let number = 2; (name !== given && reserved.has(folded(name))) || used.has(folded(name)); number++) {
+      name = `${base}_${number}`;
     }
-    const type = typeOf(isQuoted ? field : field.trim());
-    this.#types.add(type);
-    if (type !== "TEXT") return;
-    this.#quotesText &&= isQuoted;
-    if (/^-?\d+,\d+$/.test(field)) this.#hasCommas = true;
-    else this.#hasWords = true;
-  }
-
-  // A REAL would round a LARGE integer.
-  get type() {
-    const types = this.#types;
-    if (types.size === 0 || types.has("TEXT") || (types.has("LARGE") && types.has("REAL"))) return "TEXT";
-    return types.has("REAL") ? "REAL" : "INTEGER";
-  }
-
-  #isNull(field, kind) {
-    return this.#markers.has(field) && (field === "\\N" || this.#quotesText || kind === "number");
-  }
-
-  // Describes what the user might not expect if the fields are stored in this column.
-  notes({ name, kind }) {
-    const nulls = [...this.#markers].filter((marker) => this.#isNull(marker, kind));
-    return [
-      nulls.length > 0 && `${name}: ${nulls.join(" and ")} will be NULL.`,
-      this.#hasCommas && !this.#hasWords && `${name}: values such as 1,5 stay text. See d3bctl import --decimal-comma.`,
-      this.#hasWords && kind === "number" && `${name}: some values are not plain numbers and may be stored as text.`,
-    ].filter(Boolean);
-  }
-
-  // Converts a field to a value for a column. BLOBs are base64, as in exports.
-  value(text, isQuoted, { kind }) {
-    if (text === null || (!isQuoted && this.#isNull(text, kind))) return null;
-    if (kind === "text") return text;
-    if (kind === "blob") return text.length % 4 === 0 && /^[A-Za-z0-9+/]*={0,2}$/.test(text) ? { $blob: text } : text;
-    if (/^-?inf$/i.test(text.trim())) return kind === "number" ? { $real: text.trim().toLowerCase() } : text;
-    return typeOf(text) === "TEXT" ? text : new Exact(text.replace(/^(-?)\./, "$10."));
-  }
+    used.add(folded(name));
+    return name;
+  });
 }

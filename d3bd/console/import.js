@@ -1,13 +1,15 @@
-// CSV import into a new or existing table. The rows are sent as a single script, so the import is atomic.
+// CSV and JSON import into a new or existing table. The rows are sent as a single script, so the import is atomic.
 
 import { newKey, path, pause } from "./api.js";
-import { decode, guessQuoting, guessSeparator, isJson, Profile, records, SEPARATORS } from "./csv.js";
+import { columnNames, decode, detectDialect, records, shownDelimiter } from "./csv.js";
 import { count, dialog, field, h, errorBox, reload, size, toast } from "./dom.js";
 import { cell } from "./grid.js";
+import { isJson, objects } from "./json.js";
+import { declaredType, isNumeric, Profile } from "./profile.js";
 import { listColumns } from "./schema.js";
 import { coloured, folded, named, quoted } from "./syntax.js";
 import { putFile, userError } from "./upload.js";
-import { kindOf, literal } from "./values.js";
+import { literal } from "./values.js";
 
 // The browser holds the whole file in memory.
 const FILE_BYTES_MAX = 256 << 20;
@@ -20,11 +22,13 @@ const SLICE_ROWS = 20_000;
 const SINGLE_ROWS_MAX = 20_000;
 const STATEMENT_ROWS_MAX = 200;
 const STATEMENT_LENGTH_MAX = 200_000;
+const QUOTES = { Double: '"', Single: "'", None: "" };
+const HEADERS = { Yes: true, No: false };
 const TYPES = ["TEXT", "INTEGER", "REAL", "BLOB"];
 
 export function chooseFile(onFiles) {
   const onchange = ({ target }) => onFiles([...target.files]);
-  h("input", { type: "file", accept: ".csv,.tsv,.tab,.txt", multiple: true, onchange }).click();
+  h("input", { type: "file", accept: ".csv,.tsv,.tab,.txt,.json,.ndjson,.jsonl", multiple: true, onchange }).click();
 }
 
 // Shows the import dialog for each file, then opens the last table. The default target is `shown` if the file matches
@@ -47,18 +51,25 @@ async function importFile(db, tables, file, shown, intended) {
       `Use d3bctl import for files over ${size(FILE_BYTES_MAX)}.`,
     );
   }
-  const { text, encoding } = await decode(file);
+  const { text: decoded, encoding } = await decode(file);
+  const text = decoded.includes("\n") ? decoded : decoded.replaceAll("\r", "\n");
   if (text.slice(0, 100).includes("\0")) {
     throw userError(
-      "Not a CSV file",
+      "Not a CSV or JSON file",
       `Save ${file.name} as CSV. To upload an SQLite file, drop it onto the database list.`,
     );
   }
-  if (isJson(text)) throw userError("Not a CSV file", "Use d3bctl import for JSON.");
+  const json = /\.(json|ndjson|jsonl)$/i.test(file.name) || (isJson(text) && !isTsv(file));
   const stem = file.name.replace(/\.\w+$/, "");
   const option = (value, label, selected) => h("option", { value, selected }, label);
-  const guessed = guessSeparator(text);
-  const suggested = intended ? shown : (named(tables, stem) ?? (await fitting(shown, text, guessed)));
+  const choice = (values) =>
+    h(
+      "select",
+      {},
+      ["Detect", ...Object.keys(values)].map((label) => option(label, label)),
+    );
+  const detected = (more) => h("input", { placeholder: "Detect", autocomplete: "off", spellcheck: "false", ...more });
+  const suggested = intended ? shown : (named(tables, stem) ?? (await fitting(shown, file, text, json)));
   const target = h(
     "select",
     {},
@@ -66,13 +77,19 @@ async function importFile(db, tables, file, shown, intended) {
     tables.map((table, index) => option(index, table.name, table === suggested)),
   );
   const name = h("input", { value: stem, required: true, autocomplete: "off", spellcheck: "false" });
-  const separators = Object.entries(SEPARATORS).map(([sign, label]) => option(sign, label, sign === guessed));
-  const separator = h("select", {}, separators);
-  const header = h("input", { type: "checkbox", checked: true });
+  const delimiter = detected({ pattern: "tab|[^\"']", title: "One character, or tab" });
+  const quote = choice(QUOTES);
+  const header = choice(HEADERS);
+  const nulls = detected({ title: "Unquoted words that mean NULL, separated by spaces. Enter '' for none." });
+  const decimalComma = h("input", { type: "checkbox" });
   const skip = h("input", { type: "checkbox" });
-  const quoting = h("input", { type: "checkbox", checked: guessQuoting(text, guessed) });
-  const nulls = h("input", { type: "checkbox", checked: true });
-  const notes = h("p", { class: "hint" });
+  const dialectFields = [
+    field("Delimiter", delimiter),
+    field("Quotes", quote),
+    field("Header line", header),
+    field("NULL markers", nulls),
+  ];
+  const notes = h("div", {});
   const nameField = field("Table name", name);
   const skipField = h("label", { class: "check" }, skip, "Skip duplicate keys");
   const preview = h("div", { class: "preview" });
@@ -80,15 +97,9 @@ async function importFile(db, tables, file, shown, intended) {
   const body = h(
     "div",
     {},
-    h("div", { class: "fields" }, field("Import into", target), nameField, field("Separator", separator)),
-    h(
-      "div",
-      { class: "tools" },
-      h("label", { class: "check" }, header, "First line is a header"),
-      h("label", { class: "check" }, quoting, "Quoted fields"),
-      h("label", { class: "check" }, nulls, "Detect NULL markers"),
-      skipField,
-    ),
+    h("div", { class: "fields" }, field("Import into", target), nameField),
+    json ? [] : h("div", { class: "fields" }, dialectFields),
+    h("div", { class: "tools" }, json ? [] : h("label", { class: "check" }, decimalComma, "Decimal comma"), skipField),
     preview,
   );
   let reading = new AbortController();
@@ -106,9 +117,15 @@ async function importFile(db, tables, file, shown, intended) {
     skipField.hidden = table === undefined;
     preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
     const existing = table && (await listColumns(table, signal)).filter(({ generated }) => !generated);
-    const dialect = [separator.value, quoting.checked];
-    const read = () => records(text, ...dialect);
-    const source = await scan(read, header.checked, nulls.checked, signal);
+    const options = {
+      delimiter: delimiter.value === "tab" ? "\t" : delimiter.value[0],
+      quote: QUOTES[quote.value],
+      header: HEADERS[header.value],
+      nulls: nulls.value.match(/\S+/g)?.filter((marker) => marker !== "''"),
+      decimalComma: decimalComma.checked,
+    };
+    const source = await scan(json ? openJson(file, text) : openCsv(file, text, options), signal);
+    if (!json) delimiter.placeholder = `Detected: ${shownDelimiter(source.options.dialect.delimiter)}`;
     const choices = source.names.map((_, index) => (table ? existingColumn : newColumn)(source, index, existing));
     const facts = [count(source.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
     const head = h(
@@ -126,7 +143,12 @@ async function importFile(db, tables, file, shown, intended) {
       h("div", { class: "grid" }, h("table", {}, h("thead", {}, head), rows)),
       statements,
       notes,
-      h("p", { class: "hint" }, 'The import is atomic. An empty field is NULL, and "" is an empty string.'),
+      h(
+        "p",
+        { class: "hint" },
+        "The import is atomic.",
+        json ? "" : ' An empty field is NULL, and "" is an empty string.',
+      ),
     );
     return { table, source, choices, rows };
   }
@@ -135,11 +157,11 @@ async function importFile(db, tables, file, shown, intended) {
     const columns = choices.map((choice) => choice.read());
     const used = columns.filter(Boolean);
     const sql = quoted(table?.name ?? name.value);
-    const definitions = used.map((column) => `${quoted(column.name)} ${column.type}`);
+    const definitions = used.map((column) => `${quoted(column.name)} ${column.type}`.trimEnd());
     return {
       columns,
       create: table ? "" : `CREATE TABLE ${sql} (${definitions.join(", ")});\n`,
-      insert: `INSERT INTO ${sql} (${used.map((column) => quoted(column.name)).join(", ")}) VALUES `,
+      table: sql,
       // OR IGNORE would also skip rows that violate NOT NULL or CHECK.
       end: table && skip.checked ? " ON CONFLICT DO NOTHING;\n" : ";\n",
     };
@@ -147,16 +169,21 @@ async function importFile(db, tables, file, shown, intended) {
 
   async function update(event) {
     key = undefined;
-    if (event?.target === separator) quoting.checked = guessQuoting(text, separator.value);
-    if (!event || [target, separator, header, quoting, nulls].includes(event.target)) prepared = prepare();
+    const rereads = [target, delimiter, quote, header, nulls, decimalComma];
+    if (!event || rereads.includes(event.target)) prepared = prepare();
     try {
       const state = await prepared;
-      const { columns, create, insert, end } = planOf(state);
-      const { first, profiles, value } = state.source;
-      const cells = (record) => columns.map((column, at) => (column ? cell(value(record, at, column)) : h("td", {})));
+      const { columns, create, table, end } = planOf(state);
+      const { first, value } = state.source;
+      const cells = (record) =>
+        columns.map((column, at) => (column ? cell(value(record, at, column) ?? null) : h("td", {})));
       state.rows.replaceChildren(...first.map((record) => h("tr", {}, cells(record))));
-      notes.textContent = columns.flatMap((column, index) => (column ? profiles[index].notes(column) : [])).join(" ");
-      statements.replaceChildren(...coloured(`${create}${insert}(…)${end}`));
+      try {
+        notes.replaceChildren(h("p", { class: "hint" }, notesOn(columns, state).join(" ")));
+      } catch (error) {
+        notes.replaceChildren(errorBox(error));
+      }
+      statements.replaceChildren(...coloured(`${create}${insertInto(table, columns.filter(Boolean))}(…)${end}`));
     } catch (error) {
       if (error.name !== "AbortError") preview.replaceChildren(errorBox(error));
     }
@@ -166,6 +193,7 @@ async function importFile(db, tables, file, shown, intended) {
     const state = await prepared;
     const plan = planOf(state);
     checkColumns(plan.columns.filter(Boolean));
+    notesOn(plan.columns, state);
     const { blob, ranges } = await script(plan, state.source, signal);
     key ??= newKey();
     try {
@@ -191,53 +219,98 @@ async function importFile(db, tables, file, shown, intended) {
   );
 }
 
-// Returns the table if it has every column named in the first line.
-async function fitting(table, text, separator) {
+const isTsv = (file) => /\.(tsv|tab)$/i.test(file.name);
+const insertInto = (table, columns) =>
+  `INSERT INTO ${table} (${columns.map(({ name }) => quoted(name)).join(", ")}) VALUES `;
+
+// Describes what the user might not expect. Throws if a column cannot be imported as chosen.
+function notesOn(columns, { source: { names, profiles } }) {
+  return columns.flatMap((column, index) => (column ? profiles[index].notes(column) : `${names[index]} is skipped.`));
+}
+
+// Returns the table if it has every column named in the first record.
+async function fitting(table, file, text, json) {
   try {
-    const [{ fields }] = records(text, separator);
+    const source = json ? openJson(file, text) : openCsv(file, text, {});
+    source.read().next();
     const columns = await listColumns(table);
-    return fields.every((name) => named(columns, name.trim())) ? table : undefined;
+    return source.listNames().every((name) => named(columns, name)) ? table : undefined;
   } catch {
     // Either there is no table, or the preview will show the error.
     return undefined;
   }
 }
 
-// Scans the whole file for column names and types, preview rows and the row count.
-async function scan(read, hasHeader, detectsNull, signal) {
-  const [start] = read();
-  if (!start) throw userError("The file is empty", "There is nothing to import.");
-  if (start.fields.length > COLUMNS_MAX)
-    throw userError("Too many columns", `A table can have at most ${COLUMNS_MAX} columns.`);
-  const names = start.fields.map((name, index) => (hasHeader && name?.trim()) || `column${index + 1}`);
-  const profiles = start.quoted.map((isQuoted) => new Profile(hasHeader && isQuoted, detectsNull));
-  const value = ({ fields, quoted }, index, column) => profiles[index].value(fields[index], quoted[index], column);
-  const source = { names, hasHeader, profiles, value, first: [], rows: 0 };
-  source.read = () => {
-    const all = read();
+// Returns a source: `read` iterates over the rows, and `listNames` returns the columns seen so far.
+function openCsv(file, text, options) {
+  const dialect = detectDialect(text, options, isTsv(file));
+  const [start = { fields: [], quoted: [] }] = records(text, dialect);
+  const isNumber = (field, index) => field !== null && !start.quoted[index] && isNumeric(field.trim());
+  if (options.header === undefined && start.line && start.fields.every(isNumber)) {
+    throw userError("The first line contains only numbers", "Choose whether it is a header line.");
+  }
+  const hasHeader = options.header ?? true;
+  const read = () => {
+    const all = records(text, dialect);
     if (hasHeader) all.next();
     return all;
   };
+  const names = columnNames({ ...start, fields: start.fields.slice(0, COLUMNS_MAX + 1) }, hasHeader);
+  return {
+    options: { ...options, dialect },
+    hasHeader,
+    quotedNames: hasHeader ? start.quoted : [],
+    read,
+    listNames: () => names,
+  };
+}
+
+function openJson(file, text) {
+  const columns = new Map();
+  const read = () => objects(text, columns);
+  const mayBeDocument = /^\s*\{/.test(text) && !/\.(ndjson|jsonl)$/i.test(file.name);
+  return { options: {}, hasHeader: true, quotedNames: [], mayBeDocument, read, listNames: () => [...columns.keys()] };
+}
+
+// Scans the whole file for column names and types, preview rows and the row count.
+async function scan(source, signal) {
+  const profiles = [];
+  const profile = (index) => (profiles[index] ??= new Profile(source.quotedNames[index], source.options));
+  const isBare = (record, index) => record.quoted?.[index] === false;
+  const first = [];
+  let rows = 0;
   for (const record of source.read()) {
-    record.fields.forEach((field, index) => profiles[index].add(field, record.quoted[index]));
-    if (source.rows < PREVIEW_ROWS) source.first.push(record);
-    if (++source.rows % SLICE_ROWS === 0) await pause(0, signal);
+    if (record.fields.length > COLUMNS_MAX) break;
+    record.fields.forEach((field, index) => profile(index).add(field, isBare(record, index), record.line));
+    if (rows < PREVIEW_ROWS) first.push(record);
+    if (++rows % SLICE_ROWS === 0) await pause(0, signal);
   }
   signal.throwIfAborted();
-  return { ...source, types: profiles.map(({ type }) => type) };
+  const names = source.listNames();
+  if (names.length === 0) throw userError("The file is empty", "There is nothing to import.");
+  if (names.length > COLUMNS_MAX)
+    throw userError("Too many columns", `A table can have at most ${COLUMNS_MAX} columns.`);
+  if (source.mayBeDocument && rows === 1 && first[0].fields.some((it) => typeof it === "string" && /^[[{]/.test(it))) {
+    throw userError(
+      "The file is one nested object",
+      "Extract the array of rows, or rename the file to end with .ndjson.",
+    );
+  }
+  const value = (record, index, column) => profiles[index].value(record.fields[index], isBare(record, index), column);
+  return { ...source, names, profiles, value, first, rows, types: names.map((_, index) => profile(index).type) };
 }
 
 // Controls for a column of a new table. `read` returns the column, or undefined if it is skipped.
 function newColumn({ names, types }, index) {
   const name = h("input", { value: names[index], "aria-label": `Name of column ${index + 1}`, required: true });
-  const options = TYPES.map((type) => h("option", { selected: type === types[index] }, type));
-  const type = h(
-    "select",
-    { "aria-label": `Type of ${names[index]}` },
-    options,
-    h("option", { value: "" }, "Skip"),
-  );
-  const read = () => (type.value ? { name: name.value, type: type.value, kind: kindOf(type.value) } : undefined);
+  const options = [`${types[index] || "Any"} (detected)`, ...TYPES, "Skip"].map((label) => h("option", {}, label));
+  const type = h("select", { "aria-label": `Type of ${names[index]}` }, options);
+  const read = () => {
+    const declared = TYPES.find((it) => it === type.value);
+    return type.value === "Skip"
+      ? undefined
+      : { name: name.value, type: declared ?? types[index], declared, isNew: true };
+  };
   return { element: [name, type], read };
 }
 
@@ -247,7 +320,9 @@ function existingColumn({ names, hasHeader }, index, columns) {
   const options = columns.map((column, value) => h("option", { value, selected: column === match }, column.name));
   const label = `Column for ${names[index]}`;
   const select = h("select", { "aria-label": label }, h("option", { value: -1 }, "Skip"), options);
-  return { element: [h("div", {}, names[index]), select], read: () => columns[select.value] };
+  const target = ({ name, type }) => ({ name, declared: declaredType(type) });
+  const read = () => columns[select.value] && target(columns[select.value]);
+  return { element: [h("div", {}, names[index]), select], read };
 }
 
 function checkColumns(columns) {
@@ -258,7 +333,7 @@ function checkColumns(columns) {
 }
 
 // Builds the import script, and the range of file lines that each statement covers.
-async function script({ columns, create, insert, end }, source, signal) {
+async function script({ columns, create, table, end }, source, signal) {
   const rowsMax = source.rows > SINGLE_ROWS_MAX ? STATEMENT_ROWS_MAX : 1;
   const used = [...columns.keys()].filter((index) => columns[index]);
   // A row may reference a later one.
@@ -269,18 +344,30 @@ async function script({ columns, create, insert, end }, source, signal) {
   let rows = [];
   let length = 0;
   let first = 0;
+  let last = 0;
   let done = 0;
+  // The columns of `rows`. Absent JSON members are omitted, so that they get their column's default.
+  let present = [];
+  const flush = () => {
+    if (rows.length === 0) return;
+    const insert = insertInto(
+      table,
+      present.map((index) => columns[index]),
+    );
+    texts.push(present.length > 0 ? insert + rows.join(",") + end : `INSERT INTO ${table} DEFAULT VALUES;\n`);
+    ranges.push([first, last]);
+    [rows, length] = [[], 0];
+  };
   for (const record of source.read()) {
-    const { line } = record;
-    const row = `(${used.map((index) => literal(source.value(record, index, columns[index])))})`;
-    if (rows.push(row) === 1) first = line;
+    const own = used.filter((index) => record.fields[index] !== undefined);
+    if (own.length === 0 || own.length !== present.length || own.some((index, at) => index !== present[at])) flush();
+    present = own;
+    const row = `(${own.map((index) => literal(source.value(record, index, columns[index])))})`;
+    last = record.line;
+    if (rows.push(row) === 1) first = last;
     length += row.length;
     done += 1;
-    if (rows.length === rowsMax || length > STATEMENT_LENGTH_MAX || done === source.rows) {
-      texts.push(insert + rows.join(",") + end);
-      ranges.push([first, line]);
-      [rows, length] = [[], 0];
-    }
+    if (rows.length === rowsMax || length > STATEMENT_LENGTH_MAX || done === source.rows) flush();
     if (done % SLICE_ROWS !== 0) continue;
     parts.push(new Blob(texts));
     texts = [];

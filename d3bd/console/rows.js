@@ -18,7 +18,7 @@ const SEARCH_DELAY = 250;
 // Poll interval for changed rows, in milliseconds. After a slow poll, the page waits 10 times its duration instead.
 const POLL_INTERVAL = 1000;
 
-// `importFile` prompts for a CSV file and imports it.
+// `importFile` prompts for a file and imports it.
 export async function showRows(container, table, { edits, importFile, signal }) {
   const listing = new Listing(table, location.hash);
   const button = (text, onclick, kind) => h("button", { class: kind, onclick }, text);

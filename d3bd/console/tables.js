@@ -20,7 +20,7 @@ export async function showTables(container, info, [chosen], signal) {
   const table = chosen === undefined ? undefined : named(tables, chosen);
   const importFile = (shown) => chooseFile((files) => importFiles(db, tables, files, { shown, intended: true }));
   const drop = (files) => importFiles(db, tables, files, { shown: table });
-  if (mayWrite(db)) onDrop("Drop a CSV file to import it", signal, drop);
+  if (mayWrite(db)) onDrop("Drop a CSV or JSON file to import it", signal, drop);
   if (tables.length === 0) {
     container.append(welcome(db, () => importFile()));
     return;
@@ -28,7 +28,7 @@ export async function showTables(container, info, [chosen], signal) {
 
   const rows = h("section", { class: "rows" });
   const side = sideList(tables, table);
-  if (mayWrite(db)) side.append(h("button", { class: "plain", onclick: () => importFile() }, "New table from CSV"));
+  if (mayWrite(db)) side.append(h("button", { class: "plain", onclick: () => importFile() }, "New table from file"));
   container.append(h("div", { class: table ? "split chosen" : "split" }, side, rows));
   side.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
   if (!table) {
@@ -60,9 +60,9 @@ function sideList(tables, chosen) {
 
 function welcome(db, importFile) {
   const ways = [
-    h("p", {}, "Drop a CSV file onto this page, or ", h("a", { href: path`#/db/${db}/sql` }, "write SQL"), " such as:"),
+    h("p", {}, "Drop a CSV or JSON file onto this page, or ", h("a", { href: path`#/db/${db}/sql` }, "write SQL"), " such as:"),
     h("pre", {}, "CREATE TABLE users(id INTEGER PRIMARY KEY, name TEXT)"),
-    h("p", {}, h("button", { class: "primary", onclick: importFile }, "New table from CSV")),
+    h("p", {}, h("button", { class: "primary", onclick: importFile }, "New table from file")),
   ];
   return h("section", { class: "welcome" }, h("h2", {}, "This database has no tables yet"), mayWrite(db) && ways);
 }

@@ -51,10 +51,10 @@ static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
             "accounts.js" "api.js" "chart.js" "cluster.js" "completion.js" "csv.js" "database.js" "databases.js"
-            "diagnostics.js" "dom.js" "editor.js" "edits.js" "export.js" "grid.js" "history.js" "import.js" "listing.js"
-            "log.js" "main.js" "media.js" "members.js" "metrics.js" "query.js" "results.js" "row.js" "rows.js"
-            "schema.js" "session.js" "sheet.js" "sql.js" "syntax.js" "tables.js" "timeline.js" "upload.js"
-            "values.js";
+            "diagnostics.js" "dom.js" "editor.js" "edits.js" "export.js" "grid.js" "history.js" "import.js" "json.js"
+            "listing.js" "log.js" "main.js" "media.js" "members.js" "metrics.js" "profile.js" "query.js" "results.js"
+            "row.js" "rows.js" "schema.js" "session.js" "sheet.js" "sql.js" "syntax.js" "tables.js" "timeline.js"
+            "upload.js" "values.js";
     }
 });
 

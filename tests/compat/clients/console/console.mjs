@@ -6,6 +6,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { Browser } from "./browser.mjs";
 import { useEditor } from "./editor.mjs";
+import { compareImports } from "./import.mjs";
 import { useTables } from "./tables.mjs";
 
 const PASSWORD = "correct horse battery";
@@ -20,6 +21,7 @@ try {
   await media();
   await useTables(browser, server);
   await useEditor(browser);
+  await compareImports(browser, server, process.argv[3]);
   await cluster();
   await log();
   await remove();

@@ -186,6 +186,7 @@ async function importAndExport() {
   assert.equal(file, 'name,zip,n,price\r\n"Kite; ""red""\nbig",01234,9007199254740993,1.5\r\n"",7,,2.0\r\n');
 
   await browser.drop("rates.tsv", 'name\trate\n"a\t.097\nb"\tNA\n');
+  await browser.select("Quotes", "None");
   await browser.see("CREATE TABLE rates (name TEXT, rate REAL);");
   await browser.shows(".preview td:first-child", ['"a', 'b"']);
   await browser.see("rate: NA will be NULL.");
