@@ -200,10 +200,9 @@ fn copies_are_correct_in_every_encoding() {
 
 #[test]
 fn only_affected_shapes_are_refetched() {
-    let cluster =
-        start("UTF-8", "CREATE TABLE t(v TEXT); CREATE TABLE big(v TEXT); CREATE TABLE keyed(v TEXT PRIMARY KEY)");
+    let cluster = start("UTF-8", "CREATE TABLE t(v TEXT); CREATE TABLE big(v TEXT)");
     let replica = cluster.replica(1);
-    let mut shapes = ["t", "big", "keyed"].map(|table| (table, ShapeCopy::default()));
+    let mut shapes = ["t", "big"].map(|table| (table, ShapeCopy::default()));
     let mut refetches_after = |sql: &str| {
         replica.run("shop", sql);
         shapes.each_mut().map(|(table, shape)| {
@@ -211,10 +210,27 @@ fn only_affected_shapes_are_refetched() {
             std::mem::take(&mut shape.refetches)
         })
     };
-    assert_eq!(refetches_after("SELECT 1"), [0, 0, 0]);
-    assert_eq!(refetches_after("CREATE TABLE other AS SELECT 1"), [0, 0, 0]);
-    assert_eq!(refetches_after("INSERT INTO big VALUES(zeroblob(9000000)), (zeroblob(9000000))"), [0, 1, 0]);
-    assert_eq!(refetches_after("INSERT INTO t VALUES(CAST(x'61ff' AS TEXT))"), [1, 0, 0]);
-    replica.run("shop", "INSERT INTO keyed VALUES(CAST(x'fe' AS TEXT)), (CAST(x'ff' AS TEXT))");
-    replica.get("/v1/db/shop/shape?table=keyed&offset=-1").expect_error(Code::BadRequest);
+    assert_eq!(refetches_after("SELECT 1"), [0, 0]);
+    assert_eq!(refetches_after("CREATE TABLE other AS SELECT 1"), [0, 0]);
+    assert_eq!(refetches_after("INSERT INTO big VALUES(zeroblob(9000000)), (zeroblob(9000000))"), [0, 1]);
+    assert_eq!(refetches_after("INSERT INTO t VALUES(CAST(x'61ff' AS TEXT))"), [1, 0]);
+}
+
+/// Several invalid strings convert to the same text, so a subscriber would merge their rows.
+#[test]
+fn invalid_text_in_a_key_is_reported() {
+    for (encoding, bytes) in [("UTF-8", "fe"), ("UTF-16le", "00d84100"), ("UTF-16be", "d8000041")] {
+        let cluster = start(encoding, "CREATE TABLE t(v TEXT PRIMARY KEY)");
+        let replica = cluster.replica(1);
+        let shape = "/v1/db/shop/shape?table=t&offset=-1";
+        replica.put("/v1/db/shop/changes", b"").expect(200);
+        let is_left_out = |values: &str| {
+            let slot = replica.try_sql("shop", &format!("INSERT INTO t VALUES{values}"), json!([])).expect(200).slot();
+            replica.get(&format!("/v1/db/shop/changes?from={slot}&to={slot}")).expect(200).text().contains("left-out")
+        };
+        assert!(!is_left_out("(char(128512, 0, 97)), (''), (x'00d8'), (NULL)"), "{encoding}");
+        replica.get(shape).expect(200);
+        assert!(is_left_out(&format!("(CAST(x'{bytes}' AS TEXT))")), "{encoding}");
+        replica.get(shape).expect_error(Code::BadRequest);
+    }
 }

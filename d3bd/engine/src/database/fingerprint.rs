@@ -64,6 +64,9 @@ unsafe extern "C" {
     fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_old(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
     fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
+    // libsqlite3-sys omits the UTF-16 functions.
+    fn sqlite3_value_text16(value: *mut ffi::sqlite3_value) -> *const [u8; 2];
+    fn sqlite3_value_bytes16(value: *mut ffi::sqlite3_value) -> c_int;
 }
 
 /// The effects of the current operation, written by the hook.
@@ -271,8 +274,10 @@ unsafe extern "C" fn preupdate(
         let count = sqlite3_preupdate_count(db);
         hasher.update(&count.to_le_bytes());
         let rows = [(ffi::SQLITE_INSERT, sqlite3_preupdate_old as Get), (ffi::SQLITE_DELETE, sqlite3_preupdate_new)];
+        let mut is_lossy = false;
         let [old, new] = rows.map(|(absent, get)| {
-            let bytes = if operation == absent { Some(0) } else { hash_row(&mut hasher, db, count, get) };
+            let bytes =
+                if operation == absent { Some(0) } else { hash_row(&mut hasher, db, count, get, &mut is_lossy) };
             bytes.unwrap_or_else(|| {
                 effects.failed.set(true);
                 0
@@ -286,7 +291,6 @@ unsafe extern "C" fn preupdate(
             ffi::sqlite3_interrupt(db);
         }
         if let Some(changes) = effects.changes.borrow_mut().as_mut() {
-            let mut is_lossy = false;
             let copy =
                 || rows.map(|(absent, get)| (operation != absent).then(|| values(db, count, get, &mut is_lossy)));
             let value_count = count as usize * if operation == ffi::SQLITE_UPDATE { 2 } else { 1 };
@@ -304,18 +308,25 @@ unsafe extern "C" fn preupdate(
 type Get = unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int;
 
 /// Hashes the old or new version of a row. Returns the total size of its values, or `None` if memory ran out.
+/// Sets `is_lossy` if it converts invalid UTF-16.
 ///
 /// # Safety
 ///
 /// Must be called from the hook, for an operation that has the values which `get` reads.
-unsafe fn hash_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: Get) -> Option<u64> {
+unsafe fn hash_row(
+    hasher: &mut Xxh3,
+    db: *mut ffi::sqlite3,
+    count: c_int,
+    get: Get,
+    is_lossy: &mut bool,
+) -> Option<u64> {
     let mut bytes = 0;
     for column in 0..count {
         let mut value = std::ptr::null_mut();
         // SAFETY: guaranteed by the caller. A value is valid until the hook returns.
         unsafe {
             match get(db, column, &mut value) {
-                ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, value)?,
+                ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, value, is_lossy)?,
                 ffi::SQLITE_OK | ffi::SQLITE_NOMEM => return None,
                 // SQLite stores no value for a virtual column (SQLITE_RANGE). Any other code is the same on every
                 // replica.
@@ -360,7 +371,7 @@ unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get, is_lossy: &mut b
 ///
 /// # Safety
 /// The value must be valid and protected.
-unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Option<u64> {
+unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value, is_lossy: &mut bool) -> Option<u64> {
     // SAFETY: guaranteed by the caller. Text and blob pointers are fetched before their lengths, as SQLite requires.
     unsafe {
         let kind = ffi::sqlite3_value_type(value);
@@ -369,6 +380,9 @@ unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Optio
             ffi::SQLITE_INTEGER => hasher.update(&ffi::sqlite3_value_int64(value).to_le_bytes()),
             ffi::SQLITE_FLOAT => hasher.update(&ffi::sqlite3_value_double(value).to_bits().to_le_bytes()),
             ffi::SQLITE_TEXT => {
+                if ffi::sqlite3_value_encoding(value) != ffi::SQLITE_UTF8 {
+                    *is_lossy |= has_lone_surrogate(value)?;
+                }
                 let start = ffi::sqlite3_value_text(value);
                 // A text pointer is null only if the conversion ran out of memory.
                 if start.is_null() {
@@ -383,6 +397,23 @@ unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Optio
         }
     }
     Some(size_of::<u64>() as u64)
+}
+
+/// SQLite converts a lone surrogate and the next code unit to an unrelated character. Returns `None` if memory ran out.
+///
+/// # Safety
+///
+/// The value must be valid and protected UTF-16 text.
+unsafe fn has_lone_surrogate(value: *mut ffi::sqlite3_value) -> Option<bool> {
+    // SAFETY: guaranteed by the caller. The length is the one that SQLite returns for `start`.
+    let units = unsafe {
+        let start = sqlite3_value_text16(value);
+        if start.is_null() {
+            return None;
+        }
+        std::slice::from_raw_parts(start, usize::try_from(sqlite3_value_bytes16(value)).unwrap_or(0) / 2)
+    };
+    Some(char::decode_utf16(units.iter().copied().map(u16::from_ne_bytes)).any(|char| char.is_err()))
 }
 
 /// # Safety

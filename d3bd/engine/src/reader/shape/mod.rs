@@ -305,7 +305,7 @@ impl ShapeReading<'_> {
             return Err(must_refetch(match entry.changes {
                 Changes { left_out: true, .. } => "a single write changed more rows than the change feed can capture",
                 Changes { schema: true, .. } => "the table was changed or replaced",
-                _ => "a changed row contains text that is not valid UTF-8",
+                _ => "a changed row contains text that is not valid Unicode",
             }));
         }
         for changes::ChangedEntry { slot, changes, .. } in &page.entries {

@@ -189,7 +189,9 @@ impl ShapePlan {
             None => "1".to_owned(),
         };
         let mut wanted = checker(&visible)?.client_filter(&shape.filter.sql, &shape.filter.arguments)?;
-        let selected = list(cursor.iter().map(|it| &it.name).chain(columns.iter().map(|it| &it.name)));
+        let selected =
+            cursor.iter().map(|it| quoted_name(&it.name)).chain(columns.iter().map(|it| it.selected(&identity)));
+        let selected = selected.collect::<Vec<_>>().join(", ");
         let digest = xxh3_64(format!("{identity:?} {selected} {granted} {wanted}").as_bytes());
         let is_plain = [&granted, &wanted] == ["1", "1"] && columns.iter().all(|column| column.hidden != 2);
         let is_restricted = granted != "1" || queryable.len() < all.len();
@@ -292,7 +294,7 @@ impl ShapePlan {
             if let ValueRef::Text(text) = selected.get_ref(self.cursor.len() + at)?
                 && str::from_utf8(text).is_err()
             {
-                let detail = format!("primary key column {} contains text that is not valid UTF-8", column.name);
+                let detail = format!("primary key column {} contains text that is not valid Unicode", column.name);
                 let hint = "correct these values, or store them as BLOBs";
                 return Err(Rejection::new(Code::BadRequest, detail).with_hint(hint).into());
             }
@@ -349,6 +351,17 @@ impl ShapeColumn {
     #[must_use]
     pub fn is_boolean(&self) -> bool {
         Type::declared(&self.declared_type) == Type::Boolean
+    }
+
+    /// The expression that selects the column. Invalid UTF-16 would be converted to other, valid text, so such a key is
+    /// replaced by one that [`ShapePlan::check_key`] rejects. `replace` converts its argument to UTF-8 and back.
+    fn selected(&self, table: &TableIdentity) -> String {
+        let name = quoted_name(&self.name);
+        if self.key_index.is_none() || table.encoding == "UTF-8" {
+            return name;
+        }
+        let is_invalid = format!("typeof({name}) = 'text' AND replace({name}, 'a', 'a') <> {name} COLLATE BINARY");
+        format!("iif({is_invalid}, CAST(x'd8d8' AS TEXT), {name})")
     }
 
     /// SQLite stores whole numbers in a REAL column as integers, and converts them back on read.
