@@ -109,6 +109,13 @@ fn write_row(out: &mut Vec<u8>, plan: &ShapePlan, row: &ShapeRow, is_sent: impl 
         match (type_of(column), value) {
             (_, Value::Null) => out.extend_from_slice(b"null"),
             ("bool", Value::Integer(integer)) => write_string(out, if *integer == 0 { "false" } else { "true" }),
+            ("bool", Value::Real(real)) => write_string(out, if *real == 0.0 { "false" } else { "true" }),
+            // The client would read Postgres's other spellings of true as false.
+            ("bool", Value::Text(text))
+                if ["true", "t", "yes", "y", "on"].iter().any(|it| text.eq_ignore_ascii_case(it)) =>
+            {
+                write_string(out, "true");
+            }
             ("json", Value::Text(text)) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() => {
                 write_string(out, text);
             }
@@ -141,10 +148,13 @@ fn type_of(column: &ShapeColumn) -> &str {
     match column.declared_type.split('(').next().unwrap_or_default().trim() {
         _ if column.is_boolean() => "bool",
         "bool" => "integer",
+        declared @ ("interval" | "point") => declared,
         declared if declared.contains("int") => "integer",
         "float4" | "float8" => "real",
         "jsonb" => "json",
-        "" => "any",
+        // The client looks up parsers in a JavaScript object, which inherits these names.
+        "" | "constructor" => "any",
+        declared if declared.starts_with("__") => "any",
         declared => declared,
     }
 }
