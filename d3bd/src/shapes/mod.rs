@@ -51,8 +51,9 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
             set_header(&mut response, "cache-control", "no-store");
             Ok(response)
         }
-        // The client gives up on status 408 but retries on 503.
-        (Err(error), _) if error.code == Code::RequestTimeout => {
+        // The client retries only on status 503. A first request gets `slot-compacted` if the table or a subquery's
+        // result changes between planning and reading.
+        (Err(error), _) if matches!(error.code, Code::RequestTimeout | Code::SlotCompacted) => {
             Err(ApiError { hint: error.hint, db: error.db, ..ApiError::new(Code::NotReady, error.detail) })
         }
         (result, _) => result,

@@ -317,12 +317,26 @@ fn queryable_columns_hide_the_other_columns() {
     assert!(get(&[("queryable_columns", "name")]).error().detail.contains("primary key column id"));
 }
 
+/// The expected rows and orders were compared with PostgreSQL 18.6 from conda-forge (locale C.UTF-8, time zone UTC), by
+/// running each filter as a prepared statement. There, `at` and `since` were `timestamptz`, `score` was `float8`, and
+/// `tags` was `text[]`. Comments mark the exceptions. PostgreSQL accepts some of the filters that d3b rejects.
 #[test]
 fn filters_select_the_same_rows_as_postgres() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     let columns = "name TEXT, done BOOLEAN, flag INTEGER, at DATETIME, day DATE, score REAL, loose, tags JSON";
     cluster.create_with("shop", &format!("t(id INTEGER PRIMARY KEY, {columns})"));
+    for statement in [
+        "CREATE TABLE m(item INTEGER, who TEXT, since DATETIME, team TEXT)",
+        "INSERT INTO m VALUES(1, 'ann', '2026-01-02T13:00:00+01:00', 'a'), (2, 'bo', NULL, 'b'), (NULL, 'bo', NULL, NULL), \
+                             (3, '7', NULL, 'b')",
+        "CREATE TABLE teams(name TEXT, open BOOLEAN)",
+        "INSERT INTO teams VALUES('a', 0), ('b', 1)",
+        "CREATE TABLE untyped(x)",
+        "INSERT INTO untyped VALUES(123), (0.1), (9e999), ('a[*]'), ('a' || char(0)), (x'00ff')",
+    ] {
+        replica.run("shop", statement);
+    }
     let cases: &[(&str, &str, &[u64])] = &[
         ("at > $1", "2026-01-02T10:00:00.000Z", &[1, 4]),
         ("at = $1", "2026-01-02 13:00:00+01", &[1, 4]),
@@ -331,7 +345,6 @@ fn filters_select_the_same_rows_as_postgres() {
         ("at IS NULL", "", &[3]),
         ("day >= $1", "2026-01-02T10:00:00.000Z", &[1, 4]),
         ("CAST(at AS DATE) = $1 AND id < 3", "2026-01-02", &[1, 2]),
-        (r#""flag" = $1"#, "true", &[1]),
         (r#"$1 = "done""#, "true", &[1]),
         ("done = 'true' OR $1", "false", &[1]),
         ("(score > 0.3) = $1", "false", &[2]),
@@ -346,18 +359,46 @@ fn filters_select_the_same_rows_as_postgres() {
         ("COALESCE(score, '0') > $1", "0.3333333333333333", &[1]),
         ("LENGTH(name) = $1", "5", &[1]),
         ("score * 2 - -1e-1 > $1", "1.00", &[1]),
-        ("CASE flag WHEN $1 THEN name ELSE 'x' END <> 'x'", "true", &[1]),
-        ("loose = $1", "7", &[1, 2]),
-        ("loose <> $1", "7", &[3]),
-        ("loose = $1", "\\x00ff", &[3]),
         ("NOT (id = ANY($1))", "{1,NULL}", &[]),
         ("name = ANY($1)", r#"{"123","a,\"b"}"#, &[3]),
         ("id = ANY($1)", "{}", &[]),
         ("$1 = ANY(tags)", "ann", &[1]),
         ("$1 = ANY(tags)", "7", &[2]),
         ("NOT $1 = ANY(tags)", "ann", &[2]),
+        ("name NOT ILIKE $1", "%É%", &[2, 3, 4]),
+        ("name > $1", "a", &[1, 4]),
+        ("CONCAT(name, flag) = $1", "a[*]", &[4]),
+        ("done IS NOT TRUE", "", &[2, 3, 4]),
+        ("flag IS DISTINCT FROM $1", "0", &[1, 4]),
+        ("id / 2 = $1", "1", &[2, 3]),
+        ("id IN (SELECT item FROM m WHERE who = $1)", "7", &[3]),
+        ("id = ANY(SELECT DISTINCT m.item FROM public.m WHERE who = $1 OR who = 'ann' AND item > 0)", "bo", &[1, 2]),
+        ("id NOT IN (SELECT item FROM m WHERE who = $1)", "ann", &[2, 3, 4]),
+        ("id NOT IN (SELECT item FROM m WHERE who = $1)", "bo", &[]),
+        ("flag NOT IN (SELECT item FROM m WHERE who = $1)", "nobody", &[1, 2, 3, 4]),
+        ("at IN (SELECT since FROM m) AND NOT id = $1", "1", &[4]),
+        ("name IN (SELECT who FROM m) OR id = $1", "4", &[4]),
+        ("id IN (SELECT item FROM m WHERE team IN (SELECT name FROM teams WHERE open = $1))", "true", &[2, 3]),
+        ("id IN (SELECT item FROM m WHERE NOT EXISTS (SELECT * FROM teams WHERE name = team AND open))", "", &[1]),
+        ("EXISTS (SELECT 1 FROM m AS x WHERE x.item = t.id AND x.who = $1)", "bo", &[2]),
+        ("NOT EXISTS (SELECT 1 FROM m x WHERE who = $1 AND flag = item)", "bo", &[1, 2, 3, 4]),
+        ("done OR EXISTS (SELECT 1 FROM teams WHERE name = $1)", "c", &[1]),
+        ("$1 IN (SELECT who FROM m) AND id < 3", "7", &[1, 2]),
+        // PostgreSQL rejects the following, or has no such column type or function.
+        (r#""flag" = $1"#, "true", &[1]),
+        ("CASE flag WHEN $1 THEN name ELSE 'x' END <> 'x'", "true", &[1]),
+        ("loose = $1", "7", &[1, 2]),
+        ("loose <> $1", "7", &[3]),
+        ("loose = $1", "\\x00ff", &[3]),
+        ("$1 IN (SELECT value FROM json_each(tags))", "7", &[2]),
+        ("EXISTS (SELECT 1 FROM json_each(t.tags) AS tag WHERE tag.value LIKE $1 AND id > 1)", "ann%", &[2]),
+        ("EXISTS (SELECT 1 FROM json_each(tags) WHERE value IN (SELECT who FROM m WHERE team = $1))", "a", &[1]),
         ("tags ->> 0 = '7' -- comment", "", &[2]),
         ("tags ->> 0 = '007' OR loose = '7e0'", "", &[]),
+        ("name IN (SELECT x FROM untyped)", "", &[4]),
+        ("score IN (SELECT x FROM untyped) OR loose IN (SELECT x FROM untyped)", "", &[2, 3]),
+        ("loose IN (SELECT CAST(who AS INTEGER) FROM m)", "", &[1, 2]),
+        // PostgreSQL selects every row. Here, a token for one name must not match its look-alikes.
         ("lower(char(0x212A)) = 'k' OR upper(char(0x17F)) = 'S'", "", &[]),
     ];
     let get = |filter: &str, value: &str, more: &[(&str, &str)]| {
@@ -399,6 +440,17 @@ fn filters_select_the_same_rows_as_postgres() {
         ("id::int = 1", "syntax error"),
         ("id = (SELECT 1)", "subquery"),
         ("id IN t", "subquery"),
+        ("id IN (SELECT item FROM m JOIN teams ON team = name)", "subquery"),
+        ("id IN (SELECT item FROM m LIMIT 1)", "subquery"),
+        ("id IN (SELECT max(item) FROM m)", "aggregate"),
+        ("id IN (SELECT item FROM m WHERE random() > 0)", "non-deterministic"),
+        ("id IN (SELECT item FROM m WHERE since < datetime('now'))", "current time"),
+        ("id IN (SELECT item FROM m WHERE since < CURRENT_TIMESTAMP)", "non-deterministic"),
+        ("id IN (SELECT item FROM m WHERE item > flag)", "outer column flag"),
+        ("EXISTS (SELECT 1 FROM m WHERE item = id AND who = 'ann' OR who = 'bo')", "subquery"),
+        ("id IN (SELECT who FROM m)", "mixes text"),
+        ("id IN (SELECT slot FROM sqlite_d3b_state)", "does not exist"),
+        ("name IN (SELECT name FROM pragma_table_info('t'))", "subquery"),
         ("id = $2", "no value for $2"),
         (&nested, "levels deep"),
     ] {
@@ -408,6 +460,113 @@ fn filters_select_the_same_rows_as_postgres() {
     let repeated =
         json!({ "where": format!("name IN ({})", ["$1"; 20].join(",")), "params": { "1": "x".repeat(50_000) } });
     replica.post(&shape_path(&[]), &repeated).expect_error(Code::TooLarge);
+}
+
+#[test]
+fn subscriber_refetches_only_when_a_subquery_result_changes() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, project INTEGER)");
+    let run = |statements: &str| statements.split(';').for_each(|statement| drop(replica.run("shop", statement)));
+    run("INSERT INTO t VALUES(1, 1), (2, 2), (3, 3);
+         CREATE TABLE teams(id INTEGER PRIMARY KEY, project INTEGER);
+         INSERT INTO teams VALUES(1, 1), (2, 2), (3, 1);
+         CREATE TABLE members(team INTEGER REFERENCES teams ON DELETE CASCADE, user TEXT);
+         INSERT INTO members VALUES(1, 'ann')");
+    let filter = "project IN (SELECT project FROM teams WHERE id IN (SELECT team FROM members WHERE user = 'ann'))";
+    let subscribe = |expected: &[&str]| {
+        let mut client = ShapeClient::new(&format!("table=t&where={}", filter.replace(' ', "+").replace('=', "%3D")));
+        client.catch_up(replica);
+        assert_eq!(client.rows.keys().collect::<Vec<_>>(), expected);
+        let mut stream = events(replica, &client.next_path(""));
+        stream.next().expect("expected up-to-date");
+        (client, stream.filter(|message| message.get("key").is_some()))
+    };
+
+    let (mut client, mut stream) = subscribe(&["1"]);
+    run("INSERT INTO members VALUES(2, 'bo'), (3, 'ann'); UPDATE t SET project = 1 WHERE id = 3");
+    assert_eq!(stream.next().expect("the result is unchanged")["key"], "3");
+    assert_eq!(client.catch_up(replica).as_array().map(Vec::len), Some(2));
+
+    for (change, expected) in [
+        ("INSERT INTO members VALUES(2, 'ann')", &["1", "2", "3"][..]),
+        ("DELETE FROM teams WHERE project = 1", &["2"]),
+        ("UPDATE teams SET project = 1", &["1", "3"]),
+        ("DROP TABLE members; CREATE TABLE members AS SELECT 2 AS team, 'bo' AS user", &[]),
+        ("UPDATE members SET user = 'ann'", &["1", "3"]),
+    ] {
+        run(change);
+        assert_eq!(stream.next(), None, "{change}");
+        for more in ["", "&live=true", "&subset__where=true"] {
+            replica.get(&client.next_path(more)).expect(409);
+        }
+        (client, stream) = subscribe(expected);
+    }
+
+    run("WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids LIMIT 6) \
+         INSERT INTO members SELECT 9, printf('%d%.100000c', id, 'x') FROM ids");
+    let large = shape_path(&[("where", "CAST(id AS TEXT) IN (SELECT user FROM members)")]);
+    replica.get(&large).expect_error(Code::TooLarge);
+}
+
+#[test]
+fn only_the_filter_of_a_shape_token_reads_other_tables() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, project INTEGER, tags, value, path)");
+    replica.run("shop", "INSERT INTO t VALUES(1, 1, '[7]', '[1]', '[1]'), (2, 2, 'no JSON', '[1]', '[1]')");
+    replica.run("shop", "CREATE TABLE members AS SELECT 1 AS project, 'ann' AS user, 'hunter2' AS password");
+    replica.run("shop", "CREATE VIRTUAL TABLE json_each USING fts5(value)");
+    let in_subset = [("subset__where", "project IN (SELECT project FROM members)")];
+    replica.get(&shape_path(&in_subset)).expect_error(Code::BadRequest);
+    replica.get(&shape_path(&[])).expect(200);
+
+    let account = json!({ "account": "ada", "password": "a long password", "role": "admin" });
+    replica.post("/v1/accounts", &account).expect(201);
+    let basic = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode("ada:a long password"));
+    let as_ada = |path: &str, body: Value| -> Value {
+        let headers = [("authorization", basic.as_str()), ("content-type", "application/json")];
+        cluster.http.send("POST", &replica.url(path), &headers, body.to_string()).json()
+    };
+    let key = as_ada("/v1/tokens", json!({ "signing_key": true }));
+    let [id, key] = ["id", "token"].map(|name| key[name].as_str().expect("expected a string"));
+    let sign = |filter: &str| {
+        jwt(id, key, &json!({ "shapes": [{ "db": "shop", "table": "t", "columns": ["tags"], "where": filter }] }))
+    };
+    let token = sign("project IN (SELECT project FROM members WHERE user = 'ann')");
+    let get = |more: &[(&str, &str)]| replica.get(&shape_path(&[&[("token", token.as_str())], more].concat()));
+
+    for parameter in ["where", "subset__where", "subset__order_by"] {
+        assert_eq!(ids(get(&[(parameter, "7 IN (SELECT value FROM json_each(tags))")])), [1], "{parameter}");
+        for (probe, cause) in [
+            ("EXISTS (SELECT 1 FROM members WHERE password > 'h')", "must not read a table"),
+            ("EXISTS (SELECT 1 FROM missing)", "must not read a table"),
+            ("id + 1 IN (SELECT id FROM t)", "must not read a table"),
+            (
+                "EXISTS (SELECT 1 FROM json_each(tags) WHERE 1 IN (SELECT project FROM members))",
+                "must not read a table",
+            ),
+            ("EXISTS (SELECT 1 FROM json_each(tags), members)", "unsupported subquery"),
+            ("EXISTS (SELECT 1 FROM json_each(path))", "no such column"),
+            ("EXISTS (SELECT 1 FROM json_each(tags) WHERE t.value = '[1]')", "no such column"),
+            ("1 IN (SELECT project FROM json_each(tags))", "no such column"),
+        ] {
+            let detail = get(&[(parameter, probe)]).error().detail;
+            assert!(detail.contains(cause), "{parameter}={probe}: {detail}");
+        }
+    }
+    let failing = sign("project IN (SELECT project FROM members WHERE json_extract('{}', password))");
+    let detail = get(&[("token", &failing)]).expect_error(Code::SqlError).detail;
+    assert!(!detail.contains("hunter2"), "{detail}");
+
+    let first = get(&[]).expect(200);
+    let mut stream = events(replica, &shape_path(&[&position(&first)[..], &[("token", token.as_str())]].concat()));
+    stream.next().expect("expected up-to-date");
+    as_ada("/v1/db/shop/query", json!({ "sql": "DELETE FROM members" }));
+    as_ada("/v1/db/shop/query", json!({ "sql": "INSERT INTO t(project) VALUES(1)" }));
+    assert_eq!(stream.find(|message| message.get("key").is_some()), None);
+    get(&position(&first)).expect(409);
+    assert!(ids(get(&[])).is_empty());
 }
 
 /// Electric's client sends its first subset requests concurrently, and resumes from the last response.

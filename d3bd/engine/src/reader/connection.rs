@@ -60,6 +60,10 @@ impl ReadConnection {
         &self.connection
     }
 
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
     /// See [`checksum::check`].
     ///
     /// # Errors

@@ -1,14 +1,16 @@
 //! Translates a client's filter or sort order to SQL over one row, and inlines its parameters.
 //!
 //! Electric's clients expect PostgreSQL's semantics. The input is parsed with SQLite's grammar plus `ILIKE` and `ANY`,
-//! and the output is generated from the parse, so it cannot escape enclosing parentheses or read a table.
+//! and the output is generated from the parse, so it cannot escape enclosing parentheses. A subquery over a table is
+//! returned separately, so the output reads only the current row.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{Code, Rejection};
+use d3b_sqlite::text::quoted_name;
 
-use super::term::{Term, Type, invalid};
+use super::term::{Relation, Term, Type, invalid};
 
 /// Maximum size of an expression and its parameters, in bytes.
 const INPUT_BYTES_MAX: usize = 128 << 10;
@@ -17,6 +19,11 @@ const TERM_BYTES_MAX: usize = 4 * INPUT_BYTES_MAX;
 const WORK_BYTES_MAX: usize = 32 << 20;
 /// Bounds the parser's recursion.
 const DEPTH_MAX: u32 = 100;
+const SUBQUERIES_MAX: usize = 16;
+/// Cannot occur in the input. See [`Translation::subqueries`].
+pub(super) const PLACEHOLDER: char = '\0';
+const JSON_EACH_COLUMNS: [(&str, Type); 4] =
+    [("key", Type::Dynamic), ("value", Type::Dynamic), ("atom", Type::Dynamic), ("type", Type::Text)];
 
 /// Infix and postfix operators, from the lowest precedence to the highest.
 const OPERATORS: [&[&str]; 10] = [
@@ -31,20 +38,52 @@ const OPERATORS: [&[&str]; 10] = [
     &["COLLATE"],
     &[],
 ];
-/// Indexes into [`OPERATORS`]: the operands of NOT, and of a sign.
+/// Indexes into [`OPERATORS`]: the operands of OR, of NOT and AND, and of a sign.
+const CONJUNCTION: usize = 1;
 const EQUALITY: usize = 2;
 const UNARY: usize = 9;
 
 type Parsed<T = Term> = Result<T, Rejection>;
 
-/// Returns the type of a column, or `None` if the expression may not use a column of that name.
-pub(super) type ColumnTypes<'c> = &'c dyn Fn(&str) -> Option<Type>;
+/// The tables that an expression may read.
+#[derive(Clone, Copy)]
+pub(super) struct Tables<'t> {
+    pub shape: &'t Relation,
+    /// The tables named by [`subquery_tables`], or `None` if subqueries must not read tables.
+    pub others: Option<&'t [Relation]>,
+}
+
+pub(super) struct Translation<T> {
+    pub output: T,
+    /// A call with constant arguments for each function in `output`, to check that it is deterministic.
+    pub calls: BTreeSet<String>,
+    /// Queries of other tables, with one column each. `output` has a query's index between two [`PLACEHOLDER`]s where
+    /// the comma-separated results belong.
+    pub subqueries: Vec<String>,
+}
 
 /// Translates a predicate.
-pub(super) fn filter(sql: &str, arguments: &BTreeMap<String, String>, columns: ColumnTypes<'_>) -> Parsed<String> {
-    let mut parser = Parser::new(sql, arguments, columns)?;
+pub(super) fn filter(
+    sql: &str,
+    arguments: &BTreeMap<String, String>,
+    tables: Tables<'_>,
+) -> Parsed<Translation<String>> {
+    let mut parser = Parser::new(sql, arguments, tables)?;
     let filter = parser.expression(0)?.sql(Type::Boolean)?;
-    parser.end().map(|()| filter)
+    parser.finish(filter)
+}
+
+/// Returns the names of the tables that a predicate's subqueries read.
+pub(super) fn subquery_tables(sql: &str) -> Parsed<BTreeSet<String>> {
+    if sql.len() > INPUT_BYTES_MAX {
+        return Err(too_large());
+    }
+    let name = |tokens: &[SqlToken<'_>]| match tokens {
+        [before, from, name, after] if from.is("FROM") && !before.is("DISTINCT") && after.text != "(" => name.name(),
+        _ => None,
+    };
+    let names: BTreeSet<String> = lex(sql)?.windows(4).filter_map(name).collect();
+    if names.len() > SUBQUERIES_MAX { Err(too_many_subqueries()) } else { Ok(names) }
 }
 
 pub(super) struct SortKey {
@@ -54,8 +93,12 @@ pub(super) struct SortKey {
 }
 
 /// Translates the terms of an ORDER BY clause.
-pub(super) fn order(sql: &str, arguments: &BTreeMap<String, String>, columns: ColumnTypes<'_>) -> Parsed<Vec<SortKey>> {
-    let mut parser = Parser::new(sql, arguments, columns)?;
+pub(super) fn order(
+    sql: &str,
+    arguments: &BTreeMap<String, String>,
+    table: &Relation,
+) -> Parsed<Translation<Vec<SortKey>>> {
+    let mut parser = Parser::new(sql, arguments, Tables { shape: table, others: None })?;
     let mut keys = Vec::new();
     loop {
         let key = parser.expression(0)?;
@@ -72,23 +115,50 @@ pub(super) fn order(sql: &str, arguments: &BTreeMap<String, String>, columns: Co
         let direction = format!("{} NULLS {nulls}", if is_descending { "DESC" } else { "ASC" });
         keys.push(SortKey { sql: key.comparable(Type::common([&key])?)?, direction });
         if !parser.eat(",") {
-            return parser.end().map(|()| keys);
+            return parser.finish(keys);
         }
     }
+}
+
+/// A table whose columns are in scope.
+struct Scope {
+    /// Named as in the input.
+    table: Relation,
+    /// Its quoted name in the output, which no other scope has.
+    alias: String,
+}
+
+/// A parsed subquery.
+struct Select {
+    /// The result column.
+    value: Term,
+    /// The FROM and WHERE clauses.
+    clauses: String,
+    /// Whether it is the outermost subquery over a table, and must therefore run separately.
+    is_separate: bool,
+    /// For a separate EXISTS: the outer column that must equal `value`.
+    outer: Option<Term>,
 }
 
 struct Parser<'p> {
     /// The remaining tokens, in reverse order.
     tokens: Vec<SqlToken<'p>>,
     arguments: &'p BTreeMap<String, String>,
-    columns: ColumnTypes<'p>,
+    others: Option<&'p [Relation]>,
+    /// The shape's table, then those of the enclosing subqueries.
+    scopes: Vec<Scope>,
+    /// The index in `scopes` of the enclosing separate subquery, which cannot use earlier scopes.
+    separate: Option<usize>,
+    calls: BTreeSet<String>,
+    subqueries: Vec<String>,
+    selects: usize,
     depth: u32,
     /// Bytes of SQL generated so far.
     work: usize,
 }
 
 impl<'p> Parser<'p> {
-    fn new(sql: &'p str, arguments: &'p BTreeMap<String, String>, columns: ColumnTypes<'p>) -> Parsed<Parser<'p>> {
+    fn new(sql: &'p str, arguments: &'p BTreeMap<String, String>, tables: Tables<'p>) -> Parsed<Parser<'p>> {
         if arguments.values().map(String::len).sum::<usize>() + sql.len() > INPUT_BYTES_MAX {
             return Err(too_large());
         }
@@ -97,7 +167,23 @@ impl<'p> Parser<'p> {
         }
         let mut tokens = lex(sql)?;
         tokens.reverse();
-        Ok(Parser { tokens, arguments, columns, depth: 0, work: 0 })
+        Ok(Parser {
+            tokens,
+            arguments,
+            others: tables.others,
+            scopes: vec![Scope { table: tables.shape.clone(), alias: quoted_name(&tables.shape.name) }],
+            separate: None,
+            calls: BTreeSet::new(),
+            subqueries: Vec::new(),
+            selects: 0,
+            depth: 0,
+            work: 0,
+        })
+    }
+
+    fn finish<T>(self, output: T) -> Parsed<Translation<T>> {
+        self.end()?;
+        Ok(Translation { output, calls: self.calls, subqueries: self.subqueries })
     }
 
     fn is_at(&self, text: &str) -> bool {
@@ -173,7 +259,10 @@ impl<'p> Parser<'p> {
             }
             "IN" => {
                 if !self.eat("(") {
-                    return Err(subquery());
+                    return Err(unsupported_subquery());
+                }
+                if self.is_at("SELECT") {
+                    return self.in_subquery(left);
                 }
                 let list = self.list()?;
                 self.is_in(left, &list)
@@ -241,18 +330,187 @@ impl<'p> Parser<'p> {
 
     fn is_in(&mut self, left: &Term, list: &[Term]) -> Parsed {
         let common = Type::common(list.iter().chain([left]))?;
-        let values = |term: &Term| match term.readings().filter(|_| common == Type::Dynamic) {
-            Some(readings) => Ok(readings.to_vec()),
-            None => term.comparable(common).map(|sql| vec![sql]),
+        let list = list.iter().map(|term| candidates(term, common)).collect::<Parsed<Vec<_>>>()?.concat().join(", ");
+        self.term(&membership(left, common, &list)?, Type::Boolean)
+    }
+
+    /// Parses what follows `IN (`.
+    fn in_subquery(&mut self, left: &Term) -> Parsed {
+        let select = self.select(false)?;
+        self.in_results(left, &select)
+    }
+
+    fn in_results(&mut self, left: &Term, select: &Select) -> Parsed {
+        let common = Type::common([left, &select.value])?;
+        let value = select.value.comparable(common)?;
+        let query = format!("SELECT {value} {}", select.clauses);
+        if !select.is_separate {
+            return self.term(&membership(left, common, &query)?, Type::Boolean);
+        }
+        // Inlined results lose their column's affinity, so the query applies it.
+        let query = match (left.known_type(), select.value.known_type()) {
+            (None, _) => return self.constant(&membership(left, common, &query)?),
+            (Some(Type::Text), Some(Type::Dynamic)) => {
+                format!("{query} AND (typeof({value}) NOT IN ('integer', 'real') OR CAST({value} AS TEXT) = {value})")
+            }
+            (Some(Type::Dynamic), Some(Type::Number)) => {
+                format!("{query} UNION ALL SELECT CAST({value} AS TEXT) {}", select.clauses)
+            }
+            _ => query,
         };
-        let list = list.iter().map(values).collect::<Parsed<Vec<_>>>()?.concat().join(", ");
-        let tests: Vec<String> = values(left)?.iter().map(|left| format!("{left} IN ({list})")).collect();
-        self.term(&tests.join(" OR "), Type::Boolean)
+        let results = self.placeholder(query);
+        self.term(&membership(left, common, &results)?, Type::Boolean)
+    }
+
+    /// Parses what follows `EXISTS (`.
+    fn exists(&mut self) -> Parsed {
+        let select = self.select(true)?;
+        let exists = format!("EXISTS (SELECT 1 {})", select.clauses);
+        match &select.outer {
+            Some(outer) => {
+                let is_in = self.in_results(outer, &select)?.sql(Type::Boolean)?;
+                // Unlike IN, EXISTS is never NULL. This form can still use an index.
+                self.term(&format!("{is_in} AND {is_in} NOTNULL"), Type::Boolean)
+            }
+            None if select.is_separate => self.constant(&exists),
+            None => self.term(&exists, Type::Boolean),
+        }
+    }
+
+    /// A condition that depends only on other tables.
+    fn constant(&mut self, condition: &str) -> Parsed {
+        let result = self.placeholder(format!("SELECT {condition}"));
+        self.term(&result, Type::Boolean)
+    }
+
+    fn placeholder(&mut self, query: String) -> String {
+        self.subqueries.push(query);
+        format!("{PLACEHOLDER}{}{PLACEHOLDER}", self.subqueries.len() - 1)
+    }
+
+    /// Parses `SELECT value FROM source [WHERE condition]` and the closing parenthesis.
+    fn select(&mut self, is_exists: bool) -> Parsed<Select> {
+        self.selects += 1;
+        if self.selects > SUBQUERIES_MAX {
+            return Err(too_many_subqueries());
+        }
+        self.expect("SELECT")?;
+        self.eat("DISTINCT");
+        // The result column is parsed once its table is in scope.
+        let from = self.tokens.iter().rposition(|token| token.is("FROM")).ok_or_else(unsupported_subquery)?;
+        let column = self.tokens.split_off(from + 1);
+        self.tokens.pop();
+        let source = self.source()?;
+        let is_separate = self.separate == Some(self.scopes.len() - 1);
+
+        let rest = std::mem::replace(&mut self.tokens, column);
+        let mut value = if is_exists && self.eat("*") { Term::Null } else { self.expression(0)? };
+        if !std::mem::replace(&mut self.tokens, rest).is_empty() {
+            return Err(unsupported_subquery());
+        }
+
+        let mut outer = None;
+        let mut condition = Term::Sql("1".to_owned(), Type::Boolean);
+        let mut keyword = "WHERE";
+        while self.eat(keyword) {
+            keyword = "AND";
+            if is_exists
+                && is_separate
+                && outer.is_none()
+                && let Some([inner_column, outer_column]) = self.correlation()
+            {
+                value = inner_column;
+                outer = Some(outer_column);
+            } else {
+                let next = self.expression(EQUALITY)?;
+                condition = self.binary(&condition, "AND", &next)?;
+            }
+        }
+        while keyword == "AND" && outer.is_none() && self.eat("OR") {
+            let next = self.expression(CONJUNCTION)?;
+            condition = self.binary(&condition, "OR", &next)?;
+        }
+        if !self.eat(")") {
+            return Err(unsupported_subquery());
+        }
+        self.scopes.pop();
+        self.separate = self.separate.filter(|_| !is_separate);
+        Ok(Select {
+            value,
+            clauses: format!("FROM {source} WHERE {}", condition.sql(Type::Boolean)?),
+            is_separate,
+            outer,
+        })
+    }
+
+    /// Parses a table or a call of `json_each`, and its alias. Opens a scope, and returns the SQL that follows FROM.
+    fn source(&mut self) -> Parsed<String> {
+        let name = self.name()?.name().unwrap_or_default();
+        let index = self.scopes.len();
+        let alias = quoted_name(&format!("{} {index}", self.scopes[0].table.name));
+        self.scopes.push(Scope { table: Relation { name: String::new(), columns: Vec::new() }, alias: alias.clone() });
+        let (sql, columns) = if self.eat("(") {
+            if !name.eq_ignore_ascii_case("json_each") {
+                return Err(unsupported_subquery());
+            }
+            let arguments = self.list()?.iter().map(|argument| argument.sql(Type::Text)).collect::<Parsed<Vec<_>>>()?;
+            let columns = JSON_EACH_COLUMNS.map(|(name, declared)| (name.to_owned(), declared));
+            // No table can shadow a name in the temporary schema.
+            (format!("temp.json_each({})", arguments.join(", ")), columns.to_vec())
+        } else {
+            let others = self.others.ok_or_else(|| {
+                invalid("must not read a table in a subquery")
+                    .with_hint("only a shape token's own filter can, or `where` without a shape token; subsets cannot")
+            })?;
+            let table = others.iter().find(|table| table.name.eq_ignore_ascii_case(&name));
+            let table = table.ok_or_else(unsupported_subquery)?;
+            self.separate.get_or_insert(index);
+            (format!("main.{}", quoted_name(&table.name)), table.columns.clone())
+        };
+        let has_alias =
+            self.eat("AS") || self.tokens.last().is_some_and(|next| next.name().is_some() && !next.is("WHERE"));
+        let name = if has_alias { self.name()?.name().unwrap_or_default() } else { name };
+        self.scopes[index].table = Relation { name, columns };
+        Ok(format!("{sql} AS {alias}"))
+    }
+
+    /// Parses a condition that equates a column of the innermost subquery with an outer column, if one follows. Returns
+    /// the columns in that order.
+    fn correlation(&mut self) -> Option<[Term; 2]> {
+        // One more than the tokens in `a.b = c.d`.
+        let ahead = self.tokens.iter().rev().take(8).take_while(|token| !token.is("AND") && token.text != ")");
+        let ahead: Vec<SqlToken<'_>> = ahead.copied().collect();
+        let equals = ahead.iter().position(|token| token.text == "=")?;
+        let mut sides = [self.resolve(&ahead[..equals])?, self.resolve(&ahead[equals + 1..])?];
+        sides.sort_by_key(|(scope, _)| *scope);
+        let [(outer_scope, outer), (inner_scope, inner)] = sides;
+        if inner_scope + 1 != self.scopes.len() || outer_scope == inner_scope {
+            return None;
+        }
+        self.tokens.truncate(self.tokens.len() - ahead.len());
+        Some([inner, outer])
+    }
+
+    /// Looks up `column` or `table.column`, and returns the index of its scope and its qualified name.
+    fn resolve(&self, path: &[SqlToken<'_>]) -> Option<(usize, Term)> {
+        let (qualifier, name) = match path {
+            [name] if !name.text.starts_with('\'') => (None, name.name()?),
+            [table, dot, name] if dot.text == "." => (Some(table), name.name()?),
+            _ => return None,
+        };
+        self.scopes.iter().enumerate().rev().find_map(|(index, Scope { table, alias })| {
+            let (column, declared) =
+                table.column(&name).filter(|_| qualifier.is_none_or(|it| it.names(&table.name)))?;
+            Some((index, Term::Sql(format!("({alias}.{})", quoted_name(column)), *declared)))
+        })
     }
 
     /// Parses what follows `= ANY`: a PostgreSQL array literal, or an expression that yields a JSON array.
     fn any(&mut self, left: &Term) -> Parsed {
         self.expect("(")?;
+        if self.is_at("SELECT") {
+            return self.in_subquery(left);
+        }
         let array = self.expression(0)?;
         self.expect(")")?;
         if let Term::Literal(array) | Term::Parameter(array) = &array {
@@ -309,6 +567,8 @@ impl<'p> Parser<'p> {
                 let sql = format!("NOT {}", self.expression(EQUALITY)?.sql(Type::Boolean)?);
                 self.term(&sql, Type::Boolean)
             }
+            _ if token.is("SELECT") || token.is("VALUES") => Err(unsupported_subquery()),
+            _ if token.is("EXISTS") && self.eat("(") => self.exists(),
             _ if token.is("CASE") => self.case(),
             _ if token.is("CAST") && self.eat("(") => self.cast(),
             _ if self.eat("(") => self.call(token),
@@ -317,13 +577,31 @@ impl<'p> Parser<'p> {
     }
 
     fn column(&mut self, mut name: SqlToken<'p>) -> Parsed {
-        let mut sql = name.text.to_owned();
-        while self.eat(".") {
+        let mut path = vec![name];
+        while let Some(dot) = self.tokens.pop_if(|token| token.text == ".") {
             name = self.name()?;
-            sql.extend([".", name.text]);
+            path.extend([dot, name]);
         }
-        let fallback = if name.is("true") || name.is("false") { Type::Boolean } else { Type::Dynamic };
-        self.term(&sql, name.name().and_then(|name| (self.columns)(&name)).unwrap_or(fallback))
+        let sql: String = path.iter().map(|token| token.text).collect();
+        let is_clock = ["CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"].into_iter().any(|word| name.is(word));
+        if is_clock {
+            self.calls.insert(name.text.to_owned());
+        }
+        let is_boolean = name.is("true") || name.is("false");
+        let fallback = if is_boolean { Type::Boolean } else { Type::Dynamic };
+        if let [Scope { table, .. }] = &self.scopes[..] {
+            let declared = name.name().and_then(|name| table.column(&name)).map_or(fallback, |column| column.1);
+            return self.term(&sql, declared);
+        }
+        match self.resolve(&path) {
+            Some((scope, _)) if self.separate.is_some_and(|separate| scope < separate) => {
+                Err(invalid(&format!("uses the outer column {sql} in a subquery over a table"))
+                    .with_hint("write it as column IN (SELECT column FROM table WHERE ...)"))
+            }
+            Some((_, column)) => Ok(column),
+            None if is_boolean || is_clock => self.term(&sql, fallback),
+            None => Err(Rejection::new(Code::SqlError, format!("no such column: {}", d3b::truncate_bytes(&sql, 64)))),
+        }
     }
 
     fn case(&mut self) -> Parsed {
@@ -369,6 +647,8 @@ impl<'p> Parser<'p> {
     fn call(&mut self, function: SqlToken<'_>) -> Parsed {
         let arguments = self.list()?;
         let name = function.name().unwrap_or_default().to_ascii_lowercase();
+        // `likelihood` only accepts a fraction.
+        self.calls.insert(format!("{}({})", function.text, vec!["0.5"; arguments.len()].join(", ")));
         let (expected, result) = match name.as_str() {
             "lower" | "upper" if arguments.len() == 1 => {
                 return self.term(&format!("d3b_{name}({})", as_text(&arguments[0])?), Type::Text);
@@ -391,6 +671,20 @@ impl<'p> Parser<'p> {
     }
 }
 
+/// Returns the SQL for each value that `term` can stand for in a comparison.
+fn candidates(term: &Term, common: Type) -> Parsed<Vec<String>> {
+    match term.readings().filter(|_| common == Type::Dynamic) {
+        Some(readings) => Ok(readings.to_vec()),
+        None => term.comparable(common).map(|sql| vec![sql]),
+    }
+}
+
+/// Returns the SQL for `left IN (values)`.
+fn membership(left: &Term, common: Type, values: &str) -> Parsed<String> {
+    let tests: Vec<String> = candidates(left, common)?.iter().map(|left| format!("{left} IN ({values})")).collect();
+    Ok(tests.join(" OR "))
+}
+
 fn as_text(term: &Term) -> Parsed<String> {
     term.sql(Type::Text).map(|sql| format!("CAST({sql} AS TEXT)"))
 }
@@ -400,9 +694,15 @@ fn too_large() -> Rejection {
         .with_hint(format!("keep it below {} KiB, counting each use of a parameter", INPUT_BYTES_MAX >> 10))
 }
 
-fn subquery() -> Rejection {
-    invalid("must not contain a subquery")
-        .with_hint("a filter can only use the current row; $1 = ANY(column) searches a JSON array")
+fn unsupported_subquery() -> Rejection {
+    invalid("has an unsupported subquery").with_hint(
+        "use IN or EXISTS with (SELECT value FROM source WHERE ...), over one table or json_each(); \
+         nest subqueries instead of joining tables",
+    )
+}
+
+fn too_many_subqueries() -> Rejection {
+    invalid(&format!("has more than {SUBQUERIES_MAX} subqueries"))
 }
 
 fn is_number(text: &str) -> bool {
@@ -411,12 +711,11 @@ fn is_number(text: &str) -> bool {
 
 /// Returns the significant tokens. Unlike [`tokens`], it keeps each number and operator in one piece.
 fn lex(mut sql: &str) -> Parsed<Vec<SqlToken<'_>>> {
-    let mut all = Vec::new();
+    let mut all: Vec<SqlToken<'_>> = Vec::new();
     while let Some(mut token) = tokens(sql).next() {
         match token.kind {
             TokenKind::Semicolon => return Err(invalid("must not contain a semicolon")),
             TokenKind::Quoted if !is_closed(token.text) => return Err(invalid("has an unterminated quote")),
-            TokenKind::Word if token.is("SELECT") || token.is("VALUES") => return Err(subquery()),
             TokenKind::Other if is_number(sql) => {
                 let belongs = |&(at, char): &(usize, char)| {
                     let is_exponent_sign = "+-".contains(char) && sql[..at].ends_with(['e', 'E']);
@@ -432,6 +731,15 @@ fn lex(mut sql: &str) -> Parsed<Vec<SqlToken<'_>>> {
         }
         sql = &sql[token.text.len()..];
         all.extend((token.kind != TokenKind::Space).then_some(token));
+        // Clients written for Postgres may qualify a table with its schema.
+        if let [.., before, from, schema, dot] = all[..]
+            && from.is("FROM")
+            && !before.is("DISTINCT")
+            && (schema.names("public") || schema.names("main"))
+            && dot.text == "."
+        {
+            all.truncate(all.len() - 2);
+        }
     }
     Ok(all)
 }

@@ -4,13 +4,14 @@
 //! changes that the [change feed](crate::database::changes) has recorded since the copy's slot.
 //!
 //! * `plan` validates a shape against the schema and generates its SQL. `expression` translates client-supplied
-//!   expressions, and `term` types them.
+//!   expressions, and `term` types them. `subquery` inlines the results of subqueries over tables.
 //! * `scratch` is an empty in-memory copy of the table. Changed rows are inserted there so that SQLite itself evaluates
 //!   the filter.
 
 mod expression;
 mod plan;
 mod scratch;
+mod subquery;
 mod term;
 
 use std::collections::HashSet;
@@ -26,6 +27,7 @@ use super::{CancelToken, Readers, changes};
 use crate::database::changed_rows::Changes;
 use plan::{CursorRange, SelectedRow, StoredRow, TableIdentity};
 use scratch::Scratch;
+use term::redact;
 
 pub use plan::{ShapeColumn, ShapePlan, ShapeRow};
 
@@ -112,13 +114,13 @@ impl ShapeReader<'_> {
                 return Err(must_refetch("the database has not reached this offset"));
             }
             changes::check(connection, db, since.next(), newest)?;
-            let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token };
-            match offset {
+            let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token, quiet_since: newest };
+            let page = match offset {
                 ShapeOffset::Start => {
                     let mut page = reading.copy(&[])?;
                     if let Some(from_ms) = plan.replay_from_ms {
                         let slot = changes::rewind(
-                            connection,
+                            reading.connection,
                             newest,
                             from_ms,
                             REPLAY_BYTES_MAX,
@@ -136,7 +138,8 @@ impl ShapeReader<'_> {
                 ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
                 ShapeOffset::Copying { .. } => Err(must_refetch("the offset is not valid for this table")),
                 ShapeOffset::Following(_) => reading.follow(),
-            }
+            }?;
+            reading.check_subqueries().map(|()| page)
         })
         .map_err(|rejection| if plan.is_restricted { redact(rejection) } else { rejection })
     }
@@ -150,15 +153,6 @@ impl ShapeReader<'_> {
             connection.run_cancellable(token, |connection| connection.snapshot(read))
         })
     }
-}
-
-/// SQLite's messages can quote values, and the grant's filter and generated columns are evaluated on hidden data.
-fn redact(rejection: Rejection) -> Rejection {
-    if !matches!(rejection.code, Code::SqlError | Code::Constraint) {
-        return rejection;
-    }
-    Rejection::new(rejection.code, "a filter or a generated column failed for a row")
-        .with_hint("details could reveal hidden values; run the filter in a query to see the error")
 }
 
 fn must_refetch(cause: &str) -> OperationError {
@@ -183,9 +177,20 @@ struct ShapeReading<'r> {
     newest: Slot,
     bytes_max: usize,
     token: &'r CancelToken,
+    /// No entry after this slot can have changed a subquery's result. Starts at the slot of the snapshot.
+    quiet_since: Slot,
 }
 
 impl ShapeReading<'_> {
+    fn check_subqueries(&self) -> Result<(), OperationError> {
+        let subqueries = &self.plan.subqueries;
+        if !subqueries.is_verified(self.quiet_since, self.newest) && self.plan.has_stale_subquery(self.connection)? {
+            return Err(must_refetch("the result of a subquery has changed"));
+        }
+        subqueries.set_verified(self.newest);
+        Ok(())
+    }
+
     /// Returns the page of the copy that starts after the cursor `after`, or at the first row if it is empty.
     fn copy(&mut self, after: &[Value]) -> Result<ShapePage, OperationError> {
         let plan = self.plan;
@@ -301,6 +306,10 @@ impl ShapeReading<'_> {
         ) -> Result<(), OperationError>,
     ) -> Result<Slot, OperationError> {
         let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
+        if page.next > self.newest {
+            let last = page.entries.iter().rfind(|entry| self.plan.subqueries.may_change(&entry.changes));
+            self.quiet_since = last.map_or(after, |entry| entry.slot);
+        }
         if let Some(entry) = page.entries.iter().find(|entry| entry.changes.invalidates(&self.plan.table)) {
             return Err(must_refetch(match entry.changes {
                 Changes { left_out: true, .. } => "a single write changed more rows than the change feed can capture",

@@ -1,9 +1,9 @@
 //! Validates a shape against the schema and generates the SQL that selects its rows.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use d3b::position::PositionOffset;
-use d3b::shape::Shape;
+use d3b::shape::{Shape, ShapeFilter};
 use d3b::sql::quoted_text;
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
 use d3b_sqlite::arguments::from_sqlite;
@@ -18,8 +18,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::expression;
-use super::term::Type;
+use super::expression::{self, Tables};
+use super::subquery::{self, Subqueries};
+use super::term::{Relation, Type};
 use crate::database::statement;
 use crate::reader::connection::ReadConnection;
 use crate::reader::filter_functions::open_scratch_table;
@@ -35,9 +36,11 @@ pub struct ShapePlan {
     pub table: String,
     /// A table without a primary key has its rowid as the first column.
     pub columns: Vec<ShapeColumn>,
-    /// Identical on every replica. Changes with the filter, the columns, the table definition and the database.
+    /// Identical on every replica. Changes with the filter, its subqueries' results, the columns, the table definition
+    /// and the database.
     pub digest: u64,
     pub(super) identity: TableIdentity,
+    pub(super) subqueries: Subqueries,
     /// Whether a grant or `queryable_columns` hides rows or columns.
     pub(super) is_restricted: bool,
     /// The sort key of the initial copy: the rowid, or the primary key of a WITHOUT ROWID table.
@@ -183,12 +186,17 @@ impl ShapePlan {
         check_lists_key(&queryable, &shape.queryable_columns)?;
         let columns = choose(&queryable, &shape.columns)?;
 
-        let checker = |usable| FilterChecker::new(&identity.definition, &name, &all, usable);
+        let checker = |usable| FilterChecker::new(&identity.definition, &table, &all, usable);
+        let is_hiding = shape.grant.is_some() || queryable.len() < all.len();
+        let mut subqueries = Subqueries::new(is_hiding);
         let granted = match &shape.grant {
-            Some(grant) => checker(&all)?.filter(&grant.filter, &BTreeMap::new())?,
+            Some(grant) => checker(&all)?.filter(&grant.filter, &BTreeMap::new(), Some((&*reader, &mut subqueries)))?,
             None => "1".to_owned(),
         };
-        let mut wanted = checker(&visible)?.client_filter(&shape.filter.sql, &shape.filter.arguments)?;
+        // The holder of a shape token must not learn anything about other rows or tables.
+        let database = shape.grant.is_none().then_some((&*reader, &mut subqueries));
+        let mut wanted = checker(&visible)?.client_filter(&shape.filter, database)?;
+        subqueries.set_verified(reader.state()?.0);
         let selected =
             cursor.iter().map(|it| quoted_name(&it.name)).chain(columns.iter().map(|it| it.selected(&identity)));
         let selected = selected.collect::<Vec<_>>().join(", ");
@@ -199,7 +207,7 @@ impl ShapePlan {
         if let Some(asked) = &shape.subset {
             let checker = checker(&queryable)?;
             // A proxy may have set the shape's filter to authorize the client.
-            wanted = guarded(&wanted, checker.client_filter(&asked.filter.sql, &asked.filter.arguments)?);
+            wanted = guarded(&wanted, checker.client_filter(&asked.filter, None)?);
             let mut order = checker.order(&asked.order, &asked.filter.arguments)?;
             if is_restricted {
                 // Otherwise ties would come in the order of an index, which may include hidden columns.
@@ -212,13 +220,14 @@ impl ShapePlan {
         let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
         let delete = format!("DELETE FROM {name}");
         reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
-        memory.grow(condition.len() + columns.len() * size_of::<ShapeColumn>())?;
+        memory.grow(condition.len() + subqueries.size() + columns.len() * size_of::<ShapeColumn>())?;
         let row_overhead = ROW_OVERHEAD + columns.iter().map(|it| it.name.len().max(size_of::<Value>())).sum::<usize>();
         Ok(ShapePlan {
             table,
             columns,
             digest,
             identity,
+            subqueries,
             is_restricted,
             cursor,
             select,
@@ -231,6 +240,17 @@ impl ShapePlan {
             row_overhead,
             _memory: memory,
         })
+    }
+
+    /// Whether a subquery's result, or the type of a column that it may use, has changed since planning.
+    pub(super) fn has_stale_subquery(&self, reader: &ReadConnection) -> Result<bool, OperationError> {
+        for planned in &self.subqueries.tables {
+            let current = subquery_table(reader, &planned.name)?;
+            if planned.columns.iter().any(|(name, declared)| current.column(name).is_some_and(|it| it.1 != *declared)) {
+                return Ok(true);
+            }
+        }
+        self.subqueries.have_changed(reader)
     }
 
     pub(super) fn is_subset(&self) -> bool {
@@ -281,11 +301,7 @@ impl ShapePlan {
             }
         }
         missing::check_comparisons().map_err(failed)?;
-        if vfs::take_time_asked() {
-            let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the current time");
-            return Err(rejection.with_hint("use a literal timestamp, or pass it as a parameter").into());
-        }
-        Ok(())
+        Ok(subquery::check_timeless()?)
     }
 
     /// Invalid UTF-8 is replaced when it is sent, so a client would merge rows with different keys.
@@ -402,24 +418,25 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
 }
 
 /// Validates filters against a scratch copy of the table, in a database with nothing else for them to read.
-struct FilterChecker<'c> {
+struct FilterChecker {
     scratch: (Connection, Guard),
     /// The quoted table name.
-    table: &'c str,
-    visible: &'c [ShapeColumn],
+    table: String,
+    visible: Relation,
     /// A query over the columns visible to the client, without a WHERE clause.
     of_visible: String,
     /// A scratch copy whose authorizer denies reads of hidden columns; `None` if there are none.
     restricted: Option<Connection>,
 }
 
-impl<'c> FilterChecker<'c> {
+impl FilterChecker {
     fn new(
         definition: &str,
-        table: &'c str,
+        name: &str,
         columns: &[ShapeColumn],
-        visible: &'c [ShapeColumn],
-    ) -> rusqlite::Result<FilterChecker<'c>> {
+        visible: &[ShapeColumn],
+    ) -> rusqlite::Result<FilterChecker> {
+        let table = quoted_name(name);
         let names = list(visible.iter().map(|column| &column.name));
         let of_visible = format!("SELECT 1 FROM (SELECT {names} FROM {table}) AS {table}");
         let shown: HashSet<&String> = visible.iter().map(|column| &column.name).collect();
@@ -428,36 +445,67 @@ impl<'c> FilterChecker<'c> {
         let mut restricted = None;
         if !hidden.is_empty() {
             let (mut scratch, _) = open_scratch_table(definition, "UTF-8")?;
+            let name = name.to_owned();
             scratch.authorizer(Some(move |context: AuthContext<'_>| match context.action {
-                AuthAction::Read { column_name, .. } if hidden.contains(column_name) => Authorization::Deny,
+                AuthAction::Read { table_name, column_name } if table_name == name && hidden.contains(column_name) => {
+                    Authorization::Deny
+                }
                 _ => Authorization::Allow,
             }))?;
             restricted = Some(scratch);
         }
+        let visible = relation(name, visible);
         Ok(FilterChecker { scratch: open_scratch_table(definition, "UTF-8")?, table, visible, of_visible, restricted })
     }
 
-    /// Returns the parenthesized filter, or `1` if it is empty.
-    fn filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
+    /// Returns the parenthesized filter, or `1` if it is empty. Subqueries may read tables only
+    /// if `database` is given.
+    fn filter(
+        &self,
+        sql: &str,
+        arguments: &BTreeMap<String, String>,
+        database: Option<(&ReadConnection, &mut Subqueries)>,
+    ) -> Result<String, OperationError> {
         if sql.is_empty() {
             return Ok("1".to_owned());
         }
-        let filter = format!("({})", expression::filter(sql, arguments, &|name| self.type_of(name))?);
-        self.check_deterministic(&filter)?;
+        let mut others = Vec::new();
+        if let Some((reader, _)) = &database {
+            for name in expression::subquery_tables(sql)? {
+                others.push(subquery_table(reader, &name)?);
+            }
+        }
+        let tables = Tables { shape: &self.visible, others: database.is_some().then_some(others.as_slice()) };
+        let translation = expression::filter(sql, arguments, tables)?;
+        self.check_deterministic(translation.calls)?;
+        let mut filter = format!("({})", translation.output);
+        if let Some((reader, subqueries)) = database {
+            subqueries.tables.extend(others);
+            filter = subqueries.inline(reader, &filter, translation.subqueries)?;
+        }
+        self.check(&format!("SELECT 1 FROM {} WHERE {filter}", self.table))?;
         Ok(filter)
-    }
-
-    /// SQLite enforces determinism for partial indexes, and rejects subqueries there.
-    fn check_deterministic(&self, sql: &str) -> Result<(), OperationError> {
-        let index = quoted_name(&format!("of {}", self.table));
-        self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE {sql}", self.table))
     }
 
     /// Like [`Self::filter`], but allows only visible columns.
-    fn client_filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
-        let filter = self.filter(sql, arguments)?;
+    fn client_filter(
+        &self,
+        filter: &ShapeFilter,
+        database: Option<(&ReadConnection, &mut Subqueries)>,
+    ) -> Result<String, OperationError> {
+        let filter = self.filter(&filter.sql, &filter.arguments, database)?;
         self.check_visible(&format!(" WHERE {filter}"))?;
         Ok(filter)
+    }
+
+    /// SQLite enforces determinism for partial indexes, and rejects aggregates there.
+    fn check_deterministic(&self, calls: BTreeSet<String>) -> Result<(), OperationError> {
+        let index = quoted_name(&format!("of {}", self.table));
+        self.check(&format!(
+            "CREATE INDEX {index} ON {}(0) WHERE 0 IN ({})",
+            self.table,
+            Vec::from_iter(calls).join(", ")
+        ))
     }
 
     /// Returns an ORDER BY clause over the visible columns, or an empty string.
@@ -465,10 +513,9 @@ impl<'c> FilterChecker<'c> {
         if sql.is_empty() {
             return Ok(String::new());
         }
-        let keys = expression::order(sql, arguments, &|name| self.type_of(name))?;
-        let values: Vec<&str> = keys.iter().map(|key| key.sql.as_str()).collect();
-        self.check_deterministic(&format!("coalesce({}, 0)", values.join(", ")))?;
-        let keys: Vec<String> = keys.iter().map(|key| format!("{} {}", key.sql, key.direction)).collect();
+        let translation = expression::order(sql, arguments, &self.visible)?;
+        self.check_deterministic(translation.calls)?;
+        let keys: Vec<String> = translation.output.iter().map(|key| format!("{} {}", key.sql, key.direction)).collect();
         let order = format!(" ORDER BY {}", keys.join(", "));
         self.check_visible(&format!("{order} LIMIT 1"))?;
         Ok(order)
@@ -487,11 +534,6 @@ impl<'c> FilterChecker<'c> {
                 .with_hint("write 1 and 0 for true and false if the table has columns with those names")
                 .into()),
         }
-    }
-
-    fn type_of(&self, name: &str) -> Option<Type> {
-        let column = self.visible.iter().find(|column| column.name.eq_ignore_ascii_case(name))?;
-        Some(Type::declared(&column.declared_type))
     }
 
     fn check(&self, sql: &str) -> Result<(), OperationError> {
@@ -539,6 +581,18 @@ fn columns_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<Shap
         Ok(ShapeColumn { name, declared_type, key_index: key.checked_sub(1), source: ValueSource::Column(at), hidden })
     };
     reader.own(sql)?.query_map([table], column)?.collect()
+}
+
+fn relation(name: &str, columns: &[ShapeColumn]) -> Relation {
+    let columns = columns.iter().map(|column| (column.name.clone(), Type::declared(&column.declared_type)));
+    Relation { name: name.to_owned(), columns: columns.collect() }
+}
+
+fn subquery_table(reader: &ReadConnection, name: &str) -> Result<Relation, OperationError> {
+    let (name, has_rowids) = find_table(reader, name)?;
+    let mut table = relation(&name, &columns_of(reader, &name)?);
+    table.columns.extend(has_rowids.then(|| ("rowid".to_owned(), Type::Number)));
+    Ok(table)
 }
 
 fn rowid_of(columns: &[ShapeColumn]) -> Result<CursorColumn, Rejection> {

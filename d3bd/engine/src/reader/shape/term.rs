@@ -54,6 +54,19 @@ impl Type {
     }
 }
 
+/// A table, with the columns that an expression may use.
+#[derive(Debug, Clone)]
+pub(super) struct Relation {
+    pub name: String,
+    pub columns: Vec<(String, Type)>,
+}
+
+impl Relation {
+    pub fn column(&self, name: &str) -> Option<&(String, Type)> {
+        self.columns.iter().find(|(column, _)| column.eq_ignore_ascii_case(name))
+    }
+}
+
 /// A translated subexpression.
 #[derive(Debug, Clone)]
 pub(super) enum Term {
@@ -145,6 +158,15 @@ fn boolean(text: &str) -> Option<String> {
         "false" | "f" | "no" | "n" | "off" | "0" => Some("0".to_owned()),
         _ => None,
     }
+}
+
+/// SQLite's messages can quote values, and the grant's filter and generated columns are evaluated on hidden data.
+pub(super) fn redact(rejection: Rejection) -> Rejection {
+    if !matches!(rejection.code, Code::SqlError | Code::Constraint) {
+        return rejection;
+    }
+    Rejection::new(rejection.code, "a filter or a generated column failed for a row")
+        .with_hint("details could reveal hidden values; run the filter in a query to see the error")
 }
 
 pub(super) fn invalid(cause: &str) -> Rejection {
