@@ -26,7 +26,7 @@ use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_
 use crate::server::error::bad_request;
 use crate::server::streams;
 use crate::shapes::feeds::{FeedKey, options};
-use request::{ShapeHandle, ShapeQuery, ShapeRequest, offset_text};
+use request::{STALE_DIGEST, ShapeHandle, ShapeQuery, ShapeRequest, offset_text};
 use subscriber::ShapeSubscriber;
 
 /// Cache policy for the first page of a snapshot. Clients served from a cache catch up through the changes.
@@ -40,14 +40,30 @@ const CACHE_CURRENT: &str = "no-cache";
 
 /// `GET /v1/db/{db}/shape`, or `POST` with a subset in the body.
 pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let request = ShapeRequest::read(db, query, ctx).await?;
-    let result = serve(&request, ctx).await;
+    let mut request = ShapeRequest::read(db, query, ctx).await?;
+    let mut result = serve(&request, ctx).await;
+    // On status 409 for a subset, the client only retries and keeps its rows. It gets the subset instead, with a handle
+    // that makes its stream refetch.
+    if request.shape.subset.is_some()
+        && request.slot().is_some()
+        && result.as_ref().is_err_and(|error| invalidates_shape(error, &request.shape))
+    {
+        request.offset = ShapeOffset::Now;
+        request.handle.iter_mut().for_each(|handle| handle.digest = STALE_DIGEST);
+        result = Box::pin(serve(&request, ctx)).await;
+    }
     match (result, &request.handle) {
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.
         (Err(error), Some(handle)) if request.slot().is_some() && invalidates_shape(&error, &request.shape) => {
             let mut response = with_status(respond("application/json", must_refetch(&error)), StatusCode::CONFLICT);
-            set_header(&mut response, "electric-handle", &handle.successor().to_string());
+            // The client's next subsets carry this handle, which tells whether the shape changes again between them.
+            let mut successor = handle.successor();
+            let local = options(Level::AtLeast(Slot::ZERO));
+            let plan =
+                Box::pin(ctx.handle().databases().plan_shape(request.db.clone(), request.shape.clone(), local)).await;
+            successor.digest = plan.map_or(STALE_DIGEST, |plan| plan.digest);
+            set_header(&mut response, "electric-handle", &successor.to_string());
             set_header(&mut response, "cache-control", "no-store");
             Ok(response)
         }
@@ -158,15 +174,18 @@ async fn read(
     }
     body.push(b']');
     if is_subset {
-        let mut metadata = snapshot(base.position(newest));
-        metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
-        body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
-        // The client resumes at its previous offset and skips changes that these rows already include.
+        // The client resumes at its previous offset.
         next = match (next, request.token_slot()) {
             _ if request.slot().is_some() => request.offset.clone(),
             (ShapeOffset::Following(slot), Some(created)) => ShapeOffset::Following(slot.max(created.min(newest))),
             (next, _) => next,
         };
+        // The client skips changes that the metadata covers. It must not skip any, because the response to a concurrent
+        // subset can arrive later and overwrite these rows with older versions.
+        let resumed = if let ShapeOffset::Following(slot) = &next { newest.min(*slot) } else { newest };
+        let mut metadata = snapshot(base.position(resumed));
+        metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
+        body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
     }
     let handle = ShapeHandle::new(cluster, &plan, request, &next);
 

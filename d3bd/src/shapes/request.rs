@@ -23,9 +23,10 @@ use crate::encode::shape::{MessageFrame, MessageValues};
 use crate::server::error::bad_request;
 
 /// How far a subset that starts a subscription rewinds the client's offset, in milliseconds. Electric's client sends
-/// such requests concurrently and resumes from the last response, so it would miss the writes between them. It skips
-/// replayed changes that a subset already includes.
+/// such requests concurrently and resumes from the last response, so it would miss the writes between them.
 const REPLAY_MS: u64 = 10_000;
+/// A digest that matches no plan. A client that resumes with it must refetch.
+pub(super) const STALE_DIGEST: u64 = 0;
 
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct ShapeQuery {
@@ -292,10 +293,14 @@ impl ShapeHandle {
     /// `next` is the offset in the response. A resuming request must have passed [`ShapeRequest::may_resume`].
     pub fn new(cluster: ClusterId, plan: &ShapePlan, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
         let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
+        // The client keeps the rows of all concurrent subsets, but only the last handle. Without a handle in the
+        // request, there is no way to tell whether the others saw the same subquery results.
+        let may_mix_shapes = request.shape.subset.is_some()
+            && request.handle.as_ref().map_or(plan.has_subqueries(), |held| held.digest != plan.digest);
         let mut handle = ShapeHandle {
             cluster: cluster_prefix(cluster),
             base: plan.offset(),
-            digest: plan.digest,
+            digest: if may_mix_shapes { STALE_DIGEST } else { plan.digest },
             generation,
             history: None,
         };

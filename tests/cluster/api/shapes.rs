@@ -497,7 +497,7 @@ fn subscriber_refetches_only_when_a_subquery_result_changes() {
     ] {
         run(change);
         assert_eq!(stream.next(), None, "{change}");
-        for more in ["", "&live=true", "&subset__where=true"] {
+        for more in ["", "&live=true"] {
             replica.get(&client.next_path(more)).expect(409);
         }
         (client, stream) = subscribe(expected);
@@ -567,6 +567,35 @@ fn only_the_filter_of_a_shape_token_reads_other_tables() {
     assert_eq!(stream.find(|message| message.get("key").is_some()), None);
     get(&position(&first)).expect(409);
     assert!(ids(get(&[])).is_empty());
+}
+
+/// Electric's client discards its rows only if its stream gets status 409, and applies subsets in order of arrival.
+#[test]
+fn concurrent_subsets_leave_no_stale_rows() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    replica.run("shop", "CREATE TABLE m AS SELECT 1 AS id");
+    let get =
+        |more: &[(&str, &str)]| replica.get(&shape_path(&[&[("where", "id IN (SELECT id FROM m)")], more].concat()));
+    let subset = |position: &[(&str, &str)]| get(&[position, &[("subset__where", "true")]].concat()).expect(200);
+
+    let refetch = get(&position(&subset(&[("offset", "now")]))).expect(409);
+    let restart = [("offset", "now"), ("handle", refetch.header("electric-handle").expect("missing handle"))];
+    let first = subset(&restart);
+    let slot = replica.try_sql("shop", "INSERT INTO t VALUES(1), (2)", json!([])).expect(200).slot();
+    let second = subset(&position(&first));
+    let changes = get(&position(&second)).expect(200).json::<Value>();
+    let xmax: u64 = second.json::<Value>()["metadata"]["xmax"].as_str().and_then(|it| it.parse().ok()).expect("xmax");
+    assert!(changes[0]["headers"]["txids"][0].as_u64() >= Some(xmax), "the client would skip slot {slot}");
+
+    replica.run("shop", "INSERT INTO m VALUES(2)");
+    let stale = [subset(&restart), subset(&position(&second))];
+    replica.run("shop", "DELETE FROM m WHERE id = 2");
+    for response in stale {
+        get(&position(&response)).expect(409);
+        assert_eq!(ids(response), [1, 2]);
+    }
 }
 
 /// Electric's client sends its first subset requests concurrently, and resumes from the last response.

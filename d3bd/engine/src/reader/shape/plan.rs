@@ -253,6 +253,12 @@ impl ShapePlan {
         self.subqueries.have_changed(reader)
     }
 
+    /// Whether the filter reads tables, so that a write can change the digest.
+    #[must_use]
+    pub fn has_subqueries(&self) -> bool {
+        !self.subqueries.tables.is_empty()
+    }
+
     pub(super) fn is_subset(&self) -> bool {
         self.subset.is_some()
     }
