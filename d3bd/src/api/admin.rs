@@ -1,14 +1,15 @@
 //! `/v1/admin`: maintenance operations.
 
-use d3b::Slot;
 use d3b::api::{ClusterInfo, Compacted, DebugInfo, Rebuild, Snapshotted, Verified};
+use d3b::{DatabaseName, Slot};
+use d3b_replica::{Level, PositionApi, ReadOptions};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
 use super::context::{RequestContext, json, with_status};
-use super::parameters::Flag;
+use super::parameters::{Flag, client_position};
 use super::router::{Router, path};
 use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
@@ -47,6 +48,8 @@ async fn snapshot(ctx: &mut RequestContext) -> Result<Response> {
 struct CompactQuery {
     /// First slot to keep
     to_slot: Option<u64>,
+    /// Read `to_slot` as a position of this database, which differs from the log slot after a restore
+    db: Option<String>,
     /// Also withdraw the published snapshot, and fail unless all entries below `to_slot` are erased from the log's files
     #[serde(default)]
     erase: Flag,
@@ -54,12 +57,39 @@ struct CompactQuery {
 
 /// Compacts the log as far as is safe, but not beyond `to_slot`.
 async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Response> {
-    if query.erase.0 && query.to_slot.is_none() {
-        return Err(bad_request("erase requires to_slot"));
-    }
-    let upto = query.to_slot.map_or(Slot(u64::MAX), Slot);
+    let upto = match (query.to_slot, query.db) {
+        (None, None) if !query.erase.0 => Slot(u64::MAX),
+        (None, _) => return Err(bad_request("erase and db require to_slot")),
+        (Some(slot), None) => check_in_log(Slot(slot), ctx).await?,
+        (Some(position), Some(db)) => slot_of(position, &DatabaseName::new(db)?, ctx).await?,
+    };
     let base = ctx.handle().admin().compact(upto, query.erase.0, ctx.deadline()).await?;
     Ok(json(&Compacted { replica: ctx.handle().replica().0, base: base.0 }))
+}
+
+async fn check_in_log(slot: Slot, ctx: &RequestContext) -> Result<Slot> {
+    if slot > ctx.newest_slot().next() {
+        // This replica may be lagging.
+        let options = ReadOptions { level: Level::Linearizable, deadline: ctx.deadline(), result_bytes_max: None };
+        ctx.handle().wait_until_fresh(options, None).await?;
+    }
+    let newest = ctx.newest_slot();
+    if slot > newest.next() {
+        return Err(bad_request(format!("to_slot {slot} is beyond the log, which ends at slot {newest}"))
+            .with_hint("if it is a position of a restored database, name the database with db=NAME"));
+    }
+    Ok(slot)
+}
+
+async fn slot_of(position: u64, db: &DatabaseName, ctx: &RequestContext) -> Result<Slot> {
+    let positions = PositionApi { handle: ctx.handle(), db };
+    let (history, slot) = positions.locate(client_position(position, None)?, 1, ctx.deadline()).await?;
+    // A position from before a restore would become slot 0, and nothing would be erased.
+    if slot < history.start {
+        return Err(bad_request(format!("to_slot {position} precedes the current history of database {db}"))
+            .with_hint("use the slot from a recent response of this database"));
+    }
+    Ok(slot)
 }
 
 #[derive(Deserialize, JsonSchema)]

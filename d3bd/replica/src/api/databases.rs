@@ -7,8 +7,8 @@ use bytes::Bytes;
 use d3b::api::{DatabaseInfo, DatabaseList, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
-    ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
-    Operation, Outcome, Slot, Statement, StatementResult,
+    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
+    Operation, Outcome, Role, Slot, Statement, StatementResult,
 };
 use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
@@ -75,6 +75,25 @@ impl DatabaseApi<'_> {
                 readers.describe().database(db).map_err(|rejection| about(db, rejection))
             })
             .await
+    }
+
+    /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.
+    pub(super) async fn check_may_erase(
+        self,
+        db: &DatabaseName,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
+        let handle = self.handle;
+        let owner = self.info(db.clone(), options).await?.owner;
+        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
+        let rights = handle.accounts().await?.rights_of(author, d3b::time::now_ms());
+        if is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)) {
+            return Ok(());
+        }
+        let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");
+        Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
     }
 
     /// Like [`Self::info`], but also computes [`DatabaseInfo::missing`], at a cost that grows with the schema.

@@ -331,6 +331,11 @@ impl Handle {
         let author = Some(options.author.map_err(|error| *error)?);
         let db = operation.subject();
         self.check_served(&operation.database(), options.deadline).await?;
+        if let (Operation::Sql { statements, .. }, Some(author)) = (&operation, &author)
+            && matches!(&statements[..], [only] if d3b::sql::is_erasure(&only.sql))
+        {
+            Box::pin(self.databases().check_may_erase(&db, author, options.deadline)).await?;
+        }
         let _pin = match operation.blob() {
             Some(_) => Box::pin(self.media().send_to_bucket(&operation, &mut options.deadline)).await?,
             None => None,
