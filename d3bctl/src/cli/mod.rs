@@ -112,6 +112,9 @@ pub enum RemoteCommand {
         /// leader: until a linearizable read succeeds; slot=N: until a replica has applied slot N
         #[arg(long = "for", value_parser = WaitCondition::parse)]
         condition: WaitCondition,
+        /// With slot=N: the database whose response contained N; required if it was restored
+        #[arg(long, value_name = "DB")]
+        db: Option<String>,
     },
     /// Benchmark the cluster and verify that no acknowledged write was lost
     Bench(Bench),

@@ -117,7 +117,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Requests(Requests::Cancel { id }) => requests::cancel(id, session, output),
         RemoteCommand::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
         RemoteCommand::Status => status::status(session, output),
-        RemoteCommand::Wait { condition } => status::wait(*condition, session),
+        RemoteCommand::Wait { condition, db } => status::wait(*condition, db.as_deref(), session),
         RemoteCommand::Version => status::version(session, output),
         RemoteCommand::Whoami => login::whoami(session, output),
         RemoteCommand::Bench(arguments) => bench::run(arguments, session, output),

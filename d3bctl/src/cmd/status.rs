@@ -9,13 +9,15 @@ use serde::Serialize;
 
 use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
 use crate::cli::WaitCondition;
-use crate::error::{CliError, Exit, Result};
+use crate::error::{CliError, Exit, Result, usage};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, cell, columns, json, text};
 use crate::session::Session;
 
 /// Default timeout for `wait`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// How long one request of `wait` waits for a slot.
+const WAIT_ATTEMPT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct EndpointStatus {
@@ -138,21 +140,29 @@ fn health(statuses: &[EndpointStatus]) -> Result<()> {
     if statuses.iter().any(|status| status.disk_full) { unhealthy(Exit::Unhealthy, "a disk is full") } else { Ok(()) }
 }
 
-pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<()> {
+pub(super) fn wait(condition: WaitCondition, db: Option<&str>, session: &Session) -> Result<()> {
     let message = match condition {
+        WaitCondition::Leader if db.is_some() => return Err(usage("--db requires --for slot=N")),
         WaitCondition::Leader => "waiting for a leader".to_owned(),
         WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
     };
     let _progress = Indicator::waiting(&session.settings, message);
     let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
-    wait_until(timeout, || {
-        let get = |path| session.send(&session.quick(Request::get(path))).map_err(|error| error.to_string());
-        let WaitCondition::Slot(slot) = condition else { return get(&["readyz"]).map(drop) };
-        let response = get(&["v1", "cluster"])?;
-        let endpoint = response.endpoint().clone();
-        let applied = response.json::<ClusterInfo>().map_err(|error| error.to_string())?.applied;
-        if applied >= slot { Ok(()) } else { Err(format!("{endpoint} is at slot {applied}")) }
-    })
+    let request = || match condition {
+        WaitCondition::Leader => session.quick(Request::get(&["readyz"])),
+        WaitCondition::Slot(slot) => {
+            let read = match db {
+                Some(db) => Request::get(&["v1", "db", db]),
+                None => Request::get(&["v1", "db"]).parameter("limit", 1),
+            };
+            read.parameter("level", "at-least").parameter("slot", slot).waiting(timeout.min(WAIT_ATTEMPT), true).once()
+        }
+    };
+    let is_final = |code| matches!(code, Code::BadRequest | Code::SlotCompacted | Code::DatabaseNotFound);
+    wait_until(timeout, || match session.send(&request()) {
+        Err(error) if !error.api_error().is_some_and(|error| is_final(error.code)) => Err(error.to_string()),
+        result => Ok(result.map(drop)),
+    })?
 }
 
 /// Prints the client and server versions. If no server responds, prints only the client's.

@@ -125,3 +125,40 @@ fn replacement_and_recovery_start_new_histories() {
     cluster.replica_mut(1).start_ready();
     check_rejected(cluster.replica(1), new.position, &format!("&history={}", new.history));
 }
+
+#[test]
+fn retry_after_restore_returns_a_position_to_wait_for() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
+    let archive = directory.path().join("all.d3b").display().to_string();
+    let keyed = |cluster: &Cluster| {
+        let url = cluster.replica(1).url("/v1/db/shop/query");
+        cluster.http.post_keyed(&url, "once", &json!({ "sql": "INSERT INTO t VALUES(0)" })).expect(200).slot()
+    };
+    let source = shop();
+    insert(source.replica(1), 20);
+    keyed(&source);
+    d3bctl(&source, &["backup", &archive]);
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    d3bctl(&cluster, &["restore", &archive]);
+
+    let start = replica.get("/v1/db/shop").json::<Value>()["position"].clone();
+    assert_eq!(start, keyed(&cluster));
+    assert_eq!(start, replica.get("/v1/db/shop/requests/once").expect(200).json::<Value>()["slot"]);
+
+    let [position, condition] = [start.to_string(), format!("slot={start}")];
+    d3bctl(&cluster, &["wait", "--for", &condition, "--db", "shop"]);
+    d3bctl(&cluster, &["wait", "--for", "slot=1"]);
+    let future = format!("slot={}", keyed(&cluster) + 1_000);
+    for (words, cause) in [
+        (&["wait", "--for", &condition][..], "wait --db"),
+        (&["--slot", &position, "list"], "wait --db"),
+        (&["wait", "--for", "slot=1", "--db", "shop"], "not in the current history"),
+        (&["wait", "--for", &future, "--db", "shop", "--timeout", "300ms"], "time"),
+        (&["wait", "--for", "slot=1000", "--timeout", "300ms"], "time"),
+    ] {
+        let output = cluster.d3bctl().args(words).output().expect("failed to run d3bctl");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(cause), "{words:?}: {error}");
+    }
+}

@@ -102,7 +102,7 @@ fn backup_contains_all_previously_acknowledged_writes() {
         (before, path)
     });
     check_exit(&run(&cluster, &["backup", "--verify", text(&path)]), 0);
-    let known = insert(&cluster, 2, "ledger", &format!("key-{}", before[7]), before[7]).expect(200).text();
+    let known = insert(&cluster, 2, "ledger", &format!("key-{}", before[7]), before[7]).expect(200).rows();
     drop(cluster);
 
     let fresh = Cluster::start();
@@ -120,7 +120,7 @@ fn backup_contains_all_previously_acknowledged_writes() {
     // A retried request returns its stored result and changes nothing.
     let found = fresh.replica(1).value("ledger", "SELECT count(*) FROM t");
     let again = insert(&fresh, 1, "ledger", &format!("key-{}", before[7]), before[7]).expect(200);
-    assert_eq!(again.text(), known);
+    assert_eq!(again.rows(), known);
     assert_eq!(fresh.replica(1).value("ledger", "SELECT count(*) FROM t"), found);
     insert(&fresh, 2, "ledger", "a new key", -1).expect(200);
     fresh.assert_same_everywhere();

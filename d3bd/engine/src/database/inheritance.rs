@@ -188,7 +188,7 @@ impl Cutoffs {
         let keys_after = first_excess(&format!("{KEY_OVERHEAD_BYTES} + 2 * octet_length(key)"))?;
         let results_after = first_excess("length(answer)")?;
         if keys_after > i64::MIN {
-            let through = requests::slot_of(keys_after);
+            let through = requests::slot_of(keys_after, Slot::ZERO);
             tracing::warn!(slot = %entry.slot, %through, "not enough free space to carry over the oldest idempotency keys");
         }
         Ok(Cutoffs { keys_after, results_after })
@@ -245,7 +245,7 @@ pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created:
             continue;
         }
         match effect {
-            InheritedEffect::Media(change) => _ = media::apply_to(to, change, requests::slot_of(key.slot))?,
+            InheritedEffect::Media(change) => _ = media::apply_to(to, change, requests::slot_of(key.slot, created))?,
             InheritedEffect::KeepChanges(keep) => changes::set_enabled_in_new(to, *keep, created)?,
             InheritedEffect::None | InheritedEffect::Unknown => {}
         }

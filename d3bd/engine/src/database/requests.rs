@@ -151,10 +151,10 @@ fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     encode(&StoredResult::Outcome(db, outcome.clone()))
 }
 
-/// Converts `sqlite_d3b_requests.slot` to a slot of this log or of an earlier one, see [`EARLIER_LOG`].
-pub(crate) fn slot_of(stored: i64) -> Slot {
-    let slot = if stored < 0 { stored.rem_euclid(EARLIER_LOG) } else { stored };
-    Slot(slot.unsigned_abs())
+/// Converts `sqlite_d3b_requests.slot` to a slot of this log. A key from an earlier log, see [`EARLIER_LOG`], took effect
+/// here at slot `created`, which created its database.
+pub(crate) fn slot_of(stored: i64, created: Slot) -> Slot {
+    u64::try_from(stored).map_or(created, Slot)
 }
 
 pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {
@@ -240,7 +240,7 @@ fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<Fo
         database.own("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?;
     statement
         .query_row([key.as_str()], |row| {
-            let slot = slot_of(row.get(0)?);
+            let slot = slot_of(row.get(0)?, database.state.created);
             let result = row.get_ref(3)?.as_blob()?;
             let (_, outcome) = decode_result(result, slot).map_err(|error| {
                 rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())

@@ -249,9 +249,10 @@ impl Describer<'_> {
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection| {
-            let sql = "/*d3b*/SELECT slot, time_ms, request, answer FROM sqlite_d3b_requests WHERE key = ?";
+            let sql = "/*d3b*/SELECT slot, time_ms, request, answer, (SELECT created FROM sqlite_d3b_state) \
+                       FROM sqlite_d3b_requests WHERE key = ?";
             let row = |row: &Row<'_>| {
-                let slot = requests::slot_of(row.get(0)?);
+                let slot = requests::slot_of(row.get(0)?, Slot(row.get(4)?));
                 Ok((slot, row.get(1)?, Digest(row.get(2)?), row.get::<_, Vec<u8>>(3)?))
             };
             let found = connection.own(sql)?.query_row([key.as_str()], row).optional()?;

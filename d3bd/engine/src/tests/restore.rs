@@ -66,7 +66,7 @@ fn restores_all_rows_and_keys() {
         let insert = sql(database, &["INSERT INTO t(x) VALUES('one') RETURNING id, x"]);
         let again = lab.one_keyed(database, insert.clone());
         let before = old.one_keyed(database, insert);
-        assert_eq!((&again.outcome, again.executed_at), (&before.outcome, before.executed_at));
+        assert_eq!((&again.outcome, again.executed_at), (&before.outcome, Slot(1)));
         assert_eq!(count(&mut lab, database), Value::Integer(2));
         // New keys do not collide with those of the other log.
         results(&lab.one(sql(database, &["INSERT INTO t(x) VALUES('new')"])));
@@ -94,8 +94,8 @@ fn restores_backup_of_restored_cluster() {
     catalogue_result(&lab.one(restore(manifest)));
     let insert = "INSERT INTO t(x) VALUES('one') RETURNING id, x";
     let again = lab.one_keyed("a", sql("a", &[insert]));
-    assert_eq!(again.executed_at, old.one_keyed("a", sql("a", &[insert])).executed_at);
-    assert_eq!(lab.one_keyed("later", sql("a", &["INSERT INTO t(x) VALUES('later')"])).executed_at, Slot(2));
+    assert_eq!((again.outcome, again.executed_at), (old.one_keyed("a", sql("a", &[insert])).outcome, Slot(1)));
+    assert_eq!(lab.one_keyed("later", sql("a", &["INSERT INTO t(x) VALUES('later')"])).executed_at, Slot(1));
     assert_eq!(count(&mut lab, "a"), Value::Integer(3));
 }
 

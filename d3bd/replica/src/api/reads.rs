@@ -15,6 +15,9 @@ use crate::metrics;
 use crate::tasks::blocking::blocking;
 use d3b_driver::{CLIENT_ACTIVITY_WINDOW, Event, ReadRequest};
 
+/// No log reaches this slot, and the positions of a restored database start above it.
+const SLOT_MAX: u64 = 1 << 48;
+
 /// How long a streaming read waits for a permit.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -251,6 +254,11 @@ impl Handle {
                 Some(db) => {
                     let reach = PositionApi { handle: self, db }.reach(at, options.deadline);
                     return Box::pin(reach).await.map(Level::AtLeast);
+                }
+                None if at.position.0 > SLOT_MAX => {
+                    let detail = format!("{} is a position of a restored database, not a log slot", at.position);
+                    return Err(ApiError::new(Code::BadRequest, detail)
+                        .with_hint("use it only in requests for that database, or with d3bctl wait --db"));
                 }
                 None => Slot(at.position.0),
             },
