@@ -579,10 +579,12 @@ fn read(mode: Mode, table: &str) -> Ruling {
     if is_hidden(table) {
         return Ruling::Deny(HIDDEN, None);
     }
-    let is_connection_local = table.eq_ignore_ascii_case("pragma_data_version");
     // Raw pages would also expose d3b's internal tables.
-    let exposes_raw_pages = table.eq_ignore_ascii_case("sqlite_dbpage");
-    if is_connection_local || exposes_raw_pages || (mode != Mode::Read && is_physical(table)) {
+    if table.eq_ignore_ascii_case("sqlite_dbpage") {
+        return Ruling::Deny("sqlite_dbpage is not available", None);
+    }
+    let is_connection_local = table.eq_ignore_ascii_case("pragma_data_version");
+    if is_connection_local || (mode != Mode::Read && is_physical(table)) {
         return Ruling::Deny(PHYSICAL, None);
     }
     Ruling::Allow

@@ -192,7 +192,8 @@ impl QuerySpec {
         let pairs = |query| form_urlencoded::parse(str::as_bytes(query));
         let mut required = self.parameters.iter().filter(|parameter| parameter.is_required);
         if let Some(missing) = required.find(|parameter| !pairs(query).any(|(name, _)| name == parameter.name)) {
-            return bad_request(format!("missing query parameter {:?}", missing.name));
+            let hint = (!missing.description.is_empty()).then(|| format!("{}: {}", missing.name, missing.description));
+            return ApiError { hint, ..bad_request(format!("missing query parameter {:?}", missing.name)) };
         }
         let Some((name, value)) = query.split('&').filter(|pair| fails(pair)).flat_map(pairs).next() else {
             return bad_request(format!("invalid query string: {error}"));

@@ -90,7 +90,12 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     let ShapeRequest { db, shape, offset, values, .. } = request;
     let cluster = ctx.handle().members().cluster();
     let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
-    let stale_handle = || ApiError::new(Code::SlotCompacted, "the table was altered, replaced or restored");
+    let stale_handle = || {
+        ApiError::new(
+            Code::SlotCompacted,
+            "the table was altered, replaced or restored, or a subquery's result changed",
+        )
+    };
     let held = request.handle.as_ref().filter(|_| request.slot().is_some());
     // Check this first, because this log may never reach a slot from another cluster.
     if held.is_some_and(|held| !held.is_of(cluster)) {

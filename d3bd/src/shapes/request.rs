@@ -32,7 +32,7 @@ pub(super) const STALE_DIGEST: u64 = 0;
 pub(crate) struct ShapeQuery {
     /// The table to sync
     table: String,
-    /// -1 initially, then the electric-offset of the last response; now for changes only
+    /// The electric-offset of the last response; start with offset=-1, or with offset=now for changes only
     offset: String,
     /// The electric-handle of the last response
     handle: Option<String>,

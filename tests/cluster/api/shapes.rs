@@ -449,6 +449,7 @@ fn filters_select_the_same_rows_as_postgres() {
         ("id IN (SELECT item FROM m WHERE item > flag)", "outer column flag"),
         ("EXISTS (SELECT 1 FROM m WHERE item = id AND who = 'ann' OR who = 'bo')", "subquery"),
         ("id IN (SELECT who FROM m)", "mixes text"),
+        ("name IN (SELECT who COLLATE NOCASE FROM m)", "COLLATE in the result"),
         ("id IN (SELECT slot FROM sqlite_d3b_state)", "does not exist"),
         ("name IN (SELECT name FROM pragma_table_info('t'))", "subquery"),
         ("id = $2", "no value for $2"),
@@ -460,6 +461,62 @@ fn filters_select_the_same_rows_as_postgres() {
     let repeated =
         json!({ "where": format!("name IN ({})", ["$1"; 20].join(",")), "params": { "1": "x".repeat(50_000) } });
     replica.post(&shape_path(&[]), &repeated).expect_error(Code::TooLarge);
+}
+
+#[test]
+fn subqueries_compare_like_queries() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    let columns = "id INTEGER PRIMARY KEY, a TEXT, b INT, c, u UUID, j JSON, n TEXT COLLATE NOCASE";
+    cluster.create_with("shop", &format!("t({columns})"));
+    replica.run("shop", &format!("CREATE TABLE m({columns})"));
+    replica.run("shop", "CREATE TABLE s(id INTEGER PRIMARY KEY, c ANY) STRICT");
+    let rows = r#"WITH v(x) AS (VALUES (7), ('7'), ('007'), (7.5), ('7.5'), ('7x'), ('x'), ('X'), (x'37'), (NULL))
+        INSERT INTO t SELECT NULL, x, x, x, x, json_object('p', iif(typeof(x) = 'blob', 0, x)), x FROM v"#;
+    replica.run("shop", rows);
+    replica.run("shop", "INSERT INTO m SELECT * FROM t WHERE id IN (1, 2, 5, 7)");
+    replica.run("shop", "INSERT INTO s SELECT id, c FROM m");
+
+    let mut filters = Vec::new();
+    for wanted in ["m.id = 1", "m.id IN (2, 5, 7)"] {
+        for left in ["a", "b", "c", "u", "n", "j ->> 'p'", "c COLLATE NOCASE", "CAST(n AS TEXT)"] {
+            for right in ["a FROM m", "b FROM m", "c FROM m", "u FROM m", "n FROM m", "j ->> 'p' FROM m", "c FROM s m"]
+            {
+                filters.push(format!("{left} NOT IN (SELECT {right} WHERE {wanted})"));
+            }
+        }
+    }
+    for equality in ["m.n = t.a", "t.a = m.n", "m.a = t.n", "t.n = m.a", "m.n = t.c", "m.u = t.n", "t.n = m.u"] {
+        filters.push(format!("NOT EXISTS (SELECT 1 FROM m WHERE {equality})"));
+    }
+    for filter in filters {
+        let shape = replica.get(&shape_path(&[("where", &filter)]));
+        if shape.status != 200 {
+            assert!(shape.error().detail.contains("mixes text"), "{filter}: {}", shape.text());
+            continue;
+        }
+        let rows: Vec<[u64; 1]> = ids(shape).into_iter().map(|id| [id]).collect();
+        assert_eq!(
+            json!(rows),
+            replica.run("shop", &format!("SELECT id FROM t WHERE {filter} ORDER BY id")),
+            "{filter}"
+        );
+    }
+}
+
+#[test]
+fn errors_name_the_next_step() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    for (path, expected) in [
+        ("shape?table=t", "start with offset=-1"),
+        ("changes?from=3", "enable it with PUT /v1/db/shop/changes"),
+        ("query?sql=SELECT+data+FROM+sqlite_dbpage", "sqlite_dbpage is not available"),
+    ] {
+        let error = replica.get(&format!("/v1/db/shop/{path}")).text();
+        assert!(error.contains(expected), "{path}: {error}");
+    }
 }
 
 #[test]
@@ -500,6 +557,7 @@ fn subscriber_refetches_only_when_a_subquery_result_changes() {
         for more in ["", "&live=true"] {
             replica.get(&client.next_path(more)).expect(409);
         }
+        assert!(replica.get(&client.next_path("")).text().contains("subquery"), "{change}");
         (client, stream) = subscribe(expected);
     }
 

@@ -74,7 +74,10 @@ pub(super) fn check(
     let sentinel: Option<u64> = first.query_row([], |row| row.get(0))?;
     match sentinel {
         None => Err(Rejection::new(Code::Precondition, format!("the change feed is not enabled for database {db}"))
-            .with_hint(format!("enable it with d3bctl watch --keep {db}, or PUT /v1/db/{}/changes", db.in_path()))
+            .with_hint(format!(
+                "enable it with PUT /v1/db/{}/changes, or enable and follow it with d3bctl watch --keep {db}",
+                db.in_path()
+            ))
             .into()),
         Some(sentinel) if from.0 <= sentinel => {
             let [oldest, next] = [Slot(sentinel), applied].map(|slot| connection.id.offset().position(slot.next()));

@@ -10,7 +10,7 @@ use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{Code, Rejection};
 use d3b_sqlite::text::quoted_name;
 
-use super::term::{Relation, Term, Type, invalid};
+use super::term::{Affinity, Coercion, Relation, Term, Type, invalid};
 
 /// Maximum size of an expression and its parameters, in bytes.
 const INPUT_BYTES_MAX: usize = 128 << 10;
@@ -138,6 +138,15 @@ struct Select {
     is_separate: bool,
     /// For a separate EXISTS: the outer column that must equal `value`.
     outer: Option<Term>,
+    /// Whether `value` is the left operand of that equality, so that its collation applies.
+    is_value_first: bool,
+}
+
+/// An equality between a subquery's column and an outer column.
+struct Correlation {
+    inner: Term,
+    outer: Term,
+    is_inner_first: bool,
 }
 
 struct Parser<'p> {
@@ -218,7 +227,7 @@ impl<'p> Parser<'p> {
     }
 
     fn term(&mut self, sql: &str, result: Type) -> Parsed {
-        self.charge(sql.len()).map(|()| Term::Sql(format!("({sql})"), result))
+        self.charge(sql.len()).map(|()| Term::Sql(format!("({sql})"), result, Coercion::default()))
     }
 
     /// Parses an expression whose operators have at least this precedence.
@@ -286,7 +295,7 @@ impl<'p> Parser<'p> {
             "COLLATE" => {
                 let common = Type::common([left])?;
                 let sql = format!("{} COLLATE {}", left.sql(common)?, self.name()?.text);
-                self.term(&sql, common)
+                Ok(self.term(&sql, common)?.with_coercion(left.coercion()))
             }
             "=" if self.eat("ANY") => self.any(left),
             _ => {
@@ -347,19 +356,17 @@ impl<'p> Parser<'p> {
         if !select.is_separate {
             return self.term(&membership(left, common, &query)?, Type::Boolean);
         }
-        // Inlined results lose their column's affinity, so the query applies it.
-        let query = match (left.known_type(), select.value.known_type()) {
-            (None, _) => return self.constant(&membership(left, common, &query)?),
-            (Some(Type::Text), Some(Type::Dynamic)) => {
-                format!("{query} AND (typeof({value}) NOT IN ('integer', 'real') OR CAST({value} AS TEXT) = {value})")
-            }
-            (Some(Type::Dynamic), Some(Type::Number)) => {
-                format!("{query} UNION ALL SELECT CAST({value} AS TEXT) {}", select.clauses)
-            }
-            _ => query,
-        };
+        if left.known_type().is_none() {
+            return self.constant(&membership(left, common, &query)?);
+        }
         let results = self.placeholder(query);
-        self.term(&membership(left, common, &results)?, Type::Boolean)
+        if common.is_time() {
+            return self.term(&membership(left, common, &results)?, Type::Boolean);
+        }
+        if has_collate(&value) {
+            return Err(invalid("has COLLATE in the result of a subquery").with_hint("move it to the left of IN"));
+        }
+        self.term(&inlined_membership(left.sql(common)?, left.coercion(), select, &results), Type::Boolean)
     }
 
     /// Parses what follows `EXISTS (`.
@@ -410,17 +417,19 @@ impl<'p> Parser<'p> {
         }
 
         let mut outer = None;
-        let mut condition = Term::Sql("1".to_owned(), Type::Boolean);
+        let mut is_value_first = false;
+        let mut condition = Term::Sql("1".to_owned(), Type::Boolean, Coercion::default());
         let mut keyword = "WHERE";
         while self.eat(keyword) {
             keyword = "AND";
             if is_exists
                 && is_separate
                 && outer.is_none()
-                && let Some([inner_column, outer_column]) = self.correlation()
+                && let Some(correlation) = self.correlation()
             {
-                value = inner_column;
-                outer = Some(outer_column);
+                value = correlation.inner;
+                outer = Some(correlation.outer);
+                is_value_first = correlation.is_inner_first;
             } else {
                 let next = self.expression(EQUALITY)?;
                 condition = self.binary(&condition, "AND", &next)?;
@@ -440,6 +449,7 @@ impl<'p> Parser<'p> {
             clauses: format!("FROM {source} WHERE {}", condition.sql(Type::Boolean)?),
             is_separate,
             outer,
+            is_value_first,
         })
     }
 
@@ -454,7 +464,8 @@ impl<'p> Parser<'p> {
                 return Err(unsupported_subquery());
             }
             let arguments = self.list()?.iter().map(|argument| argument.sql(Type::Text)).collect::<Parsed<Vec<_>>>()?;
-            let columns = JSON_EACH_COLUMNS.map(|(name, declared)| (name.to_owned(), declared));
+            let untyped = Coercion::column(Affinity::Blob, "BINARY");
+            let columns = JSON_EACH_COLUMNS.map(|(name, declared)| (name.to_owned(), declared, untyped.clone()));
             // No table can shadow a name in the temporary schema.
             (format!("temp.json_each({})", arguments.join(", ")), columns.to_vec())
         } else {
@@ -474,21 +485,21 @@ impl<'p> Parser<'p> {
         Ok(format!("{sql} AS {alias}"))
     }
 
-    /// Parses a condition that equates a column of the innermost subquery with an outer column, if one follows. Returns
-    /// the columns in that order.
-    fn correlation(&mut self) -> Option<[Term; 2]> {
+    /// Parses a condition that equates a column of the innermost subquery with an outer column, if one follows.
+    fn correlation(&mut self) -> Option<Correlation> {
         // One more than the tokens in `a.b = c.d`.
         let ahead = self.tokens.iter().rev().take(8).take_while(|token| !token.is("AND") && token.text != ")");
         let ahead: Vec<SqlToken<'_>> = ahead.copied().collect();
         let equals = ahead.iter().position(|token| token.text == "=")?;
         let mut sides = [self.resolve(&ahead[..equals])?, self.resolve(&ahead[equals + 1..])?];
+        let is_inner_first = sides[0].0 > sides[1].0;
         sides.sort_by_key(|(scope, _)| *scope);
         let [(outer_scope, outer), (inner_scope, inner)] = sides;
         if inner_scope + 1 != self.scopes.len() || outer_scope == inner_scope {
             return None;
         }
         self.tokens.truncate(self.tokens.len() - ahead.len());
-        Some([inner, outer])
+        Some(Correlation { inner, outer, is_inner_first })
     }
 
     /// Looks up `column` or `table.column`, and returns the index of its scope and its qualified name.
@@ -499,9 +510,9 @@ impl<'p> Parser<'p> {
             _ => return None,
         };
         self.scopes.iter().enumerate().rev().find_map(|(index, Scope { table, alias })| {
-            let (column, declared) =
+            let (column, declared, coercion) =
                 table.column(&name).filter(|_| qualifier.is_none_or(|it| it.names(&table.name)))?;
-            Some((index, Term::Sql(format!("({alias}.{})", quoted_name(column)), *declared)))
+            Some((index, Term::Sql(format!("({alias}.{})", quoted_name(column)), *declared, coercion.clone())))
         })
     }
 
@@ -554,8 +565,10 @@ impl<'p> Parser<'p> {
             }
             TokenKind::Other if is_number(token.text) => self.term(token.text, Type::Number),
             TokenKind::Other => {
-                let sql = format!("{} {}", token.text, self.expression(UNARY)?.sql(Type::Number)?);
-                self.term(&sql, Type::Number)
+                let operand = self.expression(UNARY)?;
+                let collation = operand.coercion().collation.filter(|_| token.text == "+");
+                let signed = self.term(&format!("{} {}", token.text, operand.sql(Type::Number)?), Type::Number)?;
+                Ok(signed.with_coercion(Coercion { affinity: None, collation }))
             }
             _ if token.text.starts_with('\'') => Ok(Term::Literal(token.name().unwrap_or_default())),
             _ if token.is("x") && self.tokens.last().is_some_and(|next| next.blob().is_some()) => {
@@ -590,8 +603,9 @@ impl<'p> Parser<'p> {
         let is_boolean = name.is("true") || name.is("false");
         let fallback = if is_boolean { Type::Boolean } else { Type::Dynamic };
         if let [Scope { table, .. }] = &self.scopes[..] {
-            let declared = name.name().and_then(|name| table.column(&name)).map_or(fallback, |column| column.1);
-            return self.term(&sql, declared);
+            let column = name.name().and_then(|name| table.column(&name));
+            let (declared, coercion) = column.map_or((fallback, Coercion::default()), |it| (it.1, it.2.clone()));
+            return Ok(self.term(&sql, declared)?.with_coercion(coercion));
         }
         match self.resolve(&path) {
             Some((scope, _)) if self.separate.is_some_and(|separate| scope < separate) => {
@@ -635,7 +649,10 @@ impl<'p> Parser<'p> {
         let name = words.join(" ");
         let target = Type::declared(&name);
         match target {
-            Type::Text | Type::Number => self.term(&format!("CAST({} AS {name})", value.sql(target)?), target),
+            Type::Text | Type::Number => {
+                let coercion = Coercion { affinity: Some(Affinity::declared(&name)), ..value.coercion() };
+                Ok(self.term(&format!("CAST({} AS {name})", value.sql(target)?), target)?.with_coercion(coercion))
+            }
             // SQLite would convert the value to a number.
             Type::Dynamic => Err(invalid(&format!("must not cast to {name}")).with_hint("omit the cast")),
             Type::Date if value.known_type().is_some() => self.term(&format!("date({})", value.sql(target)?), target),
@@ -683,6 +700,36 @@ fn candidates(term: &Term, common: Type) -> Parsed<Vec<String>> {
 fn membership(left: &Term, common: Type, values: &str) -> Parsed<String> {
     let tests: Vec<String> = candidates(left, common)?.iter().map(|left| format!("{left} IN ({values})")).collect();
     Ok(tests.join(" OR "))
+}
+
+/// Returns the SQL for `left IN (results)`, comparing as if `results` were still the subquery. SQLite takes a list's
+/// affinity and collation from `left` alone, but a subquery's from both sides.
+fn inlined_membership(left: String, own: Coercion, select: &Select, results: &str) -> String {
+    let inner = select.value.coercion();
+    let converted = match (own.affinity, inner.affinity) {
+        (None | Some(Affinity::Blob | Affinity::Text), Some(Affinity::Numeric)) => {
+            Some(format!("iif({left} = CAST({left} AS NUMERIC), CAST({left} AS NUMERIC), {left})"))
+        }
+        (None, Some(Affinity::Text)) => {
+            Some(format!("iif(typeof({left}) IN ('integer', 'real'), CAST({left} AS TEXT), {left})"))
+        }
+        _ => None,
+    };
+    let collation = if select.is_value_first { inner.collation } else { own.collation.or(inner.collation) };
+    let collate = match collation {
+        Some(name) if !has_collate(&left) => format!(" COLLATE {}", quoted_name(&name)),
+        _ => String::new(),
+    };
+    let test = format!("{}{collate} IN ({results})", converted.unwrap_or(left));
+    if (own.affinity, inner.affinity) == (Some(Affinity::Text), Some(Affinity::Blob)) {
+        // The plus sign keeps numbers from becoming text. The first test can use an index.
+        return format!("{test} AND +{test}");
+    }
+    test
+}
+
+fn has_collate(sql: &str) -> bool {
+    tokens(sql).any(|token| token.is("COLLATE"))
 }
 
 fn as_text(term: &Term) -> Parsed<String> {

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::expression::{self, Tables};
 use super::subquery::{self, Subqueries};
-use super::term::{Relation, Type};
+use super::term::{Affinity, Coercion, Relation, Type};
 use crate::database::statement;
 use crate::reader::connection::ReadConnection;
 use crate::reader::filter_functions::open_scratch_table;
@@ -74,6 +74,7 @@ pub struct ShapeColumn {
     source: ValueSource,
     /// As reported by `PRAGMA table_xinfo`: 2 for a virtual generated column, 3 for a stored one.
     hidden: u8,
+    coercion: Coercion,
 }
 
 /// A row, projected to a shape's columns.
@@ -178,7 +179,15 @@ impl ShapePlan {
         if all.iter().all(|column| column.key_index.is_none()) {
             let name = cursor[0].name.clone();
             let declared_type = "integer".to_owned();
-            let rowid = ShapeColumn { name, declared_type, key_index: Some(0), source: ValueSource::Rowid, hidden: 0 };
+            let coercion = rowid_coercion();
+            let rowid = ShapeColumn {
+                name,
+                declared_type,
+                key_index: Some(0),
+                source: ValueSource::Rowid,
+                hidden: 0,
+                coercion,
+            };
             all.insert(0, rowid);
         }
         let visible = allow(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))?;
@@ -242,11 +251,15 @@ impl ShapePlan {
         })
     }
 
-    /// Whether a subquery's result, or the type of a column that it may use, has changed since planning.
+    /// Whether a subquery's result, or the type or collation of a column that it may use, has changed since planning.
     pub(super) fn has_stale_subquery(&self, reader: &ReadConnection) -> Result<bool, OperationError> {
         for planned in &self.subqueries.tables {
             let current = subquery_table(reader, &planned.name)?;
-            if planned.columns.iter().any(|(name, declared)| current.column(name).is_some_and(|it| it.1 != *declared)) {
+            if planned
+                .columns
+                .iter()
+                .any(|old| current.column(&old.0).is_some_and(|new| (new.1, &new.2) != (old.1, &old.2)))
+            {
                 return Ok(true);
             }
         }
@@ -581,24 +594,37 @@ fn find_table(reader: &ReadConnection, name: &str) -> Result<(String, bool), Ope
 }
 
 fn columns_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<ShapeColumn>> {
-    let sql = "/*d3b*/SELECT name, lower(type), pk, cid, hidden FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
+    let sql = "/*d3b*/SELECT name, lower(type), pk, cid, hidden, \
+               iif(lower(type) = 'any', (SELECT strict FROM temp.pragma_table_list(?1) WHERE schema = 'main'), 0) \
+               FROM temp.pragma_table_xinfo(?1, 'main') ORDER BY cid";
     let column = |row: &rusqlite::Row<'_>| {
-        let (name, declared_type, key, at, hidden) = <(_, _, usize, _, _)>::try_from(row)?;
-        Ok(ShapeColumn { name, declared_type, key_index: key.checked_sub(1), source: ValueSource::Column(at), hidden })
+        let (name, declared_type, key, at, hidden, is_strict_any) =
+            <(String, String, usize, _, _, bool)>::try_from(row)?;
+        let affinity = if is_strict_any { Affinity::Blob } else { Affinity::declared(&declared_type) };
+        let (_, collation, ..) = reader.connection().column_metadata(Some("main"), table, name.as_str())?;
+        let coercion = Coercion::column(affinity, &collation.unwrap_or_default().to_string_lossy());
+        let source = ValueSource::Column(at);
+        Ok(ShapeColumn { name, declared_type, key_index: key.checked_sub(1), source, hidden, coercion })
     };
     reader.own(sql)?.query_map([table], column)?.collect()
 }
 
 fn relation(name: &str, columns: &[ShapeColumn]) -> Relation {
-    let columns = columns.iter().map(|column| (column.name.clone(), Type::declared(&column.declared_type)));
+    let columns = columns
+        .iter()
+        .map(|column| (column.name.clone(), Type::declared(&column.declared_type), column.coercion.clone()));
     Relation { name: name.to_owned(), columns: columns.collect() }
 }
 
 fn subquery_table(reader: &ReadConnection, name: &str) -> Result<Relation, OperationError> {
     let (name, has_rowids) = find_table(reader, name)?;
     let mut table = relation(&name, &columns_of(reader, &name)?);
-    table.columns.extend(has_rowids.then(|| ("rowid".to_owned(), Type::Number)));
+    table.columns.extend(has_rowids.then(|| ("rowid".to_owned(), Type::Number, rowid_coercion())));
     Ok(table)
+}
+
+fn rowid_coercion() -> Coercion {
+    Coercion { affinity: Some(Affinity::Numeric), collation: None }
 }
 
 fn rowid_of(columns: &[ShapeColumn]) -> Result<CursorColumn, Rejection> {

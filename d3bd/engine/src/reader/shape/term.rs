@@ -54,16 +54,51 @@ impl Type {
     }
 }
 
+/// SQLite's [type affinity](https://sqlite.org/datatype3.html#affinity), as far as it affects comparisons.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Affinity {
+    Blob,
+    Text,
+    Numeric,
+}
+
+impl Affinity {
+    /// The affinity of a column with this declared type, which must be in lower case.
+    pub fn declared(name: &str) -> Affinity {
+        let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+        match name {
+            _ if has(&["int"]) => Affinity::Numeric,
+            _ if has(&["char", "clob", "text"]) => Affinity::Text,
+            _ if has(&["blob"]) || name.is_empty() => Affinity::Blob,
+            _ => Affinity::Numeric,
+        }
+    }
+}
+
+/// What a column imposes on a comparison. A subquery's results lose this when they are inlined.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Coercion {
+    pub affinity: Option<Affinity>,
+    /// The column's collation, in upper case. An explicit COLLATE overrides it.
+    pub collation: Option<String>,
+}
+
+impl Coercion {
+    pub fn column(affinity: Affinity, collation: &str) -> Coercion {
+        Coercion { affinity: Some(affinity), collation: Some(collation.to_ascii_uppercase()) }
+    }
+}
+
 /// A table, with the columns that an expression may use.
 #[derive(Debug, Clone)]
 pub(super) struct Relation {
     pub name: String,
-    pub columns: Vec<(String, Type)>,
+    pub columns: Vec<(String, Type, Coercion)>,
 }
 
 impl Relation {
-    pub fn column(&self, name: &str) -> Option<&(String, Type)> {
-        self.columns.iter().find(|(column, _)| column.eq_ignore_ascii_case(name))
+    pub fn column(&self, name: &str) -> Option<&(String, Type, Coercion)> {
+        self.columns.iter().find(|(column, ..)| column.eq_ignore_ascii_case(name))
     }
 }
 
@@ -76,12 +111,20 @@ pub(super) enum Term {
     /// The value of a parameter.
     Parameter(String),
     /// SQL that can be an operand without further parentheses.
-    Sql(String, Type),
+    Sql(String, Type, Coercion),
 }
 
 impl Term {
     pub fn known_type(&self) -> Option<Type> {
-        if let Term::Sql(_, known) = self { Some(*known) } else { None }
+        if let Term::Sql(_, known, _) = self { Some(*known) } else { None }
+    }
+
+    pub fn coercion(&self) -> Coercion {
+        if let Term::Sql(_, _, coercion) = self { coercion.clone() } else { Coercion::default() }
+    }
+
+    pub fn with_coercion(self, coercion: Coercion) -> Term {
+        if let Term::Sql(sql, known, _) = self { Term::Sql(sql, known, coercion) } else { self }
     }
 
     /// Returns the term's SQL in a context that expects the type `expected`.
@@ -92,7 +135,7 @@ impl Term {
     pub fn sql(&self, expected: Type) -> Result<String, Rejection> {
         let text = match self {
             Term::Null => return Ok("NULL".to_owned()),
-            Term::Sql(sql, _) => return Ok(sql.clone()),
+            Term::Sql(sql, ..) => return Ok(sql.clone()),
             Term::Literal(text) | Term::Parameter(text) => text,
         };
         let (sql, what) = match expected {
