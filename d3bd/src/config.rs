@@ -156,6 +156,8 @@ settings! {
     "limits.upload_max", "upload-max", "SIZE", "64GiB", "Maximum size of an uploaded database or media file.";
     "limits.database_memory", "database-memory", "SIZE", "200MiB",
         "Approximate total memory for open databases; also limits how many are open at once.";
+    "transactions.lock_idle_timeout", "lock-idle-timeout", "DURATION", "5s",
+        "How long a transaction may hold a database's write lock without sending a statement.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";
     "repair.auto", "repair-auto", "true|false", "false",
         "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
@@ -383,6 +385,7 @@ impl Merged {
             log_retain_age: self.parse("log.retain_age", parse_duration)?,
             snapshot_bytes_per_second: self.parse("snapshot.bytes_per_second", parse_snapshot_rate)?,
             database_memory: self.parse("limits.database_memory", parse_size)?,
+            lock_idle_timeout: self.parse("transactions.lock_idle_timeout", parse_duration)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
             backup: self.backup()?,
             media: self.media()?,

@@ -167,7 +167,7 @@ pub fn first_sql(bytes: &[u8]) -> Option<&str> {
 /// `None` for catalogue changes, account changes and invalid input.
 pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
     /// The [`Operation`] variants whose first field is a database name.
-    const WITH_DATABASE: [u32; 4] = [0, 2, 4, SCRIPT];
+    const WITH_DATABASE: [u32; 5] = [0, 2, 4, SCRIPT, 8];
     let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
     let (((_, deduplication, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
     if !WITH_DATABASE.contains(&variant) {
@@ -266,6 +266,7 @@ mod tests {
             (sql(Some(MediaChange::Delete { file_id: FileId::new("cat").unwrap() })), true),
             (Operation::Transaction(transaction), true),
             (Operation::KeepChanges { db: db.clone(), keep: true }, true),
+            (Operation::ReserveRowids { db: db.clone(), table: "t".to_owned(), count: 1, gap: 0 }, true),
             (Operation::Script { db: db.clone(), text: crate::script::ScriptText::Inline(Vec::new()) }, true),
             (Operation::Catalogue(CatalogueChange::Delete { name: db.clone(), discard_keys: false }), false),
             (Operation::Access(AccessChange::DeleteAccount { name: AccountName::new("ada").unwrap() }), false),

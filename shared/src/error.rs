@@ -118,12 +118,14 @@ codes! {
     DiskFull = "disk-full", 507, 10, Elsewhere, "Disk full";
     /// The cluster voided the operation because it crashed every replica that applied it.
     Voided = "voided", 422, 1, Never, "Operation voided after failing on every replica";
-    /// A concurrent write changed data that the transaction read. Retry the transaction.
+    /// A concurrent write changed data that the transaction read. Roll it back and retry it.
     Conflict = "conflict", 409, 6, Never, "Transaction conflict";
     /// The transaction is not open. In response to a commit, this means that none of it took effect.
     TransactionNotFound = "transaction-not-found", 404, 5, Never, "Transaction not found";
     /// The request was cancelled with `DELETE /v1/requests/{id}`.
     Cancelled = "cancelled", 409, 1, Never, "Request cancelled";
+    /// A transaction held the database's write lock for the whole busy timeout. The request had no effect.
+    Busy = "busy", 409, 6, Never, "Database is locked";
 }
 
 /// Whether a client should retry after an error.

@@ -49,8 +49,8 @@ pub use ids::{
 };
 pub use operation::{
     Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation, MediaChange,
-    Operation, OperationResult, Outcome, Rejection, ResultDigest, ResultParts, Statement, StatementResult, Transaction,
-    TransactionStep,
+    Operation, OperationResult, Outcome, Rejection, ResultDigest, ResultParts, RowidRule, Statement, StatementResult,
+    Transaction, TransactionStep,
 };
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
 pub use splitmix::splitmix64;

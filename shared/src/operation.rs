@@ -2,6 +2,8 @@
 //!
 //! The HTTP layer builds operations, and [`crate::command`] encodes them for the log.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::script::ScriptText;
@@ -186,6 +188,25 @@ impl ResultParts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultDigest(pub [u8; 16]);
 
+/// How a statement in a transaction chose rowids for a table. Without a rule, the choice was SQLite's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RowidRule {
+    /// SQLite chose them, but rowids below `first` were reserved.
+    AtLeast {
+        /// The table name, as declared.
+        table: String,
+        /// The first unreserved rowid.
+        first: i64,
+    },
+    /// The table's next new rows got these rowids. If one of them is in use at commit, the transaction conflicts.
+    Pinned {
+        /// The table name, as declared.
+        table: String,
+        /// In insertion order.
+        rowids: Range<i64>,
+    },
+}
+
 /// One statement of a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TransactionStep {
@@ -198,6 +219,10 @@ pub struct TransactionStep {
     pub seed: u64,
     /// Whether the statement is read-only.
     pub reads: bool,
+    /// Whether the client received an error.
+    pub failed: bool,
+    /// How the statement chose its rowids.
+    pub rowids: Vec<RowidRule>,
     /// The parts of the result that the client received.
     pub shown: ResultParts,
     /// The digest of what the client received.
@@ -265,9 +290,42 @@ pub enum Operation {
         /// The database name, resolved at this operation's slot.
         db: DatabaseName,
     },
+    /// Reserves consecutive rowids for `BEGIN CONCURRENT` transactions. The result is one row with the first of them.
+    ReserveRowids {
+        /// The database name, resolved at this operation's slot.
+        db: DatabaseName,
+        /// The table name, as declared.
+        table: String,
+        /// How many rowids to reserve.
+        count: u32,
+        /// How many rowids to leave for the holder of the write lock. If it is 0, the operation waits for the lock instead.
+        gap: u32,
+    },
+    /// Sets whether a plain `BEGIN` means `BEGIN CONCURRENT`.
+    SetTransactionMode {
+        /// The database name, resolved at this operation's slot.
+        db: DatabaseName,
+        /// The new value.
+        concurrent: bool,
+    },
 }
 
 impl Operation {
+    /// Returns false if the operation is proposed even while a transaction holds the write lock.
+    #[must_use]
+    pub fn waits_for_lock(&self) -> bool {
+        match self {
+            Operation::Transaction(transaction) => !transaction.steps.is_empty(),
+            Operation::ReserveRowids { gap, .. } => *gap == 0,
+            Operation::Sql { .. } | Operation::KeepChanges { .. } | Operation::Script { .. } => true,
+            Operation::Catalogue(_)
+            | Operation::Access(_)
+            | Operation::Sink(_)
+            | Operation::Compare { .. }
+            | Operation::SetTransactionMode { .. } => false,
+        }
+    }
+
     /// Returns the database whose `sqlite_d3b_requests` table stores this operation's key and outcome.
     #[must_use]
     pub fn database(&self) -> DatabaseName {
@@ -275,6 +333,8 @@ impl Operation {
             Operation::Sql { db, .. }
             | Operation::KeepChanges { db, .. }
             | Operation::Compare { db }
+            | Operation::ReserveRowids { db, .. }
+            | Operation::SetTransactionMode { db, .. }
             | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
             Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
@@ -310,6 +370,8 @@ impl Operation {
             | Operation::Script { .. }
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
+            | Operation::ReserveRowids { .. }
+            | Operation::SetTransactionMode { .. }
             | Operation::Sink(_) => false,
             Operation::Catalogue(
                 CatalogueChange::Upload { .. }
@@ -343,6 +405,8 @@ impl Operation {
             | Operation::Script { .. }
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
+            | Operation::ReserveRowids { .. }
+            | Operation::SetTransactionMode { .. }
             | Operation::Sink(_) => {
                 return None;
             }
@@ -361,6 +425,8 @@ impl Operation {
             | Operation::Script { text: ScriptText::Inline(_), .. }
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
+            | Operation::ReserveRowids { .. }
+            | Operation::SetTransactionMode { .. }
             | Operation::Sink(_) => None,
             Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,

@@ -11,9 +11,9 @@ use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
 use crate::apply::batching::Batching;
 use crate::peers::leadership::Leadership;
+use crate::requests::locks::{LockRequests, Locks};
 use crate::requests::offers::Offers;
 use crate::requests::reads::Reads;
-use crate::requests::turns::{TurnRequests, Turns};
 use crate::requests::writes::{Source, Writes};
 use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, SqliteUpgrade, Start};
 
@@ -28,8 +28,8 @@ pub(crate) struct Active<S> {
     pub(crate) reads: Reads,
     pub(crate) offers: Offers,
     /// The write locks that this replica grants while it is the leader.
-    pub(crate) turns: Turns,
-    pub(crate) turn_requests: TurnRequests,
+    pub(crate) locks: Locks,
+    pub(crate) lock_requests: LockRequests,
     /// Proposals awaiting a reply from the core, with their origins.
     pub(crate) proposals: BTreeMap<ProposalId, Source>,
     last_proposal: u64,
@@ -78,8 +78,8 @@ impl<S: Storage> Active<S> {
             writes: Writes::default(),
             reads: Reads::default(),
             offers: Offers::default(),
-            turns: Turns::default(),
-            turn_requests: TurnRequests::default(),
+            locks: Locks::default(),
+            lock_requests: LockRequests::default(),
             proposals: BTreeMap::new(),
             last_proposal: 0,
             dependent: BTreeMap::new(),
@@ -144,7 +144,7 @@ impl<S: Storage> Active<S> {
     pub(crate) fn update_leadership<D>(&mut self, ctx: &mut Context<'_, D>) {
         if self.leadership.update(&self.core, ctx.me(), ctx.now.ticks) {
             self.writes.leader_changed();
-            self.turn_requests.send_again();
+            self.lock_requests.send_again();
         }
     }
 

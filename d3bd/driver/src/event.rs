@@ -13,7 +13,7 @@ use d3b_paxos::types::{Configuration, Ticks};
 use serde::{Deserialize, Serialize};
 
 use crate::health::disk_space::DiskReport;
-use crate::message::{MemberFailure, MemberRequest, PeerMessage, Turn};
+use crate::message::{LockGrant, LockOwner, LockUpdate, MemberFailure, MemberRequest, PeerMessage};
 
 /// An input to the driver. `D` is the proof that a log batch is durable.
 #[derive(Debug)]
@@ -50,14 +50,10 @@ pub enum Event<D> {
     /// A client is doing stale reads or following a change feed. It is enough to report this once per half
     /// [`CLIENT_ACTIVITY_WINDOW`](crate::CLIENT_ACTIVITY_WINDOW).
     LocalRead,
-    /// A transaction requests the write lock. Completed by [`Effect::TurnDone`].
-    Turn(TurnRequest),
-    /// A transaction that requested the write lock has ended, or no longer needs it.
-    TurnEnd {
-        turn: Turn,
-        /// Whether the client committed the transaction.
-        committed: bool,
-    },
+    /// A transaction requests the write lock. Completed by [`Effect::LockDone`].
+    Lock(LockRequest),
+    /// A transaction renews or releases its write lock.
+    LockUpdate(LockOwner, LockUpdate),
     /// The replica is shutting down, and should transfer leadership if it is the leader.
     TransferLeadership,
     /// An operator requests a membership change or leadership transfer. Completed by [`Effect::MemberRequestDone`].
@@ -134,7 +130,9 @@ pub struct WriteRequest {
     pub command: Bytes,
     /// A blob that a majority must store before the command is proposed.
     pub blob: Option<BlobReference>,
-    /// When the request times out.
+    /// Until when the write waits for its database's write lock. `None` if it ignores the lock.
+    pub busy_until: Option<Ticks>,
+    /// When the request times out. It is extended while the write waits for the lock.
     pub deadline: Ticks,
 }
 
@@ -145,11 +143,13 @@ pub struct ReadRequest {
     pub deadline: Ticks,
 }
 
-#[derive(Debug)]
-pub struct TurnRequest {
+#[derive(Debug, Clone)]
+pub struct LockRequest {
     pub ticket: Ticket,
-    pub turn: Turn,
-    /// When the transaction stops waiting and proceeds without the lock.
+    pub owner: LockOwner,
+    /// Until when the transaction waits if the lock is held.
+    pub busy_until: Ticks,
+    /// When the request fails if no leader has replied. It must be later than `busy_until`.
     pub deadline: Ticks,
 }
 
@@ -283,12 +283,7 @@ pub enum Effect<D> {
         result: Result<(Slot, Outcome), WriteFailure>,
     },
     /// Complete a write lock request.
-    TurnDone {
-        ticket: Ticket,
-        /// If the lock was granted, the slot that the transaction should wait for before reading. A deposed leader may
-        /// return a slot that is not reached for a long time. If `None`, the transaction proceeds without the lock.
-        result: Option<Slot>,
-    },
+    LockDone { ticket: Ticket, result: Result<LockGrant, LockFailure> },
     /// Complete a read-index request. The read then waits for its database outside the driver.
     ReadDone {
         ticket: Ticket,
@@ -329,6 +324,17 @@ pub enum WriteFailure {
     /// The write was never proposed, because a majority did not store its file.
     #[error("the file could not be replicated to a majority of replicas")]
     BlobNotHeld,
+    /// The write was never proposed, because a transaction held the write lock for the whole busy timeout.
+    #[error("database is locked")]
+    Busy,
+}
+
+/// The reason that a write lock was not granted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LockFailure {
+    /// Another transaction held it for the whole busy timeout.
+    Busy,
+    Unavailable(Unavailable),
 }
 
 /// The reason that a corrupt database could not be replaced with a peer's copy.

@@ -35,7 +35,7 @@ use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, S
 
 pub use apply::batching::CLIENT_ACTIVITY_WINDOW;
 pub use event::{
-    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, RepairFailure, TurnRequest, Unavailable,
+    ApplyReport, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest, RepairFailure, Unavailable,
     UpgradeMarker, WriteFailure, WriteRequest,
 };
 pub use health::crash_loop::{CrashEvidence, CrashHistory, Stall};
@@ -46,7 +46,11 @@ pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::catch_up::CatchUp;
 pub use log::retention::Retention;
 pub use membership::join::{DiskState, bootstrap_target};
-pub use message::{ForwardResult, JoinRequest, MemberFailure, MemberRequest, PeerMessage, Turn, UpgradeStatus};
+pub use message::{
+    ForwardResult, JoinRequest, LockGrant, LockOwner, LockUpdate, MemberFailure, MemberRequest, PeerMessage,
+    UpgradeStatus,
+};
+pub use requests::locks::LOCK_LEASE;
 pub use requests::serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
@@ -275,7 +279,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::ConnectionReset(peer) => {
                 self.local.peers.lose(peer);
                 self.starts.lose(peer);
-                self.local.with_active(|active, _| active.lose_turns(peer));
+                self.local.with_active(|active, _| active.lose_locks(peer));
                 self.local.step(Input::ConnectionReset(peer))?;
             }
             Event::Dialed { peer, address, failure } => self.local.links.record_dial(peer, address, failure, now.ticks),
@@ -297,9 +301,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Write(request) => self.local.begin_write(request),
             Event::Read(request) => self.local.begin_read(&request),
             Event::LocalRead => self.local.with_active(|active, _| active.batching.suspend(now.ticks)),
-            Event::Turn(request) => self.local.ask_turn(request),
-            Event::TurnEnd { turn, committed } => {
-                self.local.with_active(|active, ctx| active.end_turn(ctx, turn, committed))
+            Event::Lock(request) => self.local.request_lock(request),
+            Event::LockUpdate(owner, update) => {
+                self.local.with_active(|active, ctx| active.update_lock(ctx, owner, update))
             }
             Event::TransferLeadership => self.local.step(Input::Transfer(None))?,
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
@@ -390,7 +394,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let mut next = self.members.next_deadline().map_or(gossip_at, |at| gossip_at.min(at));
         match &self.local.stage {
             Stage::Active(active) => {
-                let Active { core, writes, reads, turns, turn_requests, leadership, .. } = &**active;
+                let Active { core, writes, reads, locks, lock_requests, leadership, .. } = &**active;
                 let retries = writes.has_routable() || reads.has_queued() || self.starts.is_waiting();
                 let is_leader = leadership.leader == Some(self.local.me());
                 let own = [
@@ -400,8 +404,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                     active.to_apply.as_ref().map(|_| active.batching.until).filter(|at| *at > self.local.now.ticks),
                 ];
                 let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
-                let turns = [turns.next_deadline(), turn_requests.next_deadline()];
-                next = own.into_iter().chain(others).chain(turns).flatten().fold(next, Ticks::min);
+                let locks = [locks.next_deadline(), lock_requests.next_deadline()];
+                next = own.into_iter().chain(others).chain(locks).flatten().fold(next, Ticks::min);
             }
             Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => next = next.min(hello_at),
             Stage::Quarantined(_) => {}
@@ -480,18 +484,20 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.try_with_active(|active, ctx| active.handle_paxos(ctx, from, envelope))?
             }
             PeerMessage::Formation(message) => self.handle_formation(from, message),
-            PeerMessage::Forward { ticket, command } => self.local.handle_forward(from, ticket, command)?,
+            PeerMessage::Forward { ticket, command, hold_ms } => {
+                self.local.handle_forward(from, ticket, command, hold_ms.map(Ticks))?
+            }
             PeerMessage::ForwardReply { ticket, result } => {
                 self.local.with_active(|active, ctx| active.handle_forward_reply(ctx, from, ticket, result))
             }
-            PeerMessage::TurnRequest { ticket, turn, timeout_ms } => {
-                self.local.with_active(|active, ctx| active.queue_turn(ctx, from, ticket, turn, timeout_ms))
+            PeerMessage::LockRequest { ticket, owner, timeout_ms } => {
+                self.local.with_active(|active, ctx| active.queue_lock_request(ctx, (from, ticket), owner, timeout_ms))
             }
-            PeerMessage::TurnReply { ticket, slot } => {
-                self.local.with_active(|active, ctx| active.handle_turn_reply(ctx, ticket, slot))
+            PeerMessage::LockReply { ticket, grant } => {
+                self.local.with_active(|active, ctx| active.handle_lock_reply(ctx, ticket, grant))
             }
-            PeerMessage::TurnEnd { turn, committed } => {
-                self.local.with_active(|active, ctx| active.turns.end(&turn, committed, ctx.now.ticks))
+            PeerMessage::LockUpdate(owner, update) => {
+                self.local.with_active(|active, ctx| active.locks.update(&owner, update, ctx.now.ticks))
             }
             PeerMessage::BlobOffer { digest, size } => {
                 self.local.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });

@@ -168,8 +168,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         for (ticket, failure) in active.writes.take_all(&unavailable) {
             self.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }
-        for ticket in active.turn_requests.take_all() {
-            self.effects.push(Effect::TurnDone { ticket, result: None });
+        for ticket in active.lock_requests.take_all() {
+            self.effects
+                .push(Effect::LockDone { ticket, result: Err(crate::LockFailure::Unavailable(unavailable.clone())) });
         }
         for ticket in active.reads.take_all() {
             self.effects.push(Effect::ReadDone { ticket, result: Err(unavailable.clone()) });

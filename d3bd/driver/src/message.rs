@@ -27,28 +27,26 @@ pub enum PeerMessage {
         ticket: Ticket,
         /// The encoded command.
         command: Bytes,
+        /// How long the command may wait for its database's write lock, in milliseconds. `None` if it ignores the lock.
+        hold_ms: Option<u64>,
     },
     /// The response to [`PeerMessage::Forward`].
     ForwardReply { ticket: Ticket, result: ForwardResult },
     /// Requests a write lock from the leader.
-    TurnRequest {
+    LockRequest {
         ticket: Ticket,
-        turn: Turn,
-        /// How long the transaction will wait, in milliseconds.
+        owner: LockOwner,
+        /// How long the transaction waits if the lock is held, in milliseconds.
         timeout_ms: u64,
     },
-    /// The response to [`PeerMessage::TurnRequest`].
-    TurnReply {
+    /// The response to [`PeerMessage::LockRequest`].
+    LockReply {
         ticket: Ticket,
-        /// The last slot that the leader had proposed when it granted the lock, or `None` if the lock was not granted.
-        slot: Option<Slot>,
+        /// `None` if the lock was not free in time.
+        grant: Option<LockGrant>,
     },
-    /// A transaction that requested the write lock has ended, or no longer needs it.
-    TurnEnd {
-        turn: Turn,
-        /// Whether the client committed the transaction.
-        committed: bool,
-    },
+    /// Renews, releases or withdraws a write lock.
+    LockUpdate(LockOwner, LockUpdate),
     /// The sender has durably stored this blob, and asks the receiver to fetch it.
     BlobOffer {
         digest: Digest,
@@ -146,12 +144,37 @@ impl PeerMessage {
 
 /// Identifies a transaction that holds or requests a database's write lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct LockOwner {
     pub db: DatabaseName,
     /// The idempotency key of the transaction's commit, which lets the leader recognize that commit.
     pub key: IdempotencyKey,
     /// Locks are granted round-robin between clients, regardless of how many transactions each one has.
     pub client: Client,
+}
+
+/// The database state on which a write lock is granted: every entry up to `base`, then the predecessors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockGrant {
+    /// A deposed leader may name a slot that is not reached for a long time.
+    pub base: Slot,
+    /// The encoded commits of the previous holders, in slot order. They are proposed, but may never be chosen.
+    pub predecessors: Vec<(Slot, Bytes)>,
+}
+
+impl LockGrant {
+    /// Returns the slot of the last write that the holder must see.
+    #[must_use]
+    pub fn last(&self) -> Slot {
+        self.predecessors.last().map_or(self.base, |(slot, _)| *slot)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockUpdate {
+    /// Extends the lease by [`LOCK_LEASE`](crate::LOCK_LEASE).
+    Renew,
+    /// Releases the lock, or withdraws the request for it.
+    Release,
 }
 
 /// A member's capabilities and disk state.
@@ -275,4 +298,6 @@ pub enum ForwardResult {
     },
     /// The leader's queue is full, so it did not propose the command.
     Overloaded,
+    /// A transaction still holds the database's write lock, so the leader did not propose the command.
+    Locked,
 }

@@ -244,7 +244,7 @@ pub struct Load {
     /// Blobs on offer to peers.
     pub offers: usize,
     /// Transactions that hold or are waiting for a write lock.
-    pub turns: usize,
+    pub locks: usize,
     /// Membership change and leadership transfer requests.
     pub members: usize,
     /// Log batches that have messages waiting for them to become durable.
@@ -253,13 +253,13 @@ pub struct Load {
 
 impl<S: Storage> Active<S> {
     fn load(&self) -> Load {
-        let (held, turns) = self.turns.len();
+        let (held, locks) = self.locks.len();
         Load {
             writes: self.writes.len(),
             reads: self.reads.len(),
             proposals: self.proposals.len() + held,
             offers: self.offers.len(),
-            turns: turns + self.turn_requests.len(),
+            locks: locks + self.lock_requests.len(),
             members: 0,
             batches: self.dependent.len(),
         }

@@ -59,6 +59,8 @@ pub struct ReplicaSettings {
     pub database_memory: u64,
     /// Threshold for logging slow statements, or `None` to disable.
     pub slow: Option<Duration>,
+    /// A transaction that is idle for this long loses its write lock.
+    pub lock_idle_timeout: Duration,
     pub backup: Option<BackupSettings>,
     pub media: Option<MediaSettings>,
 }

@@ -251,7 +251,7 @@ impl OpenReplica {
         let http_address = http_url(host, &peer_address);
         // All snapshot work shares this rate limit.
         let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
-        let transactions = Transactions::new(settings.id);
+        let transactions = Transactions::new(settings.id, settings.lock_idle_timeout);
         let copier = Copier {
             data_dir: settings.data_dir.clone(),
             readers: engine.readers(),

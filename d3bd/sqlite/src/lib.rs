@@ -4,7 +4,7 @@
 //! * [`connection`] opens files, [`prepare`] prepares statements, and [`arguments`] binds parameters. [`text`] inspects
 //!   SQL before SQLite parses it. [`guard`] is the authorizer. [`rejection`] and [`error`] classify errors.
 //! * [`vfs`], [`random`] and [`functions`] replace the sources of nondeterminism: time, randomness and some SQL
-//!   functions.
+//!   functions. [`rowids`] overrides generated rowids.
 //! * [`limits`], [`time_slice`] and [`disk_space`] bound a statement's memory, work, time and disk usage. [`reservation`]
 //!   bounds the rows that reads copy out of SQLite.
 //! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index
@@ -32,6 +32,7 @@ pub mod prepare;
 pub mod random;
 pub mod rejection;
 pub mod reservation;
+pub mod rowids;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod text;

@@ -207,7 +207,7 @@ impl RequestContext {
         let deadline = self.options.timeout.deadline();
         Ok(move || {
             let request = if key.is_some() { request() } else { Digest([0; 32]) };
-            WriteOptions { key, request, author, deadline, counters: d3b::Counters::default() }
+            WriteOptions { key, request, author, busy_timeout: None, deadline, counters: d3b::Counters::default() }
         })
     }
 

@@ -24,7 +24,7 @@ use crate::encode::Rows;
 use crate::server::error::bad_request;
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum total size of the values in a buffered result.
 pub(crate) const RESULT_BYTES_MAX: u64 = 64 << 20;
 
@@ -375,7 +375,11 @@ pub(crate) struct Timeout(Option<Duration>);
 impl Timeout {
     /// Returns the deadline for work that starts now.
     pub(crate) fn deadline(self) -> Instant {
-        self.deadline_or(TIMEOUT_DEFAULT)
+        Instant::now() + self.duration()
+    }
+
+    pub(crate) fn duration(self) -> Duration {
+        self.0.unwrap_or(TIMEOUT_DEFAULT)
     }
 
     /// Like [`Timeout::deadline`], with a different default timeout.

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use d3b::api::{OpenedTransaction, SlotResponse};
 use d3b::time::{milliseconds, rfc3339};
 use d3b::{ApiError, Counters, DatabaseName, Statement};
-use d3b_replica::{BeginOptions, StepResult, TRANSACTION_IDLE_MAX};
+use d3b_replica::{BeginOptions, StatementRequest, StepResult, TRANSACTION_IDLE_MAX, TransactionMode};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -45,23 +45,31 @@ struct BeginTransaction {
     changes: i64,
 }
 
-#[derive(Deserialize, Default, PartialEq, JsonSchema)]
+#[derive(Deserialize, Default, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 enum BeginMode {
+    /// Take the write lock at the first write, unless the database is concurrent by default
     #[default]
     Deferred,
+    /// Take the write lock now
     Immediate,
+    /// Take no lock, and commit if every result is unchanged
+    Concurrent,
 }
 
 async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = ctx.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
     let client = ctx.caller.client();
-    let may_write = ctx.caller.author_for(&db).is_ok();
-    let immediate = mode == BeginMode::Immediate;
+    let author = ctx.caller.author_for(&db).ok();
+    let mode = match mode {
+        BeginMode::Deferred => TransactionMode::Deferred,
+        BeginMode::Immediate => TransactionMode::Immediate,
+        BeginMode::Concurrent => TransactionMode::Concurrent,
+    };
     let deadline = ctx.deadline();
     let foreign_keys = foreign_keys.unwrap_or(true);
-    let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
+    let options = BeginOptions { mode, foreign_keys, counters, author, client, busy_timeout: None, deadline };
     let id = ctx.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
     let mut response =
@@ -77,7 +85,7 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author_for(&db);
-    let slot = ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, ctx.deadline()).await?;
+    let slot = ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, None, ctx.deadline()).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
@@ -95,8 +103,9 @@ pub(crate) async fn query(
             .with_hint("committing a transaction is already idempotent"));
     }
     let deadline = ctx.deadline();
+    let request = StatementRequest { statement, shown: form.shown(), after: None, busy_timeout: None };
     let StepResult { result, open } =
-        ctx.handle().transactions().run(db.clone(), &id.parse()?, statement, form.shown(), None, deadline).await?;
+        ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open {

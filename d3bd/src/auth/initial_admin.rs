@@ -52,6 +52,7 @@ impl InitialAdmin {
         let password = Passwords::default().hash(&Client::of(&Identity::Anyone, None), self.password.clone()).await?;
         let change = AccessChange::CreateAccount { name: self.name.clone(), password, rights: Rights::ADMIN };
         let options = WriteOptions {
+            busy_timeout: None,
             key: None,
             request: Digest::of(b"initial admin"),
             author: Ok(Author::anyone(None)),

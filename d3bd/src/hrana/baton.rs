@@ -32,6 +32,8 @@ pub(super) struct Baton {
     pub switches: BTreeSet<String>,
     /// The counters that a SQLite connection would keep, such as the last insert rowid.
     pub counters: Counters,
+    /// `PRAGMA busy_timeout`, in milliseconds. Defaults to the request timeout.
+    pub busy_timeout_ms: Option<u32>,
     pub transaction: Option<BatonTransaction>,
 }
 

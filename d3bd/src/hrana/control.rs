@@ -3,13 +3,12 @@
 use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
+use d3b_replica::TransactionMode;
 
 /// A statement handled by the stream rather than the database.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Control {
-    Begin {
-        immediate: bool,
-    },
+    Begin(TransactionMode),
     /// COMMIT or END.
     Commit,
     Rollback,
@@ -18,6 +17,8 @@ pub(super) enum Control {
     RollbackTo(String),
     /// Sets or queries `PRAGMA foreign_keys`.
     ForeignKeys(Option<bool>),
+    /// Sets or queries `PRAGMA busy_timeout`, in milliseconds.
+    BusyTimeout(Option<u32>),
     /// Sets or queries another per-stream boolean PRAGMA. All default to off.
     Switch(String, Option<bool>),
 }
@@ -66,7 +67,11 @@ fn begin(rest: &[SqlToken<'_>]) -> Option<Control> {
     let rest = transaction(if mode.is_some() { &rest[1..] } else { rest });
     // libsql clients use this keyword for read-only transactions.
     let rest = without(rest, "READONLY");
-    rest.is_empty().then_some(Control::Begin { immediate: matches!(mode, Some(&("IMMEDIATE" | "EXCLUSIVE"))) })
+    rest.is_empty().then_some(Control::Begin(match mode {
+        Some(&("IMMEDIATE" | "EXCLUSIVE")) => TransactionMode::Immediate,
+        Some(&"CONCURRENT") => TransactionMode::Concurrent,
+        _ => TransactionMode::Deferred,
+    }))
 }
 
 /// Skips an optional `TRANSACTION [name]`.
@@ -99,6 +104,8 @@ fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
     let on = value.as_deref().map(pragma::is_true);
     match name.as_str() {
         "foreign_keys" => Some(Control::ForeignKeys(on)),
+        // As in SQLite, a negative or malformed value means 0.
+        "busy_timeout" => Some(Control::BusyTimeout(value.map(|value| value.parse().unwrap_or(0)))),
         // SQLite resets it at the end of each transaction.
         "defer_foreign_keys" => None,
         "query_only" => Some(Control::Switch(name, on)),
@@ -125,11 +132,12 @@ mod tests {
     #[test]
     fn parses_transaction_control() {
         for sql in ["BEGIN", " ;-- c\n/**/begin transaction;", "BEGIN DEFERRED", "BEGIN TRANSACTION READONLY"] {
-            check(sql, Control::Begin { immediate: false });
+            check(sql, Control::Begin(TransactionMode::Deferred));
         }
         for sql in ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE TRANSACTION x"] {
-            check(sql, Control::Begin { immediate: true });
+            check(sql, Control::Begin(TransactionMode::Immediate));
         }
+        check("begin concurrent", Control::Begin(TransactionMode::Concurrent));
         for sql in ["COMMIT", "end transaction", "COMMIT TRANSACTION x;"] {
             check(sql, Control::Commit);
         }

@@ -145,7 +145,7 @@ pub(super) async fn resume(
 /// that run as long as none fails.
 fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     let begin = outcomes.len();
-    if !matches!(steps[begin].control, Some(Control::Begin { .. })) {
+    if !matches!(steps[begin].control, Some(Control::Begin(_))) {
         return None;
     }
     for (at, step) in steps.iter().enumerate().skip(begin + 1) {

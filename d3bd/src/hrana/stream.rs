@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
@@ -10,7 +10,7 @@ use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, ResultParts,
     Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Inspection, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, TransactionMode, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
@@ -18,16 +18,13 @@ use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
 use crate::api::context::{RequestContext, Shared, request_digest};
-use crate::api::parameters::{Options, RESULT_BYTES_MAX};
+use crate::api::parameters::{Options, RESULT_BYTES_MAX, TIMEOUT_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
 use crate::encode::dialect::Dialect;
 use crate::encode::{self, BufferSink, Form, RowCounts};
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
-
-/// Maximum number of retries for an autocommit statement that hits a write conflict.
-const CONFLICTS_MAX: u32 = 10;
 
 /// The stream only holds this PRAGMA until its next transaction starts.
 const DEFER: &str = "defer_foreign_keys";
@@ -104,6 +101,10 @@ impl Stream {
         self.options.timeout.deadline()
     }
 
+    fn busy_timeout(&self) -> Option<Duration> {
+        self.state.busy_timeout_ms.map(|ms| Duration::from_millis(ms.into()).min(TIMEOUT_MAX))
+    }
+
     /// Returns the baton for the next request.
     pub fn baton(&self) -> String {
         self.state.to_baton()
@@ -125,9 +126,9 @@ impl Stream {
         }
     }
 
-    /// Whether no transaction is open.
+    /// Whether no transaction is open. One whose COMMIT has failed stays open until it is rolled back.
     pub fn is_autocommit(&self) -> bool {
-        self.state.transaction.as_ref().is_none_or(|transaction| transaction.committing)
+        self.state.transaction.is_none()
     }
 
     pub fn has_default_pragmas(&self) -> bool {
@@ -229,10 +230,6 @@ impl Stream {
     /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
     pub async fn run(&mut self, statement: Statement, control: Option<&Control>, form: Form) -> Result<Vec<u8>> {
         self.check_results()?;
-        if control != Some(&Control::Commit) && control != Some(&Control::Rollback) && self.is_autocommit() {
-            // The client has moved on without retrying a COMMIT whose outcome was unknown.
-            self.state.transaction = None;
-        }
         let result = match control {
             Some(control) => Box::pin(self.control(control, statement)).await?,
             None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
@@ -311,7 +308,6 @@ impl Stream {
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>> {
         self.check_results()?;
-        self.state.transaction = None;
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
         let reply = self.handle().write(operation, self.write_options()).await?;
         Ok(self.results(reply.result))
@@ -322,7 +318,14 @@ impl Stream {
         static REQUEST: LazyLock<Digest> = LazyLock::new(|| request_digest(&[b"hrana"]));
         let request = *REQUEST;
         let author = self.author.clone();
-        WriteOptions { key: None, request, author, deadline: self.deadline(), counters: self.state.counters }
+        WriteOptions {
+            key: None,
+            request,
+            author,
+            busy_timeout: self.busy_timeout(),
+            deadline: self.deadline(),
+            counters: self.state.counters,
+        }
     }
 
     fn results(&mut self, reply: OperationResult) -> Vec<StatementResult> {
@@ -336,10 +339,10 @@ impl Stream {
     async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult> {
         let is_open = !self.is_autocommit();
         match control {
-            Control::Begin { .. } if is_open => {
+            Control::Begin(_) if is_open => {
                 return Err(state_error("cannot start a transaction within a transaction"));
             }
-            Control::Begin { immediate } => self.begin(*immediate, None).await?,
+            Control::Begin(mode) => self.begin(*mode, None).await?,
             Control::Commit => self.commit().await?,
             Control::Rollback => self.roll_back().await?,
             Control::Savepoint(name) => self.savepoint(name, statement).await?,
@@ -359,6 +362,11 @@ impl Stream {
             Control::ForeignKeys(None) => {
                 return Ok(row("foreign_keys", Value::Integer(self.state.foreign_keys.into())));
             }
+            Control::BusyTimeout(ms) => {
+                self.state.busy_timeout_ms = ms.or(self.state.busy_timeout_ms);
+                let timeout = self.busy_timeout().unwrap_or(self.options.timeout.duration());
+                return Ok(row("timeout", Value::Integer(timeout.as_millis() as i64)));
+            }
             Control::Switch(name, None) => {
                 return Ok(row(name, Value::Integer(self.state.switches.contains(name).into())));
             }
@@ -373,12 +381,13 @@ impl Stream {
         Ok(StatementResult::default())
     }
 
-    async fn begin(&mut self, immediate: bool, savepoints: Option<Vec<String>>) -> Result<()> {
+    async fn begin(&mut self, mode: TransactionMode, savepoints: Option<Vec<String>>) -> Result<()> {
         let options = BeginOptions {
-            immediate,
+            mode,
             foreign_keys: self.state.foreign_keys,
             counters: self.state.counters,
-            may_write: self.author.is_ok(),
+            author: self.author.as_ref().ok().cloned(),
+            busy_timeout: self.busy_timeout(),
             client: self.client.clone(),
             deadline: self.deadline(),
         };
@@ -402,15 +411,18 @@ impl Stream {
         let db = self.db.clone();
         let author = self.author.clone();
         let deadline = self.deadline();
+        let busy_timeout = self.busy_timeout();
         let Some(transaction) = &mut self.state.transaction else {
             return Err(state_error("cannot commit - no transaction is active"));
         };
-        let result = self.shared.handle.transactions().commit(db, &transaction.id, author, deadline).await;
+        let result =
+            self.shared.handle.transactions().commit(db, &transaction.id, author, busy_timeout, deadline).await;
+        // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
-            // A deferred foreign key violation leaves the transaction open, so that the client can fix it.
-            Err(error) if error.code == Code::Constraint => {}
-            Err(error) if !is_rejection(error) => transaction.committing = true,
-            Ok(_) | Err(_) => self.state.transaction = None,
+            Ok(_) => self.state.transaction = None,
+            // This says nothing about an earlier attempt.
+            Err(error) if error.code == Code::Busy => {}
+            Err(error) => transaction.committing = !is_rejection(error),
         }
         result.map(drop)
     }
@@ -424,13 +436,17 @@ impl Stream {
         if committing {
             // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
             // will.
-            match self.handle().transactions().commit(self.db.clone(), &id, self.author.clone(), self.deadline()).await
+            match self
+                .handle()
+                .transactions()
+                .commit(self.db.clone(), &id, self.author.clone(), None, self.deadline())
+                .await
             {
                 Ok(_) => {
                     self.state.transaction = None;
                     return Err(state_error("cannot rollback - the transaction was committed"));
                 }
-                Err(error) if !is_rejection(&error) => return Err(error),
+                Err(error) if !is_rejection(&error) || error.code == Code::Busy => return Err(error),
                 Err(_) => {}
             }
         }
@@ -441,12 +457,15 @@ impl Stream {
     /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
     /// ends it. Otherwise they would be autocommitted one by one.
     async fn run_in_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
-        let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
+        let Some(BatonTransaction { id, statements, committing, .. }) = self.state.transaction else {
             return Err(state_error("no transaction is active"));
         };
+        if committing {
+            return Err(state_error("the outcome of COMMIT is unknown").with_hint("repeat COMMIT, or send ROLLBACK"));
+        }
         let db = self.db.clone();
-        let after = Some(statements);
-        let reply = self.handle().transactions().run(db, &id, statement, shown, after, self.deadline()).await?;
+        let request = StatementRequest { statement, shown, after: Some(statements), busy_timeout: self.busy_timeout() };
+        let reply = self.handle().transactions().run(db, &id, request, self.deadline()).await?;
         match &mut self.state.transaction {
             Some(transaction) if reply.open => transaction.statements += 1,
             transaction => *transaction = None,
@@ -456,33 +475,26 @@ impl Stream {
         Ok(result)
     }
 
-    /// Runs a statement in its own transaction, because the stream's PRAGMAs only apply inside transactions. The result
-    /// is returned after the commit, so the statement can be retried on conflict.
+    /// Runs a statement in its own transaction, because the stream's PRAGMAs only apply inside transactions.
     async fn run_with_pragmas(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
         let counters = self.state.counters;
-        let mut conflicts = 0;
-        loop {
-            self.begin(conflicts > 0, None).await?;
-            let result = match self.run_in_transaction(statement.clone(), shown).await {
-                Ok(result) => self.commit().await.map(|()| result),
-                Err(error) => Err(error),
-            };
-            if result.is_err() {
-                self.close().await;
-                self.state.counters = counters;
-            }
-            match result {
-                Err(error) if error.code == Code::Conflict && conflicts < CONFLICTS_MAX => conflicts += 1,
-                result => return result,
-            }
+        self.begin(TransactionMode::Immediate, None).await?;
+        let result = match self.run_in_transaction(statement, shown).await {
+            Ok(result) => self.commit().await.map(|()| result),
+            Err(error) => Err(error),
+        };
+        if result.is_err() {
+            self.close().await;
+            self.state.counters = counters;
         }
+        result
     }
 
     /// Outside a transaction, SAVEPOINT starts one.
     async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<()> {
         self.state.check_capacity(name)?;
         if self.is_autocommit() {
-            self.begin(false, Some(Vec::new())).await?;
+            self.begin(TransactionMode::Deferred, Some(Vec::new())).await?;
         }
         let result = self.run_in_transaction(statement, ResultParts::NOTHING).await;
         let savepoints = self.state.transaction.as_mut().and_then(|transaction| transaction.savepoints.as_mut());

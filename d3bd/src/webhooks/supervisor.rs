@@ -142,6 +142,7 @@ impl SinkSupervisor {
             return Ok(());
         }
         let options = WriteOptions {
+            busy_timeout: None,
             key: None,
             request: Digest([0; 32]),
             author: Ok(Author { identity: Identity::Operator, ..Author::anyone(None) }),

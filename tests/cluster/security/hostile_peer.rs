@@ -247,7 +247,10 @@ fn attack_after_handshake(stream: &mut TcpStream, cluster: ClusterId, random: &m
                 send(stream, &encode(&message));
             }
         }
-        6 => send(stream, &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into() })),
+        6 => send(
+            stream,
+            &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into(), hold_ms: None }),
+        ),
         _ => {
             // An incomplete frame.
             send(stream, &(60_u32 << 20).to_le_bytes());

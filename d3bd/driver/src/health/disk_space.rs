@@ -95,7 +95,9 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Sql { media: Some(MediaChange::Delete { .. }), .. }
         | Operation::Access(_)
         | Operation::Sink(_)
-        | Operation::Compare { .. } => Need::Little,
+        | Operation::Compare { .. }
+        | Operation::ReserveRowids { .. }
+        | Operation::SetTransactionMode { .. } => Need::Little,
         Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } => {
             Need::Blob { here: 0, elsewhere: blob.size }
         }

@@ -1,20 +1,24 @@
 //! The lifecycle of client requests: writes and their blobs, write locks, and reads.
 
+pub(crate) mod locks;
 pub(crate) mod offers;
 pub(crate) mod reads;
 pub(crate) mod serials;
-pub(crate) mod turns;
 pub(crate) mod writes;
 
 use bytes::Bytes;
-use d3b::{BlobReference, Digest, OperationResult, ReplicaId, Slot, Ticket, mutant};
+use d3b::{BlobReference, Digest, OperationResult, ReplicaId, Ticket, mutant};
 use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
 use crate::active::{Active, Context};
-use crate::message::{ForwardResult, PeerMessage, Turn};
-use crate::requests::writes::Source;
-use crate::{DurabilityProof, Effect, Local, ReadRequest, Stage, TurnRequest, Unavailable, WriteFailure, WriteRequest};
+use crate::message::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage};
+use crate::requests::locks::{Admission, PendingCommand, Requester};
+use crate::requests::writes::{RoutedWrite, Source};
+use crate::{
+    DurabilityProof, Effect, Local, LockFailure, LockRequest, ReadRequest, Stage, Unavailable, WriteFailure,
+    WriteRequest,
+};
 
 /// The number of pending proposals at which forwarded commands are rejected.
 const FORWARDED_MAX: usize = 65_536;
@@ -48,11 +52,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
     }
 
-    pub(crate) fn ask_turn(&mut self, request: TurnRequest) {
+    pub(crate) fn request_lock(&mut self, request: LockRequest) {
         let ticket = request.ticket;
-        if !self.active().is_some_and(|(active, _)| active.turn_requests.add(request)) {
-            self.effects.push(Effect::TurnDone { ticket, result: None });
-        }
+        let failure = match (self.serving_blocker(), &mut self.stage) {
+            (None, Stage::Active(active)) => (!active.lock_requests.add(request)).then_some(LockFailure::Busy),
+            (reason, _) => Some(LockFailure::Unavailable(reason.unwrap_or(Unavailable::NoQuorum))),
+        };
+        self.effects.extend(failure.map(|failure| Effect::LockDone { ticket, result: Err(failure) }));
     }
 
     pub(crate) fn handle_forward(
@@ -60,9 +66,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         from: ReplicaId,
         ticket: Ticket,
         command: Bytes,
+        hold: Option<Ticks>,
     ) -> Result<(), StorageError> {
         if let Some((active, mut ctx)) = self.active() {
-            return active.propose_for_peer(&mut ctx, from, ticket, command);
+            return active.propose_for_peer(&mut ctx, from, ticket, command, hold);
         }
         let result = ForwardResult::NotLeader { leader: None };
         self.effects.push(Effect::Send { to: from, message: PeerMessage::ForwardReply { ticket, result } });
@@ -84,14 +91,14 @@ impl<S: Storage> Active<S> {
     /// Passes queued writes, write lock requests and reads to the leader.
     pub(crate) fn route_requests<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
         if self.writes.len() + self.reads.len() > 0
-            || self.turn_requests.next_deadline().is_some()
+            || self.lock_requests.len() > 0
             || self.leadership.leader == Some(ctx.me())
         {
             self.batching.suspend(ctx.now.ticks);
         }
         self.route_writes(ctx)?;
-        self.route_turns(ctx);
-        self.run_turns(ctx)?;
+        self.route_lock_requests(ctx);
+        self.run_locks(ctx)?;
         self.request_read_index(ctx)
     }
 
@@ -113,11 +120,11 @@ impl<S: Storage> Active<S> {
         for reference in routable.blobs {
             self.offer(ctx, reference);
         }
-        for (ticket, command) in routable.commands {
+        for RoutedWrite { ticket, command, hold } in routable.commands {
             if leader == ctx.me() {
-                self.propose(ctx, Source::Client(ticket), command)?;
+                self.propose(ctx, PendingCommand { source: Source::Client(ticket), command }, hold)?;
             } else {
-                ctx.send(leader, PeerMessage::Forward { ticket, command });
+                ctx.send(leader, PeerMessage::Forward { ticket, command, hold_ms: hold.map(|hold| hold.0) });
             }
         }
         Ok(())
@@ -132,15 +139,32 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    /// Proposes a command, or defers it while a transaction holds its database's write lock.
-    fn propose<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, command: Bytes) -> Result<(), StorageError> {
-        match self.turns.admit(source, command) {
-            Some((source, command)) => self.propose_now(ctx, source, command),
-            None => Ok(()),
+    /// Proposes a command, or holds it for at most `hold` while a transaction has its database's write lock.
+    fn propose<D>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        write: PendingCommand,
+        hold: Option<Ticks>,
+    ) -> Result<(), StorageError> {
+        match self.locks.admit(write, hold, ctx.now.ticks) {
+            Admission::Propose(write) => self.propose_now(ctx, write)?,
+            Admission::Commit(write, db) => {
+                let command = write.command.clone();
+                let slot = self.core.last().next();
+                self.propose_now(ctx, write)?;
+                // If the core has refused the commit, its transaction keeps the lock for a retry.
+                if self.core.last() == slot {
+                    self.locks.committed(&db, slot, command);
+                }
+            }
+            Admission::Held => {}
+            Admission::Overloaded(source) => self.reply_to_write(ctx, source, ForwardResult::Overloaded),
         }
+        Ok(())
     }
 
-    fn propose_now<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, command: Bytes) -> Result<(), StorageError> {
+    fn propose_now<D>(&mut self, ctx: &mut Context<'_, D>, write: PendingCommand) -> Result<(), StorageError> {
+        let PendingCommand { source, command } = write;
         let budget = ctx.disks.budget_of(&command, self.core.last().0.saturating_sub(self.consumed.0));
         let earliest_ms = d3b::command::earliest_ms(&command);
         let id = self.next_proposal();
@@ -155,13 +179,14 @@ impl<S: Storage> Active<S> {
         from: ReplicaId,
         ticket: Ticket,
         command: Bytes,
+        hold: Option<Ticks>,
     ) -> Result<(), StorageError> {
         let result = if self.proposals.len() >= FORWARDED_MAX {
             ForwardResult::Overloaded
         } else if self.removed.is_some() {
             ForwardResult::NotLeader { leader: None }
         } else {
-            return self.propose(ctx, Source::Peer(from, ticket), command);
+            return self.propose(ctx, PendingCommand { source: Source::Peer(from, ticket), command }, hold);
         };
         ctx.send(from, PeerMessage::ForwardReply { ticket, result });
         Ok(())
@@ -169,10 +194,15 @@ impl<S: Storage> Active<S> {
 
     /// Routes the core's reply to a proposal back to the write's origin.
     pub(crate) fn end_proposal<D>(&mut self, ctx: &mut Context<'_, D>, id: ProposalId, result: ForwardResult) {
-        match self.proposals.remove(&id) {
-            Some(Source::Client(ticket)) => self.handle_forward_reply(ctx, ctx.me(), ticket, result),
-            Some(Source::Peer(to, ticket)) => ctx.send(to, PeerMessage::ForwardReply { ticket, result }),
-            None => {}
+        if let Some(source) = self.proposals.remove(&id) {
+            self.reply_to_write(ctx, source, result);
+        }
+    }
+
+    fn reply_to_write<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, result: ForwardResult) {
+        match source {
+            Source::Client(ticket) => self.handle_forward_reply(ctx, ctx.me(), ticket, result),
+            Source::Peer(to, ticket) => ctx.send(to, PeerMessage::ForwardReply { ticket, result }),
         }
     }
 
@@ -184,99 +214,105 @@ impl<S: Storage> Active<S> {
         ticket: Ticket,
         result: ForwardResult,
     ) {
-        match result {
-            ForwardResult::Proposed { .. } => self.writes.proposed(ticket, by),
-            ForwardResult::NotLeader { .. } => self.writes.not_proposed(ticket, by),
-            ForwardResult::Overloaded => {
-                if let Some(failure) = self.writes.overloaded(ticket, by) {
-                    ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
-                }
-            }
-        }
+        let failure = match result {
+            ForwardResult::Proposed { .. } => return self.writes.proposed(ticket, by),
+            ForwardResult::NotLeader { .. } => return self.writes.not_proposed(ticket, by),
+            ForwardResult::Overloaded => self.writes.overloaded(ticket, by),
+            ForwardResult::Locked => self.writes.locked(ticket, by, ctx.now.ticks),
+        };
+        ctx.effects.extend(failure.map(|failure| Effect::WriteDone { ticket, result: Err(failure) }));
     }
 
-    // Write locks. See the `turns` module.
+    // Write locks. See the `locks` module.
 
     /// Sends queued lock requests to the leader, if there is one.
-    fn route_turns<D>(&mut self, ctx: &mut Context<'_, D>) {
-        let now = ctx.now.ticks;
-        let Some(leader) = self.leadership.leader.filter(|_| self.turn_requests.has_unsent()) else { return };
-        for (ticket, turn, timeout_ms) in self.turn_requests.take_unsent(now) {
+    fn route_lock_requests<D>(&mut self, ctx: &mut Context<'_, D>) {
+        let Some(leader) = self.leadership.leader.filter(|_| self.lock_requests.has_unsent()) else { return };
+        for LockRequest { ticket, owner, busy_until, .. } in self.lock_requests.take_unsent() {
+            let timeout_ms = busy_until.0.saturating_sub(ctx.now.ticks.0);
             if leader == ctx.me() {
-                self.queue_turn(ctx, ctx.me(), ticket, turn, timeout_ms);
+                self.queue_lock_request(ctx, (leader, ticket), owner, timeout_ms);
             } else {
-                ctx.send(leader, PeerMessage::TurnRequest { ticket, turn, timeout_ms });
+                ctx.send(leader, PeerMessage::LockRequest { ticket, owner, timeout_ms });
             }
         }
     }
 
     /// Queues a lock request on the leader. Other replicas ignore it, and the sender retries with the next leader.
-    pub(crate) fn queue_turn<D>(
+    pub(crate) fn queue_lock_request<D>(
         &mut self,
         ctx: &mut Context<'_, D>,
-        from: ReplicaId,
-        ticket: Ticket,
-        turn: Turn,
+        requester: Requester,
+        owner: LockOwner,
         timeout_ms: u64,
     ) {
         let until = Ticks(ctx.now.ticks.0.saturating_add(timeout_ms));
-        if self.leadership.leader == Some(ctx.me()) && !self.turns.ask((from, ticket), turn, until) {
-            self.reply_to_turn(ctx, from, ticket, None);
+        if self.leadership.leader == Some(ctx.me()) && !self.locks.request(requester, owner, until) {
+            self.reply_to_lock_request(ctx, requester, None);
         }
     }
 
-    /// Releases expired locks, proposes the writes that were waiting for them, and grants the next locks.
-    fn run_turns<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
-        let now = ctx.now.ticks;
-        if self.turns.is_empty() {
+    /// Expires leases and waits, proposes the writes that were waiting for a lock, and grants the free locks.
+    fn run_locks<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
+        if self.locks.is_empty() {
             return Ok(());
         }
-        let released = if self.leadership.leader == Some(ctx.me()) {
-            self.turns.release(if mutant!(WriteLockNeverExpires) { Ticks(0) } else { now })
-        } else {
-            self.turns.take_all()
-        };
-        for (source, command) in released {
-            self.propose_now(ctx, source, command)?;
+        let now = ctx.now.ticks;
+        let is_leader = self.leadership.leader == Some(ctx.me());
+        let released = if is_leader { self.locks.release(now) } else { self.locks.take_all() };
+        for write in released.writes {
+            self.propose_now(ctx, write)?;
         }
-        let slot = self.core.last();
-        for (to, ticket) in self.turns.grant(now) {
-            self.reply_to_turn(ctx, to, ticket, Some(slot));
+        for source in released.busy_writes {
+            self.reply_to_write(ctx, source, ForwardResult::Locked);
+        }
+        for requester in released.busy_requests {
+            self.reply_to_lock_request(ctx, requester, None);
+        }
+        for (requester, grant) in self.locks.grant(self.core.last(), now) {
+            self.reply_to_lock_request(ctx, requester, Some(grant));
         }
         Ok(())
     }
 
-    fn reply_to_turn<D>(&mut self, ctx: &mut Context<'_, D>, to: ReplicaId, ticket: Ticket, slot: Option<Slot>) {
+    fn reply_to_lock_request<D>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        (to, ticket): Requester,
+        grant: Option<LockGrant>,
+    ) {
         if to == ctx.me() {
-            self.handle_turn_reply(ctx, ticket, slot);
+            self.handle_lock_reply(ctx, ticket, grant);
         } else {
-            ctx.send(to, PeerMessage::TurnReply { ticket, slot });
+            ctx.send(to, PeerMessage::LockReply { ticket, grant });
         }
     }
 
-    pub(crate) fn handle_turn_reply<D>(&mut self, ctx: &mut Context<'_, D>, ticket: Ticket, result: Option<Slot>) {
-        if self.turn_requests.remove(ticket) {
-            ctx.effects.push(Effect::TurnDone { ticket, result });
+    pub(crate) fn handle_lock_reply<D>(&mut self, ctx: &mut Context<'_, D>, ticket: Ticket, grant: Option<LockGrant>) {
+        if self.lock_requests.remove(ticket) {
+            ctx.effects.push(Effect::LockDone { ticket, result: grant.ok_or(LockFailure::Busy) });
         }
     }
 
-    /// Releases or cancels a local transaction's lock, and notifies the leader.
-    pub(crate) fn end_turn<D>(&mut self, ctx: &mut Context<'_, D>, turn: Turn, committed: bool) {
-        if let Some(ticket) = self.turn_requests.forget(&turn.key) {
-            ctx.effects.push(Effect::TurnDone { ticket, result: None });
+    /// Passes a local transaction's lock update to the leader.
+    pub(crate) fn update_lock<D>(&mut self, ctx: &mut Context<'_, D>, owner: LockOwner, update: LockUpdate) {
+        if update == LockUpdate::Release
+            && let Some(ticket) = self.lock_requests.withdraw(&owner.key)
+        {
+            ctx.effects.push(Effect::LockDone { ticket, result: Err(LockFailure::Busy) });
         }
         match self.leadership.leader {
-            Some(leader) if leader == ctx.me() => self.turns.end(&turn, committed, ctx.now.ticks),
-            Some(to) => ctx.send(to, PeerMessage::TurnEnd { turn, committed }),
+            Some(leader) if leader == ctx.me() => self.locks.update(&owner, update, ctx.now.ticks),
+            Some(leader) => ctx.send(leader, PeerMessage::LockUpdate(owner, update)),
             None => {}
         }
     }
 
     /// Handles a closed peer connection, which may have lost lock requests.
-    pub(crate) fn lose_turns(&mut self, peer: ReplicaId) {
-        self.turns.lose(peer);
+    pub(crate) fn lose_locks(&mut self, peer: ReplicaId) {
+        self.locks.lose(peer);
         if self.leadership.leader == Some(peer) {
-            self.turn_requests.send_again();
+            self.lock_requests.send_again();
         }
     }
 
@@ -338,8 +374,8 @@ impl<S: Storage> Active<S> {
         for (ticket, failure) in self.writes.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }
-        for ticket in self.turn_requests.take_expired(ctx.now.ticks) {
-            ctx.effects.push(Effect::TurnDone { ticket, result: None });
+        for ticket in self.lock_requests.take_expired(ctx.now.ticks) {
+            ctx.effects.push(Effect::LockDone { ticket, result: Err(LockFailure::Unavailable(Unavailable::NoQuorum)) });
         }
         for ticket in self.reads.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::ReadDone { ticket, result: Err(Unavailable::NoQuorum) });

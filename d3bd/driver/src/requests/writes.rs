@@ -25,6 +25,12 @@ const BLOB_CONFIRMATION_TTL: Ticks = Ticks(500);
 /// The deadline extension that a write receives each time a peer reports that it is still fetching the blob.
 const FETCH_TIMEOUT: Ticks = Ticks(10_000);
 
+/// How long the leader holds a write for a locked database before the write has to be resent. It must be shorter than
+/// [`FORWARD_TIMEOUT`], or the write would be in doubt and could no longer fail definitely.
+pub(crate) const HOLD_MAX: Ticks = Ticks(500);
+/// A write that is waiting for the lock has at least this much time left to be chosen.
+const LOCK_GRACE: Ticks = Ticks(3_000);
+
 /// The stage of an in-flight write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteStage {
@@ -47,6 +53,7 @@ struct PendingWrite {
     blob: Option<BlobReference>,
     /// When a majority last confirmed the blob.
     held_at: Ticks,
+    busy_until: Option<Ticks>,
     deadline: Ticks,
     stage: WriteStage,
     /// Whether an earlier leader may have proposed it.
@@ -84,9 +91,17 @@ pub(crate) struct Writes {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Routable {
     /// Commands to send to the leader. From this point on, each may have been proposed.
-    pub(crate) commands: Vec<(Ticket, Bytes)>,
+    pub(crate) commands: Vec<RoutedWrite>,
     /// Blobs to offer again, because the majority's confirmation has expired.
     pub(crate) blobs: Vec<BlobReference>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RoutedWrite {
+    pub(crate) ticket: Ticket,
+    pub(crate) command: Bytes,
+    /// How long the leader may hold it for the write lock. `None` if it ignores the lock.
+    pub(crate) hold: Option<Ticks>,
 }
 
 impl Writes {
@@ -99,7 +114,7 @@ impl Writes {
         if self.pending.len() >= WRITES_MAX || self.bytes + request.command.len() > BYTES_MAX {
             return Err(WriteFailure::Overloaded);
         }
-        let WriteRequest { ticket, command, blob, deadline } = request;
+        let WriteRequest { ticket, command, blob, busy_until, deadline } = request;
         self.bytes += command.len();
         self.by_deadline.insert((deadline, ticket));
         let stage = match &blob {
@@ -113,7 +128,8 @@ impl Writes {
             }
         };
         let held_at = Ticks(0);
-        self.pending.insert(ticket, PendingWrite { command, blob, held_at, deadline, stage, in_doubt: false });
+        self.pending
+            .insert(ticket, PendingWrite { command, blob, held_at, busy_until, deadline, stage, in_doubt: false });
         Ok(())
     }
 
@@ -169,7 +185,10 @@ impl Writes {
                 }
                 Some(_) | None => {
                     pending.stage = WriteStage::Sent { to: leader, at: now, proposed: false };
-                    routable.commands.push((ticket, pending.command.clone()));
+                    // The leader's reply must arrive before the deadline, or the outcome would be unknown.
+                    let hold_max = HOLD_MAX.0.min(pending.deadline.0.saturating_sub(now.0) / 2);
+                    let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
+                    routable.commands.push(RoutedWrite { ticket, command: pending.command.clone(), hold });
                 }
             }
         }
@@ -222,6 +241,28 @@ impl Writes {
             }
             WriteStage::Offering | WriteStage::Routing | WriteStage::Sent { .. } => None,
         }
+    }
+
+    /// Handles a write that the leader has returned because its database is locked. The write is resent until its busy
+    /// timeout ends. It then fails, unless an earlier attempt may have been proposed.
+    pub(crate) fn locked(&mut self, ticket: Ticket, by: ReplicaId, now: Ticks) -> Option<WriteFailure> {
+        let pending = self.pending.get_mut(&ticket)?;
+        if !matches!(pending.stage, WriteStage::Sent { to, proposed: false, .. } if to == by) {
+            return None;
+        }
+        if pending.busy_until.is_some_and(|until| now < until) {
+            pending.stage = WriteStage::Routing;
+            self.routing.insert(ticket);
+            self.by_deadline.remove(&(pending.deadline, ticket));
+            pending.deadline = pending.deadline.max(Ticks(now.0 + LOCK_GRACE.0));
+            self.by_deadline.insert((pending.deadline, ticket));
+        } else if pending.in_doubt {
+            self.not_proposed(ticket, by);
+        } else {
+            self.remove(ticket);
+            return Some(WriteFailure::Busy);
+        }
+        None
     }
 
     /// Requeues all sent writes after a change of leader or ballot, since the old leader may have lost them.
@@ -320,6 +361,7 @@ mod tests {
             ticket: Ticket(ticket),
             command: Bytes::from_static(b"command"),
             blob: None,
+            busy_until: Some(Ticks(deadline)),
             deadline: Ticks(deadline),
         }
     }
@@ -327,7 +369,7 @@ mod tests {
     const LEADER: ReplicaId = ReplicaId(1);
 
     fn tickets(routable: &Routable) -> Vec<u64> {
-        routable.commands.iter().map(|(ticket, _)| ticket.0).collect()
+        routable.commands.iter().map(|write| write.ticket.0).collect()
     }
 
     #[test]
@@ -377,6 +419,24 @@ mod tests {
         writes.leader_changed();
         writes.take_routable(LEADER, Ticks(0));
         assert_eq!(writes.overloaded(Ticket(2), LEADER), None);
+    }
+
+    #[test]
+    fn locked_write_fails_at_its_busy_timeout_unless_in_doubt() {
+        let mut writes = Writes::default();
+        writes.add(request(1, 600)).unwrap();
+        assert_eq!(writes.take_routable(LEADER, Ticks(0)).commands[0].hold, Some(Ticks(300)));
+        assert_eq!(writes.locked(Ticket(1), LEADER, Ticks(301)), None);
+        assert_eq!(writes.take_routable(LEADER, Ticks(301)).commands[0].hold, Some(Ticks(299)));
+        assert!(writes.take_expired(Ticks(601)).is_empty(), "the reply has time to arrive");
+        assert_eq!(writes.locked(Ticket(1), LEADER, Ticks(601)), Some(WriteFailure::Busy));
+
+        writes.add(request(2, 600)).unwrap();
+        writes.take_routable(LEADER, Ticks(0));
+        writes.leader_changed();
+        writes.take_routable(LEADER, Ticks(1));
+        assert_eq!(writes.locked(Ticket(2), LEADER, Ticks(600)), None);
+        assert_eq!(writes.take_expired(Ticks(600)), [(Ticket(2), WriteFailure::OutcomeUnknown)]);
     }
 
     #[test]

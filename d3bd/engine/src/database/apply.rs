@@ -7,6 +7,8 @@
 //! `sqlite_sequence`. The caller then re-executes the earlier operations and stores the rejection after them (see
 //! [`Execution::Ended`]).
 
+use std::sync::Arc;
+
 use d3b::script::ScriptText;
 use d3b::{
     BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
@@ -16,6 +18,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, Limited, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
+use d3b_sqlite::rowids::with_chooser;
 use d3b_sqlite::txid::TxidScope;
 use d3b_sqlite::{random, vfs};
 use rusqlite::ErrorCode;
@@ -26,7 +29,7 @@ use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, Verdict};
-use crate::database::{changes, media, script, statement, transaction};
+use crate::database::{changes, media, rowids, script, statement, transaction};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -86,7 +89,11 @@ fn execute_operation(
     }
     let (statements, deferred_foreign_keys, media) = match &entry.keyed.operation {
         Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
-        Operation::Transaction(transaction) => return execute_transaction(database, entry, transaction),
+        Operation::Transaction(transaction) => {
+            let replayed = execute_transaction(database, entry, transaction);
+            database.set_foreign_keys(true)?;
+            return conclude_sql(database, entry, replayed.map(|()| Vec::new()), "");
+        }
         Operation::Script { .. } if database.id == DatabaseId::catalogue() => {
             let rejection = Rejection::new(Code::StatementDenied, "scripts cannot be run on the catalogue");
             return conclude(database, entry, Err(rejection), "").map(Execution::Done);
@@ -119,6 +126,17 @@ fn execute_operation(
             let change = if *keep { "keep changes" } else { "drop changes" };
             return conclude_sql(database, entry, set.map(|()| Vec::new()), change);
         }
+        Operation::ReserveRowids { table, count, gap, .. } => {
+            // This can only be rejected before it writes, so it needs no savepoint.
+            let reserved = rowids::reserve(database, table, *count, *gap).map(|result| vec![result]);
+            let change = format!("reserve rowids of {table} below {:?}", database.reservations.get(table));
+            return conclude_sql(database, entry, reserved, &change);
+        }
+        Operation::SetTransactionMode { concurrent, .. } => {
+            database.own("/*d3b*/UPDATE sqlite_d3b_state SET concurrent = ?")?.execute([concurrent])?;
+            database.is_concurrent = *concurrent;
+            return conclude_sql(database, entry, Ok(Vec::new()), &format!("concurrent {concurrent}"));
+        }
         Operation::Compare { .. } => unreachable!("the job handles comparisons"),
         Operation::Catalogue(_) => {
             let rejection = Rejection::new(Code::Internal, "a catalogue change was routed to a user database");
@@ -141,22 +159,20 @@ fn execute_operation(
     conclude_sql(database, entry, results, &change)
 }
 
-/// Executes the commit of an interactive transaction.
-fn execute_transaction(
+/// Executes the commit of an interactive transaction, and leaves foreign keys set as that transaction had them.
+pub(crate) fn execute_transaction(
     database: &mut Database,
     entry: Entry<'_>,
     transaction: &Transaction,
-) -> rusqlite::Result<Execution> {
+) -> Result<(), OperationError> {
     // The client saw a transaction ID that was derived from the first statement's seed.
     let seed = transaction.steps.first().map_or(entry.seed, |step| step.seed);
     let entry = Entry { counters: transaction.counters, seed, ..entry };
     database.set_foreign_keys(transaction.foreign_keys)?;
     database.guard.set_interactive(true);
-    let replay = |database: &mut Database| transaction::replay(database, entry, transaction);
-    let results = atomically(database, entry, false, replay);
+    let replayed = atomically(database, entry, false, |database| transaction::replay(database, entry, transaction));
     database.guard.set_interactive(false);
-    database.set_foreign_keys(true)?;
-    conclude_sql(database, entry, results.map(|()| Vec::new()), "")
+    replayed
 }
 
 /// Concludes an entry after [`atomically`]. `change` describes any effects other than SQL row changes.
@@ -252,6 +268,7 @@ fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rus
     if std::mem::take(&mut database.touched_schema) {
         // The catalogue's schema never changes, but its text may depend on the version that created it.
         schema = if database.id == DatabaseId::catalogue() { None } else { Some(database.schema_text()?) };
+        rowids::prune(database)?;
         database.reload_schema()?;
     }
     // Every outcome passes through here, so none can depend on a read error that SQLite ignored or masked.
@@ -351,7 +368,13 @@ pub(crate) fn atomically<T>(
         // Clear any disk-full flag left by an earlier write, such as a checkpoint.
         let _ = vfs::take_disk_full();
         let txid = TxidScope::enter(entry.seed, database.id.offset());
-        let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
+        let result = if database.reservations.is_empty() {
+            work(database)
+        } else {
+            let reservations = Arc::clone(&database.reservations);
+            with_chooser(&mut |new| rowids::unreserved(&reservations, new), || work(database))
+        };
+        let result = result.and_then(|value| flush_and_validate(database).map(|()| value));
         if let Some(txid) = txid.finish()
             && let Some(changes) = &mut *database.recorder.changes()
         {

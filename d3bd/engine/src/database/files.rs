@@ -155,11 +155,13 @@ pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Resu
 /// checkpointed frames, and the WAL would grow with every use. Truncation takes the write lock only briefly: all frames
 /// are already checkpointed and synced, and it does not wait for readers. The WAL of an open database is left to its
 /// writer.
-pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<()> {
-    let checkpoint = || -> rusqlite::Result<()> {
+pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<bool> {
+    let checkpoint = || -> rusqlite::Result<bool> {
         let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
         let connection = rusqlite::Connection::open_with_flags_and_vfs(path, flags, vfs::VFS)?;
-        connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
+        let is_complete = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| {
+            Ok(!row.get::<_, bool>(0)? && row.get::<_, i64>(1)? == row.get::<_, i64>(2)?)
+        })?;
         if !is_open {
             // The engine may have opened the database in the meantime.
             connection.busy_timeout(Duration::ZERO)?;
@@ -167,16 +169,16 @@ pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<()>
         }
         // The database may have been dropped concurrently, and closing the connection must not recreate its file.
         connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        Ok(())
+        Ok(is_complete)
     };
     match checkpoint() {
         // On a full disk, the data is still safe in the WAL.
         Err(error) if path.exists() && !is_corruption(&error) && !is_busy(&error) && !is_full(&error) => Err(error),
         Err(error) => {
             tracing::debug!(path = %path.display(), %error, "background WAL checkpoint skipped");
-            Ok(())
+            Ok(false)
         }
-        Ok(()) => Ok(()),
+        Ok(is_complete) => Ok(is_complete),
     }
 }
 

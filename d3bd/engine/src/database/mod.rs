@@ -14,6 +14,7 @@ pub(crate) mod inheritance;
 pub(crate) mod integrity;
 pub(crate) mod media;
 pub(crate) mod requests;
+pub(crate) mod rowids;
 pub(crate) mod script;
 mod shadow_tables;
 pub(crate) mod statement;
@@ -50,7 +51,8 @@ const FORMAT: u32 = 1;
 /// start with `sqlite_`.
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
-///   it, and `fingerprint` its fingerprint after `slot`.
+///   it, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
+///   `reservations` holds the [reserved rowids](rowids), if there are any.
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot.
 /// * `sqlite_d3b_media` lists the media files with their blob digests.
@@ -62,7 +64,9 @@ const TABLES: &str = "
         database TEXT NOT NULL,
         created INTEGER NOT NULL,
         slot INTEGER NOT NULL,
-        fingerprint BLOB NOT NULL
+        fingerprint BLOB NOT NULL,
+        concurrent INTEGER NOT NULL DEFAULT 0,
+        reservations BLOB
     );
     CREATE TABLE sqlite_d3b_requests(
         slot INTEGER PRIMARY KEY,
@@ -132,6 +136,9 @@ pub(crate) struct Database {
     shadow_tables: HashSet<String>,
     /// Whether the change feed is enabled, see [`crate::database::changes`].
     pub keeps_changes: bool,
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
+    pub is_concurrent: bool,
+    pub reservations: rowids::Reservations,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
     /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
@@ -247,10 +254,13 @@ impl Database {
             changed_columns: HashMap::new(),
             shadow_tables: HashSet::new(),
             keeps_changes: false,
+            is_concurrent: false,
+            reservations: Arc::default(),
             has_long_tail: false,
             keys_expire_at: None,
         };
         database.keeps_changes = database.read_change_feed_enabled()?;
+        database.reload_state()?;
         Ok(database)
     }
 
@@ -400,6 +410,39 @@ impl Database {
         self.guard.take_used_virtual();
         self.reload_schema()?;
         self.keeps_changes = self.read_change_feed_enabled()?;
+        self.reload_state()
+    }
+
+    /// Rolls back the open transaction, which must not have changed the schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot roll back.
+    pub fn roll_back(&mut self) -> rusqlite::Result<()> {
+        if !self.connection.is_autocommit() {
+            self.run_own("/*d3b*/ROLLBACK")?;
+        }
+        self.in_transaction = false;
+        self.recorder.discard();
+        self.end_operation()
+    }
+
+    /// Reloads the mutable columns of `sqlite_d3b_state`. The open transaction, if any, must not have applied an entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the row cannot be read.
+    pub fn reload_state(&mut self) -> rusqlite::Result<()> {
+        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations FROM sqlite_d3b_state";
+        let (state, is_concurrent, reservations) = self.own(sql)?.query_row([], |row| {
+            let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();
+            let reservations = reservations.map_err(|_| sqlite_failure(ffi::SQLITE_CORRUPT, None))?;
+            Ok((State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, ..self.state }, row.get(2)?, reservations))
+        })?;
+        self.state = state;
+        self.committed = state;
+        self.is_concurrent = is_concurrent;
+        self.reservations = Arc::new(reservations.unwrap_or_default());
         Ok(())
     }
 

@@ -7,17 +7,21 @@
 //! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
 //! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
 
-use d3b::{Code, Digest, Rejection, ResultDigest, ResultParts, StatementResult, Transaction, TransactionStep, mutant};
+use d3b::{
+    Code, Digest, Rejection, ResultDigest, ResultParts, Slot, StatementResult, Transaction, TransactionStep, mutant,
+};
 use d3b_sqlite::error::{OperationError, take_undone};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::rowids::with_chooser;
 use d3b_sqlite::{random, text};
 use rusqlite::hooks::TransactionOperation;
 
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
+use crate::database::rowids::RowidReplay;
 use crate::database::statement;
 use crate::entry::Entry;
 
@@ -39,9 +43,7 @@ pub(crate) fn replay(
         let detail = "the transaction was aborted before its commit arrived";
         return Err(Rejection::new(Code::TransactionNotFound, detail).with_hint("nothing was changed").into());
     }
-    if database.state.created > transaction.began {
-        return Err(conflict("the database was replaced").into());
-    }
+    check_not_replaced(database, transaction.began)?;
     // Reads run again even if the database is unchanged: the client may have read them from a corrupt replica.
     for (index, step) in transaction.steps.iter().enumerate() {
         if step.reads && mutant!(ReadsNotReplayed) {
@@ -50,27 +52,57 @@ pub(crate) fn replay(
         // The entry's time is not earlier than the step's unless many clocks were wrong. A later time must never be
         // stored.
         let time_ms = step.time_ms.min(entry.time_ms);
-        let outcome = run(database, step, time_ms, entry.execution)?;
-        let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
-        // An error with the same message may roll back the transaction here even though it did not for the client.
-        if differs || database.has_ended() {
-            let rejection = match outcome {
-                // The transaction as a whole exceeds an operation limit, although no single statement does.
-                Err(rejection) if matches!(rejection.code, Code::TooLarge | Code::DiskFull) => rejection,
-                Ok(_) | Err(_) => conflict("serialization failure: a concurrent write changed this statement's result"),
-            };
+        if let Err(rejection) = repeat(database, step, time_ms, entry.execution)? {
             return Err(Rejection { statement: u32::try_from(index).ok(), ..rejection }.into());
         }
     }
     Ok(())
 }
 
+/// Runs a statement again, and compares the outcome with what the client saw. After a rejection, the caller must roll back
+/// the transaction.
+///
+/// # Errors
+///
+/// The outer error is a local failure. The inner error is usually `conflict`.
+pub(crate) fn repeat(
+    database: &mut Database,
+    step: &TransactionStep,
+    time_ms: u64,
+    execution: u32,
+) -> rusqlite::Result<Result<(), Rejection>> {
+    let mut rowids = RowidReplay::new(&step.rowids);
+    let outcome = with_chooser(&mut |new| rowids.next(new), || run(database, step, time_ms, execution))?;
+    if rowids.has_collided {
+        return Ok(Err(conflict(
+            "serialization failure: a concurrent write took a rowid that this statement generated",
+        )));
+    }
+    let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
+    // An error with the same message may roll back the transaction here even though it did not for the client.
+    if !differs && !database.has_ended() {
+        return Ok(Ok(()));
+    }
+    Ok(Err(match outcome {
+        // The transaction as a whole exceeds an operation limit, although no single statement does.
+        Err(rejection) if matches!(rejection.code, Code::TooLarge | Code::DiskFull) => rejection,
+        Ok(_) | Err(_) => conflict("serialization failure: a concurrent write changed this statement's result"),
+    }))
+}
+
+/// Fails if a transaction whose snapshot was at slot `began` ran on an earlier database with the same name.
+pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(), Rejection> {
+    if database.state.created > began { Err(conflict("the database was replaced")) } else { Ok(()) }
+}
+
 fn conflict(detail: &str) -> Rejection {
-    let rejection = Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; retry the transaction");
+    let rejection =
+        Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; roll back and retry the transaction");
     Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..rejection }
 }
 
-/// Runs one statement of a transaction, with its own random seed and the clock set to `time_ms`.
+/// Runs one statement of a transaction, with its own random seed and the clock set to `time_ms`. Unless `step.failed` is
+/// set, a rejected statement may keep effects.
 ///
 /// # Errors
 ///
@@ -86,17 +118,16 @@ pub(crate) fn run(
     if text::is_savepoint(&step.statement.sql) {
         return run_savepoint(database, &step.statement.sql);
     }
+    // A savepoint copies every page that the statement changes. Virtual tables need it anyway, because they flush there.
+    if (step.reads || !step.failed) && !database.has_virtual_tables()? {
+        return run_unprotected(database, step);
+    }
     if let Err(error) = database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement") {
         return abort(database, error);
     }
     let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
     take_undone();
-    let mut budget = result_bytes_max();
-    let mut outcome = match statement::run(database, &step.statement, Mode::Write, &mut budget) {
-        Ok(result) => Ok(result),
-        Err(OperationError::Rejected(rejection)) => Err(rejection),
-        Err(OperationError::Failed(error)) => return Err(error),
-    };
+    let mut outcome = run_unprotected(database, step)?;
     if database.has_ended() {
         return Ok(outcome);
     }
@@ -119,6 +150,14 @@ pub(crate) fn run(
     match database.run_own("/*d3b*/RELEASE sqlite_d3b_statement") {
         Ok(()) => Ok(outcome),
         Err(error) => abort(database, error),
+    }
+}
+
+fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
+    match statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()) {
+        Ok(result) => Ok(Ok(result)),
+        Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(OperationError::Failed(error)) => Err(error),
     }
 }
 
@@ -160,7 +199,9 @@ fn run_savepoint(database: &mut Database, sql: &str) -> rusqlite::Result<StepOut
         note_savepoint(database);
     }
     // A rollback may have restored an older schema.
-    database.schema_changed();
+    if database.touched_schema {
+        database.schema_changed();
+    }
     Ok(outcome.map(|()| StatementResult { counters: database.counters(), ..StatementResult::default() }))
 }
 

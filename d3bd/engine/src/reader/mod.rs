@@ -58,6 +58,7 @@ use crate::database::watermarks::Watermarks;
 use cache::Cache;
 use connection::ReadConnection;
 use outcomes::LastOutcomes;
+use overlay::OverlayPool;
 use pool::Pool;
 use summaries::Summaries;
 
@@ -96,6 +97,7 @@ pub struct Readers {
 
 struct ReadersState {
     pool: Pool,
+    overlays: Arc<OverlayPool>,
     cache: Cache,
     progress: CommitProgress,
     outcomes: LastOutcomes,
@@ -117,6 +119,7 @@ impl Readers {
             comparisons: Arc::default(),
             shared: Arc::new(ReadersState {
                 pool,
+                overlays: Arc::default(),
                 cache,
                 progress,
                 outcomes,
@@ -141,6 +144,7 @@ impl Readers {
     /// Stops serving reads from a corrupt database.
     pub(crate) fn fence(&self, id: DatabaseId, reason: &str) {
         self.shared.pool.fence(id, reason);
+        self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
         self.shared.summaries.forget(id);
@@ -149,6 +153,7 @@ impl Readers {
     /// Discards all state for a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         self.shared.pool.forget(id);
+        self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
         self.shared.summaries.forget(id);
@@ -157,6 +162,7 @@ impl Readers {
     /// Closes connections that have been idle for too long.
     pub(crate) fn close_stale(&self) {
         self.shared.pool.close_stale();
+        self.shared.overlays.close_stale();
     }
 }
 
@@ -260,13 +266,13 @@ impl Readers {
         log.and_then(|log| log.metadata().ok()).map_or(0, |log| log.len())
     }
 
-    /// Checkpoints a database's WAL as far as open reads and transactions allow. After a complete checkpoint, the next
-    /// write restarts the WAL.
+    /// Checkpoints a database's WAL as far as open reads and transactions allow. Returns whether the checkpoint is
+    /// complete, in which case the next write restarts the WAL.
     ///
     /// # Errors
     ///
     /// Fails if the database does not exist or cannot be written.
-    pub fn checkpoint_wal(&self, db: &DatabaseName) -> Result<(), Rejection> {
+    pub fn checkpoint_wal(&self, db: &DatabaseName) -> Result<bool, Rejection> {
         let id = self.existing(db)?;
         files::checkpoint_wal(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
     }

@@ -113,6 +113,8 @@ pub struct WriteOptions {
     pub request: Digest,
     /// The authenticated author, or the reason why the client may not write.
     pub author: Result<Author, Box<ApiError>>,
+    /// How long to wait for the database's write lock. Defaults to the request timeout.
+    pub busy_timeout: Option<Duration>,
     /// When the request times out.
     pub deadline: Instant,
     /// Connection state carried over from earlier operations.
@@ -342,6 +344,8 @@ impl Handle {
         };
         let blob = operation.blob();
         let need = d3b_driver::need(&operation);
+        let busy_until = options.busy_timeout.map_or(options.deadline, |timeout| Instant::now() + timeout);
+        let busy_until = operation.waits_for_lock().then(|| self.parts().ticks(busy_until));
         let ticket = self.ticket();
         let parts = self.parts();
         let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
@@ -364,7 +368,13 @@ impl Handle {
         parts.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| parts.pin_blob(&blob)).transpose()?;
         let reply = parts.replies.expect_write(ticket, (pin, permit));
-        parts.send(Event::Write(WriteRequest { ticket, command, blob, deadline: parts.ticks(options.deadline) }))?;
+        parts.send(Event::Write(WriteRequest {
+            ticket,
+            command,
+            blob,
+            busy_until,
+            deadline: parts.ticks(options.deadline),
+        }))?;
         unsent.sent();
         let started_at = Instant::now();
         let outcome = reply.await;
@@ -460,6 +470,12 @@ pub(crate) fn stopping() -> ApiError {
     ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica")
 }
 
+fn busy() -> ApiError {
+    let error = ApiError::new(Code::Busy, "database is locked")
+        .with_hint("another transaction holds the write lock; retry, or raise the timeout or PRAGMA busy_timeout");
+    ApiError { sqlite_code: Some(open_transactions::SQLITE_BUSY), ..error }
+}
+
 fn unavailable(unavailable: Unavailable) -> ApiError {
     let detail = unavailable.to_string();
     match unavailable {
@@ -489,6 +505,7 @@ fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&Idempote
     match failure {
         WriteFailure::Unavailable(reason) => unavailable(reason).with_db(db.as_str()),
         WriteFailure::Overloaded => ApiError::new(Code::Overloaded, detail).with_db(db.as_str()),
+        WriteFailure::Busy => busy().with_db(db.as_str()),
         WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail).with_db(db.as_str()),
         WriteFailure::OutcomeUnknown => {
             let hint = match key {

@@ -6,28 +6,35 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::{
-    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, Rejection, ResultParts, Slot, Statement,
-    Transaction,
+    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, Slot, Transaction,
+    Value,
 };
-use d3b_driver::{Event, Turn, TurnRequest};
+use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::StepResult;
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use super::{Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, client, stopping};
+use super::{
+    Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, busy, client, stopping,
+    unavailable,
+};
 use crate::api::open_transactions::{
-    BeginOptions, Finished, HeldTurn, StatementRequest, TransactionAction, TransactionHost, TransactionId,
+    BeginOptions, Finished, HeldLock, StatementRequest, TransactionAction, TransactionHost, TransactionId,
     TransactionReply,
 };
 use crate::metrics;
 use crate::tasks::blocking::blocking;
 
-/// How long a transaction waits for the write lock before proceeding without it.
-const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the lock holder waits for earlier writes, which may have been lost in a leader failure.
-const WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader's reply to a lock request may take after the busy timeout.
+const LOCK_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the hosting replica may take to record the outcome of a commit.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a rowid reservation waits for the write lock. It then goes ahead, and leaves [`LOCK_HOLDER_ROWIDS`].
+const RESERVE_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
+/// How many rowids such a reservation skips, because the lock holder may have used them.
+const LOCK_HOLDER_ROWIDS: u32 = 10_000;
 
 /// Runs interactive transactions.
 #[derive(Clone, Copy)]
@@ -49,8 +56,12 @@ impl TransactionApi<'_> {
 
     /// Checks that a database supports transactions. If it is not found, catches up and checks again.
     async fn check_transactions_supported(self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
+        let readers = &self.handle.parts().readers;
+        if readers.known_id(db).is_some() {
+            return readers.check_transactions_supported(db).map(drop).map_err(|rejection| about(db, rejection));
+        }
         let check = || {
-            let readers = self.handle.parts().readers.clone();
+            let readers = readers.clone();
             let db = db.clone();
             blocking(move || readers.check_transactions_supported(&db))
         };
@@ -85,49 +96,92 @@ impl TransactionApi<'_> {
         Ok(time.after(Ticks(elapsed)))
     }
 
-    async fn take_turn(self, turn: Turn, deadline: Instant) -> Option<HeldTurn> {
+    async fn acquire_lock(
+        self,
+        owner: LockOwner,
+        busy_until: Instant,
+        deadline: Instant,
+    ) -> Result<(HeldLock, LockGrant), ApiError> {
         let ticket = self.handle.ticket();
         let parts = self.handle.parts();
-        let now = Instant::now();
-        // Leave time to run the statement if the lock is not granted.
-        let deadline = now + WRITE_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
-        let db = turn.db.clone();
-        let reply = parts.replies.turns.expect(ticket);
-        let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.handle.parts().ticks(deadline) };
-        parts.send(Event::Turn(request)).ok()?;
+        let reply = parts.replies.locks.expect(ticket);
+        let deadline = parts.ticks(deadline.max(busy_until + LOCK_REPLY_TIMEOUT));
+        parts.send(Event::Lock(LockRequest {
+            ticket,
+            owner: owner.clone(),
+            busy_until: parts.ticks(busy_until),
+            deadline,
+        }))?;
         // Dropping this withdraws the request if the client disconnects while waiting.
-        let held = HeldTurn { turn, events: parts.events.clone(), committed: false };
-        let slot = reply.await.flatten()?;
-        let deadline = Instant::now() + WRITES_TIMEOUT;
+        let held = HeldLock::new(owner, parts.events.clone());
+        match reply.await.ok_or_else(stopping)? {
+            Ok(grant) => Ok((held, grant)),
+            Err(LockFailure::Busy) => Err(busy()),
+            Err(LockFailure::Unavailable(reason)) => Err(unavailable(reason)),
+        }
+    }
+
+    async fn wait_for_granted(self, db: &DatabaseName, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
         let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
-        // Missing these writes only makes a conflict more likely.
-        let _ = self.handle.wait_until_fresh(options, Some(&db)).await;
-        Some(held)
+        let mut status = self.handle.parts().status.clone();
+        let ballot = status.borrow().ballot;
+        tokio::select! {
+            biased;
+            applied = self.handle.wait_until_fresh(options, Some(db)) => applied.map(drop),
+            // The lock is lost, and the slot may stay empty. Validation decides about the commit.
+            _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
+        }
+    }
+
+    async fn reserve_rowids(
+        self,
+        db: DatabaseName,
+        table: String,
+        count: u32,
+        author: Author,
+        deadline: Instant,
+    ) -> Result<i64, ApiError> {
+        let options = WriteOptions {
+            key: None,
+            request: Digest([0; 32]),
+            author: Ok(author),
+            busy_timeout: Some(RESERVE_BUSY_TIMEOUT),
+            deadline,
+            counters: Counters::default(),
+        };
+        let reserve = |gap| {
+            self.handle
+                .write(Operation::ReserveRowids { db: db.clone(), table: table.clone(), count, gap }, options.clone())
+        };
+        let response = match reserve(0).await {
+            Err(error) if error.code == Code::Busy => reserve(LOCK_HOLDER_ROWIDS).await,
+            response => response,
+        };
+        if let OperationResult::Results(results) = response?.result
+            && let Some(Value::Integer(first)) = results.iter().flat_map(|result| &result.rows).flatten().next()
+        {
+            return Ok(*first);
+        }
+        Err(ApiError::new(Code::Internal, "a rowid reservation returned no rowid"))
     }
 
     /// Runs a statement in a transaction, on the replica that hosts it.
     ///
-    /// `shown` specifies which parts of the result the client will see. `after`, if given, is the number of statements
-    /// that the client has seen complete, and prevents a statement from running twice.
-    ///
     /// # Errors
     ///
-    /// Returns `transaction-not-found`, or `bad-request` if the statement count differs from `after`. Also fails if the
-    /// hosting replica is unreachable.
+    /// Fails if the statement did not run: with `busy`, `transaction-not-found`, or because the hosting replica is
+    /// unreachable. After `conflict`, the transaction can only be rolled back.
     pub async fn run(
         self,
         db: DatabaseName,
         id: &TransactionId,
-        statement: Statement,
-        shown: ResultParts,
-        after: Option<u64>,
+        request: StatementRequest,
         deadline: Instant,
     ) -> Result<StepResult, ApiError> {
-        let running = self.handle.inner.running.begin(&db, StatementKind::read(&statement.sql));
-        let reply =
-            self.act(&db, id, TransactionAction::Run(StatementRequest { statement, shown, after }), deadline).await;
+        let running = self.handle.inner.running.begin(&db, StatementKind::read(&request.statement.sql));
+        let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
-            self.end_transaction(&db, id);
+            self.notify(&db, id, TransactionAction::RollBack).await;
             return Err(about(&db, cancelled));
         }
         match reply {
@@ -167,19 +221,20 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     ///
-    /// * `conflict`: a concurrent write changed data that the transaction read.
-    /// * `constraint`: a deferred foreign key is violated. The transaction stays open.
+    /// * `constraint` for a violated deferred foreign key, and `busy`: the transaction stays open.
+    /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
     pub async fn commit(
         self,
         db: DatabaseName,
         id: &TransactionId,
         author: Result<Author, Box<ApiError>>,
+        busy_timeout: Option<Duration>,
         deadline: Instant,
     ) -> Result<Slot, ApiError> {
         let transaction = match self.act(&db, id, TransactionAction::Finish, deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => {
-                self.end_transaction(&db, id);
+                self.notify(&db, id, TransactionAction::RollBack).await;
                 return Ok(slot);
             }
             Ok(TransactionReply::Finished(Finished::Writes(transaction))) => transaction,
@@ -191,21 +246,23 @@ impl TransactionApi<'_> {
                 let steps = Vec::new();
                 Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys: true, counters, steps }
             }
-            Err(rejection) => {
-                if rejection.code == Code::Conflict {
-                    self.end_transaction(&db, id);
-                }
-                return Err(about(&db, rejection));
-            }
+            Err(rejection) => return Err(about(&db, rejection)),
         };
         let request = Digest::of(id.to_string().as_bytes());
-        let options = WriteOptions { key: Some(id.key()), request, author, deadline, counters: Counters::default() };
+        let key = Some(id.key());
+        let options = WriteOptions { key, request, author, busy_timeout, deadline, counters: Counters::default() };
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
-        if committed.as_ref().is_err_and(|error| error.code == Code::Conflict) {
-            self.handle.parts().transactions.note_conflict(&db);
-            metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
-        }
-        self.end_transaction(&db, id);
+        let action = match &committed {
+            Ok(_) => TransactionAction::Committed,
+            Err(error) if error.code == Code::Busy => TransactionAction::Reopen,
+            Err(error) if error.code == Code::Conflict => {
+                metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
+                TransactionAction::Fail(error.clone().into())
+            }
+            // The log has the outcome, or will have it after a repeated commit.
+            Err(_) => TransactionAction::RollBack,
+        };
+        self.notify(&db, id, action).await;
         committed.map(|response| response.slot)
     }
 
@@ -215,18 +272,25 @@ impl TransactionApi<'_> {
     ///
     /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
     pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), ApiError> {
-        self.act(&db, id, TransactionAction::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
+        self.act(&db, id, TransactionAction::RollBack, deadline)
+            .await
+            .map(drop)
+            .map_err(|rejection| about(&db, rejection))
     }
 
-    /// Asks the hosting replica to discard the transaction, without waiting.
-    fn end_transaction(self, db: &DatabaseName, id: &TransactionId) {
+    /// Sends an action whose failure only delays cleanup. Waits for it only if the client's next request depends on it.
+    async fn notify(self, db: &DatabaseName, id: &TransactionId, action: TransactionAction) {
+        let deadline = Instant::now() + NOTIFY_TIMEOUT;
+        if id.replica() == self.handle.replica()
+            || matches!(action, TransactionAction::Reopen | TransactionAction::Fail(_))
+        {
+            let _ = Box::pin(self.act(db, id, action, deadline)).await;
+            return;
+        }
         let handle = self.handle.clone();
         let db = db.clone();
         let id = *id;
-        if id.replica() == self.handle.replica() {
-            return self.handle.parts().transactions.end(&id);
-        }
-        tokio::spawn(async move { handle.transactions().act(&db, &id, TransactionAction::End, Instant::now()).await });
+        tokio::spawn(async move { handle.transactions().act(&db, &id, action, deadline).await });
     }
 
     async fn act(
@@ -268,9 +332,41 @@ impl TransactionHost for WeakHandle {
         async move { handle.ok_or_else(stopping)?.transactions().wait_until_newest(db, deadline).await }.boxed()
     }
 
-    fn take_turn(&self, turn: Turn, deadline: Instant) -> BoxFuture<'static, Option<HeldTurn>> {
+    fn acquire_lock(
+        &self,
+        owner: LockOwner,
+        busy_until: Instant,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(HeldLock, LockGrant), Rejection>> {
         let handle = self.upgrade();
-        async move { handle?.transactions().take_turn(turn, deadline).await }.boxed()
+        async move { Ok(handle.ok_or_else(stopping)?.transactions().acquire_lock(owner, busy_until, deadline).await?) }
+            .boxed()
+    }
+
+    fn wait_for_granted<'a>(
+        &self,
+        db: &'a DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Rejection>> {
+        let handle = self.upgrade();
+        async move { Ok(handle.ok_or_else(stopping)?.transactions().wait_for_granted(db, slot, deadline).await?) }
+            .boxed()
+    }
+
+    fn reserve_rowids(
+        &self,
+        db: DatabaseName,
+        table: String,
+        count: u32,
+        author: Author,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<i64, Rejection>> {
+        let handle = self.upgrade();
+        async move {
+            Ok(handle.ok_or_else(stopping)?.transactions().reserve_rowids(db, table, count, author, deadline).await?)
+        }
+        .boxed()
     }
 
     fn readers(&self) -> Result<(Readers, u32), Rejection> {

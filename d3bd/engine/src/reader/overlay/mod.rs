@@ -5,30 +5,46 @@
 //! [`d3b::Transaction`].
 
 mod pages;
+mod pool;
 mod vfs;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use d3b::pragma::Pragma;
 use d3b::{
-    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult,
-    Transaction, TransactionStep,
+    Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
+    StatementResult, Transaction, TransactionStep, command,
 };
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::Limited;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
+use d3b_sqlite::rowids::{NewRowid, with_chooser};
+use d3b_sqlite::text::{self, Kind};
 use d3b_sqlite::time_slice::TimeSlice;
-use d3b_sqlite::{connection, text};
+use d3b_sqlite::txid::TxidScope;
 
 use crate::Readers;
-use crate::database::Database;
 use crate::database::files::fenced_rejection;
-use crate::database::transaction;
-use crate::database::watermarks::Watermarks;
+use crate::database::rowids::RowidRecorder;
+use crate::database::{apply, transaction};
+use crate::entry::Entry;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
-use pages::Pages;
+pub(super) use pool::OverlayPool;
+use pool::Pooled;
+
+/// How long a statement may occupy a thread that must not block.
+pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
+
+/// Maximum size of such a statement, in bytes.
+const INLINE_BYTES_MAX: usize = 4 << 10;
+
+/// A transaction that has run for longer uses only threads that may block. This bounds the cost of a restart.
+const SHORT_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum number of statements per transaction.
 const STEPS_MAX: usize = 10_000;
@@ -38,13 +54,27 @@ const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
 /// An interactive transaction and its private view of the database.
 pub struct Overlay {
-    database: Database,
+    database: Pooled,
     /// The execution version under which the commit will be applied.
     execution: u32,
     slice: Arc<TimeSlice>,
     /// The statements to replay at commit.
     transaction: Transaction,
     statement_bytes: usize,
+    /// Commits that the snapshot does not have yet, and that were applied before the first statement.
+    predecessors: Vec<(Slot, Bytes)>,
+    /// Set in a concurrent transaction.
+    rowids: Option<Box<dyn RowidSource>>,
+    /// Total execution time.
+    took: Duration,
+    /// Whether [`Overlay::run_now`] was interrupted, so that the transaction must be restarted.
+    is_interrupted: bool,
+}
+
+/// Supplies reserved rowids to a concurrent transaction.
+pub trait RowidSource: Send {
+    /// Takes a reserved rowid. If none is at hand, waits for a reservation until `deadline`, if there is one.
+    fn take(&mut self, database: DatabaseId, table: &str, deadline: Option<Instant>) -> Option<i64>;
 }
 
 /// The result of running a statement on an overlay.
@@ -97,77 +127,283 @@ impl Readers {
         execution: u32,
     ) -> Result<Overlay, Rejection> {
         let id = self.check_transactions_supported(db)?;
-        let open = open(&self.watermarks, id, foreign_keys).and_then(|mut database| {
-            database.set_counters(counters)?;
-            Ok(database)
-        });
-        let database = open.map_err(|error| match error {
+        let pool = &self.shared.overlays;
+        let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok);
+        let overlay = database.and_then(|database| Ok(Overlay::new(database, db, foreign_keys, counters, execution)?));
+        overlay.map_err(|error| match error {
             DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
             DatabaseError::Failed(error) => failed(&error),
-        })?;
-        let slice = Arc::new(TimeSlice::default());
-        database.guard.set_slice(&slice);
-        let began = database.state.slot;
-        let transaction = Transaction { db: db.clone(), began, foreign_keys, counters, steps: Vec::new() };
-        Ok(Overlay { database, execution, slice, transaction, statement_bytes: 0 })
+        })
+    }
+
+    /// Like [`Readers::overlay`], if an idle connection can be reused. Does not block.
+    #[must_use]
+    pub fn overlay_now(
+        &self,
+        db: &DatabaseName,
+        foreign_keys: bool,
+        counters: Counters,
+        execution: u32,
+    ) -> Option<Overlay> {
+        let database = self.shared.overlays.take(self.known_id(db)?)?;
+        Overlay::new(database, db, foreign_keys, counters, execution).ok()
+    }
+
+    /// Whether a recent transaction found that plain `BEGIN` takes the write lock in this database. Does not block.
+    #[must_use]
+    pub fn recently_locked_by_default(&self, db: &DatabaseName) -> bool {
+        self.known_id(db).and_then(|id| self.shared.overlays.was_concurrent(id)) == Some(false)
     }
 }
 
-fn open(watermarks: &Watermarks, id: DatabaseId, foreign_keys: bool) -> Result<Database, DatabaseError> {
-    let (snapshot, _guard, _) = watermarks.open_reader(id)?;
-    // The snapshot is taken by the first read.
-    snapshot.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
-    let pages = Pages::new(snapshot)?;
-    let (connection, guard) = vfs::with_pages(pages, || connection::open_overlay(vfs::VFS))?;
-    let mut database = Database::with(connection, guard, id)?;
-    database.set_foreign_keys(foreign_keys)?;
-    database.begin()?;
-    database.recorder.begin(false, None);
-    database.begin_operation()?;
-    database.guard.set_interactive(true);
-    Ok(database)
-}
-
 impl Overlay {
+    fn new(
+        database: Pooled,
+        db: &DatabaseName,
+        foreign_keys: bool,
+        counters: Counters,
+        execution: u32,
+    ) -> rusqlite::Result<Overlay> {
+        let slice = Arc::new(TimeSlice::default());
+        database.guard.set_slice(&slice);
+        let mut overlay = Overlay {
+            database,
+            execution,
+            slice,
+            transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
+            statement_bytes: 0,
+            predecessors: Vec::new(),
+            rowids: None,
+            took: Duration::ZERO,
+            is_interrupted: false,
+        };
+        overlay.database.keeps_changes = false;
+        overlay.begin().inspect_err(|_| overlay.database.is_reusable = false)?;
+        Ok(overlay)
+    }
+
+    fn begin(&mut self) -> rusqlite::Result<()> {
+        self.database.begin()?;
+        self.database.reload_state()?;
+        self.transaction.began = self.database.state.slot;
+        self.enter()
+    }
+
+    /// Gives the connection the client's state.
+    fn enter(&mut self) -> rusqlite::Result<()> {
+        self.database.set_foreign_keys(self.transaction.foreign_keys)?;
+        self.database.set_counters(self.transaction.counters)?;
+        self.database.recorder.begin(false, None);
+        self.database.guard.set_interactive(true);
+        self.database.begin_operation()
+    }
+
+    /// Applies the encoded commits of earlier lock holders that the snapshot does not have. It must precede all statements.
+    /// Returns `None` if one of them fails, changes more than rows, or takes too long. The caller must then wait until
+    /// this replica has applied them.
+    #[must_use]
+    pub fn after(mut self, predecessors: &[(Slot, Bytes)], time_max: Duration) -> Option<Overlay> {
+        self.predecessors = predecessors.iter().filter(|(slot, _)| *slot > self.began()).cloned().collect();
+        let started_at = Instant::now();
+        let is_applied = self.apply_predecessors(time_max);
+        self.took += started_at.elapsed();
+        is_applied.then_some(self)
+    }
+
+    fn apply_predecessors(&mut self, time_max: Duration) -> bool {
+        if self.predecessors.is_empty() {
+            return true;
+        }
+        self.slice.begin(Some(time_max));
+        let are_applied = self.predecessors.iter().all(|(slot, bytes)| {
+            let Ok(command) = command::decode(bytes) else { return false };
+            let Operation::Transaction(transaction) = &command.keyed.operation else { return false };
+            let entry = Entry {
+                slot: *slot,
+                time_ms: command::earliest_ms(bytes),
+                seed: 0,
+                execution: self.execution,
+                budget: None,
+                author: None,
+                has_serial: false,
+                counters: transaction.counters,
+                keyed: &command.keyed,
+            };
+            let is_data = |sql: &str| Kind::of(sql) == Kind::Data || text::is_savepoint(sql);
+            transaction.steps.iter().all(|step| is_data(&step.statement.sql))
+                && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
+                && self.database.is_clean()
+        });
+        self.slice.begin(None);
+        are_applied && self.enter().is_ok()
+    }
+
+    /// Whether the transaction has seen commits that may never be chosen.
+    #[must_use]
+    pub fn is_speculative(&self) -> bool {
+        !self.predecessors.is_empty()
+    }
+
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT` in this snapshot.
+    #[must_use]
+    pub fn is_concurrent_by_default(&self) -> bool {
+        self.database.is_concurrent
+    }
+
+    /// Makes the transaction concurrent: its new rows take their rowids from `source`.
+    pub fn reserve_rowids_from(&mut self, source: Box<dyn RowidSource>) {
+        self.rowids = Some(source);
+    }
+
+    /// Whether the transaction has done so little that dropping it does not block.
+    #[must_use]
+    pub fn is_short(&self) -> bool {
+        self.took <= SHORT_TIME_MAX && self.database.is_clean() && !self.is_interrupted
+    }
+
+    /// Like [`Overlay::run`], for a thread that must not block. Returns `None`, with no effect, if the statement needs more
+    /// than [`INLINE_TIME_MAX`] or a rowid reservation.
+    pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StepResult> {
+        let is_data = Kind::of(&statement.sql) == Kind::Data || text::is_savepoint(&statement.sql);
+        if !self.is_short() || !is_data || statement.size() > INLINE_BYTES_MAX {
+            return None;
+        }
+        let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
+        (!self.is_interrupted).then_some(step)
+    }
+
     /// Runs a statement for at most `time_max`. `shown` says which parts of the result the client will see. The
     /// statement sees the stamp's random seed, and its log time unless an earlier statement saw a later one.
     pub fn run(
         &mut self,
         statement: Statement,
         shown: ResultParts,
-        StepStamp { time_ms, seed }: StepStamp,
+        stamp: StepStamp,
         time_max: Duration,
+    ) -> StepResult {
+        match self.restart_if_interrupted(time_max) {
+            Ok(()) => self.execute(statement, shown, stamp, time_max, true),
+            Err(rejection) => StepResult { result: Err(rejection), open: false },
+        }
+    }
+
+    /// An interrupt rolls back SQLite's transaction, so this repeats everything on the same snapshot.
+    fn restart_if_interrupted(&mut self, time_max: Duration) -> Result<(), Rejection> {
+        if !std::mem::take(&mut self.is_interrupted) {
+            return Ok(());
+        }
+        let restarted = self.database.roll_back().and_then(|()| self.begin());
+        restarted.map_err(|error| self.fail(&error))?;
+        if !self.apply_predecessors(time_max) {
+            return Err(timed_out());
+        }
+        let steps = std::mem::take(&mut self.transaction.steps);
+        self.replay(steps, time_max)
+    }
+
+    fn execute(
+        &mut self,
+        statement: Statement,
+        shown: ResultParts,
+        stamp: StepStamp,
+        time_max: Duration,
+        may_block: bool,
     ) -> StepResult {
         let bytes = statement.size();
         if self.transaction.steps.len() >= STEPS_MAX || self.statement_bytes + bytes > STATEMENT_BYTES_MAX {
             return StepResult { result: Err(too_long()), open: true };
         }
-        let reads = text::only_reads(&statement.sql);
-        // Query plans are not compared at commit: client logic does not depend on them.
-        let shown = if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown };
-        let time_ms = self.transaction.steps.last().map_or(time_ms, |last| last.time_ms.max(time_ms));
-        let mut step = TransactionStep { statement, time_ms, seed, reads, shown, result_digest: ResultDigest([0; 16]) };
+        let mut step = TransactionStep {
+            time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
+            seed: stamp.seed,
+            reads: text::only_reads(&statement.sql),
+            // It may fail, so it needs its own savepoint.
+            failed: true,
+            rowids: Vec::new(),
+            // Query plans are not compared at commit: client logic does not depend on them.
+            shown: if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown },
+            result_digest: ResultDigest([0; 16]),
+            statement,
+        };
+        let started_at = Instant::now();
+        let id = self.database.id;
+        let reservations = Arc::clone(&self.database.reservations);
+        let mut recorder = RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() };
+        let mut needs_reservation = false;
+        let mut choose = |new: NewRowid<'_>| {
+            let Some(source) = &mut self.rowids else { return recorder.next(new) };
+            let reserved = source.take(id, new.table, may_block.then(|| started_at + time_max));
+            needs_reservation |= reserved.is_none() && !may_block;
+            recorder.pin(new, reserved)
+        };
         self.slice.begin(Some(time_max));
-        let outcome = {
+        let outcome = with_chooser(&mut choose, || {
             let steps_max = self.database.guard.steps_max();
             let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
             let first = self.transaction.steps.first().unwrap_or(&step);
-            let _txid = d3b_sqlite::txid::TxidScope::enter(first.seed, self.database.id.offset());
-            transaction::run(&mut self.database, &step, time_ms, self.execution)
-        };
+            let _txid = TxidScope::enter(first.seed, id.offset());
+            transaction::run(&mut self.database, &step, step.time_ms, self.execution)
+        });
+        let is_preempted = self.slice.has_preempted();
+        self.slice.begin(None);
+        self.took += started_at.elapsed();
+        self.is_interrupted = !may_block && (is_preempted || needs_reservation);
         if vfs::take_full() {
             return StepResult { result: Err(too_large()), open: false };
         }
         match d3b_sqlite::checksum::check(self.database.parts().0).and(outcome) {
+            _ if is_preempted || self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
-                step.result_digest = transaction::digest(&result, shown);
+                step.failed = result.is_err();
+                step.rowids = recorder.rules;
+                step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
                 self.statement_bytes += bytes;
                 StepResult { result, open: true }
             }
-            Err(_) if self.slice.has_preempted() => StepResult { result: Err(timed_out()), open: false },
-            Err(error) => StepResult { result: Err(failed(&error)), open: false },
+            Err(error) => StepResult { result: Err(self.fail(&error)), open: false },
+        }
+    }
+
+    fn fail(&mut self, error: &rusqlite::Error) -> Rejection {
+        self.database.is_reusable = false;
+        failed(error)
+    }
+
+    /// Repeats the statements that the transaction has run on another overlay, whose snapshot was at slot `began`. It must
+    /// precede all new statements.
+    ///
+    /// # Errors
+    ///
+    /// Returns `conflict` if a result differs from what the client saw, or `request-timeout` after `time_max`. The overlay
+    /// is then unusable.
+    pub fn take_over(&mut self, began: Slot, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
+        transaction::check_not_replaced(&self.database, began)?;
+        self.replay(steps, time_max)
+    }
+
+    fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
+        let started_at = Instant::now();
+        self.slice.begin(Some(time_max));
+        let repeated = {
+            let steps_max = self.database.guard.steps_max();
+            let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
+            let _txid = steps.first().map(|first| TxidScope::enter(first.seed, self.database.id.offset()));
+            let repeat =
+                |step: &TransactionStep| transaction::repeat(&mut self.database, step, step.time_ms, self.execution);
+            steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
+        };
+        let is_preempted = self.slice.has_preempted();
+        self.slice.begin(None);
+        self.took += started_at.elapsed();
+        self.statement_bytes = steps.iter().map(|step| step.statement.size()).sum();
+        self.transaction.steps = steps;
+        match d3b_sqlite::checksum::check(self.database.parts().0).and(repeated) {
+            _ if vfs::take_full() => Err(too_large()),
+            _ if is_preempted => Err(timed_out()),
+            Ok(compared) => compared,
+            Err(error) => Err(self.fail(&error)),
         }
     }
 
@@ -178,6 +414,7 @@ impl Overlay {
     ///
     /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
     pub fn inspect(&mut self, sql: &str, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
+        self.restart_if_interrupted(time_max)?;
         self.slice.begin(Some(time_max));
         let (connection, guard, _) = self.database.parts();
         let inspection = {
@@ -190,6 +427,7 @@ impl Overlay {
             prepared
                 .map(|it| Inspection::of(&it, !text::changes_schema(sql) && (it.readonly() || it.is_explain() != 0)))
         };
+        self.slice.begin(None);
         if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }
 
@@ -199,27 +437,17 @@ impl Overlay {
         move || slice.end()
     }
 
-    /// Whether a commit would change nothing.
+    /// Whether the commit must go through the log: the transaction has written, or has read speculative data.
     #[must_use]
-    pub fn only_reads(&self) -> bool {
-        self.transaction.steps.iter().all(|step| step.reads || text::is_savepoint(&step.statement.sql))
+    pub fn needs_commit(&self) -> bool {
+        let is_confirmed = |step: &TransactionStep| step.reads && !self.is_speculative();
+        !self.transaction.steps.iter().all(|step| is_confirmed(step) || text::is_savepoint(&step.statement.sql))
     }
 
-    /// Takes over from an older read-only overlay by replaying its statements. Returns false if a result differs from
-    /// what the client saw, or if the replay takes longer than `time_max`.
-    pub fn replace(&mut self, older: &Overlay, time_max: Duration) -> bool {
-        let deadline = Instant::now() + time_max;
-        older.transaction.steps.iter().all(|step| {
-            let time_max = deadline.saturating_duration_since(Instant::now());
-            let replayed = self.run(
-                step.statement.clone(),
-                step.shown,
-                StepStamp { time_ms: step.time_ms, seed: step.seed },
-                time_max,
-            );
-            replayed.open
-                && self.transaction.steps.last().is_some_and(|again| again.result_digest == step.result_digest)
-        })
+    /// The transaction so far, as it would be proposed for commit.
+    #[must_use]
+    pub fn transaction(&self) -> &Transaction {
+        &self.transaction
     }
 
     /// The slot of the snapshot that the overlay is based on.
@@ -248,7 +476,10 @@ impl Overlay {
 /// Whether a statement may write rows or change the schema.
 #[must_use]
 pub fn may_write(sql: &str) -> bool {
-    !text::only_reads(sql) && !text::is_savepoint(sql) && !text::is_pragma_or_explain(sql)
+    if text::is_pragma_or_explain(sql) {
+        return Pragma::parse(sql).is_some_and(|pragma| pragma.writes());
+    }
+    !text::only_reads(sql) && !text::is_savepoint(sql)
 }
 
 fn too_long() -> Rejection {

@@ -1,6 +1,7 @@
 //! An overlay's pages: the transaction's dirty pages layered over a snapshot.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use d3b_sqlite::connection::WAL_MARKS;
@@ -18,28 +19,63 @@ static BYTES: AtomicUsize = AtomicUsize::new(0);
 /// Reads one page of the snapshot.
 const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 
+/// Offsets of the file change counter in the database header, and of the copy that validates the header's page count.
+const CHANGE_COUNTERS: [Range<usize>; 2] = [24..28, 92..96];
+
 pub(super) struct Pages {
-    /// Holds a read transaction open.
+    /// Holds a read transaction open between [`Pages::begin`] and [`Pages::end`].
     snapshot: Connection,
     written: HashMap<u32, Box<[u8]>>,
     page_size: usize,
     /// The overlay's page count.
     count: u32,
+    schema_version: i64,
+    /// Number of snapshots taken.
+    snapshots: u32,
 }
 
 /// The per-overlay or global limit on dirty pages would be exceeded.
 pub(super) struct Full;
 
 impl Pages {
-    /// `snapshot` must have an open read transaction.
+    /// Takes the first snapshot on a read-only connection.
     ///
     /// # Errors
     ///
-    /// Fails if the page size or page count cannot be read.
+    /// Fails if the database header cannot be read.
     pub fn new(snapshot: Connection) -> rusqlite::Result<Pages> {
-        let page_size = snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
-        let count = snapshot.query_row("PRAGMA page_count", [], |row| row.get(0))?;
-        Ok(Pages { snapshot, written: HashMap::new(), page_size, count })
+        let mut pages =
+            Pages { snapshot, written: HashMap::new(), page_size: 0, count: 0, schema_version: 0, snapshots: 0 };
+        pages.begin()?;
+        pages.page_size = pages.snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
+        Ok(pages)
+    }
+
+    /// Takes a snapshot. Returns whether its schema is that of the previous snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database header cannot be read.
+    pub fn begin(&mut self) -> rusqlite::Result<bool> {
+        self.snapshot.prepare_cached("BEGIN")?.execute([])?;
+        let version = self.snapshot.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
+        if std::mem::replace(&mut self.schema_version, version) != version && self.snapshots > 0 {
+            return Ok(false);
+        }
+        self.count = self.snapshot.prepare_cached("PRAGMA page_count")?.query_row([], |row| row.get(0))?;
+        self.snapshots = self.snapshots.wrapping_add(1).max(1);
+        Ok(true)
+    }
+
+    /// Discards the dirty pages and releases the snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the read transaction cannot be ended.
+    pub fn end(&mut self) -> rusqlite::Result<()> {
+        self.truncate(0);
+        self.snapshot.prepare_cached("COMMIT")?.execute([])?;
+        self.snapshot.release_memory()
     }
 
     /// Whether a read of the snapshot has found a checksum mismatch.
@@ -75,6 +111,13 @@ impl Pages {
             // An overlay is a single file, so it must not appear to be in WAL mode.
             for mark in WAL_MARKS.filter(|mark| range.contains(mark)) {
                 out[mark - range.start] = 1;
+            }
+            // SQLite keeps its page cache unless the change counter differs, and WAL mode does not maintain the counter.
+            for (at, byte) in CHANGE_COUNTERS.into_iter().flat_map(|counter| counter.zip(self.snapshots.to_be_bytes()))
+            {
+                if range.contains(&at) {
+                    out[at - range.start] = byte;
+                }
             }
         }
         Ok(true)

@@ -10,6 +10,7 @@ use d3b_sqlite::vfs;
 use rusqlite::ffi;
 
 use super::pages::{Full, Pages};
+use crate::database::Database;
 
 /// The name of both the VFS and its database.
 pub(crate) const VFS: &CStr = c"d3b-overlay";
@@ -33,6 +34,19 @@ pub(super) fn with_pages<T>(pages: Pages, open: impl FnOnce() -> T) -> T {
     let opened = open();
     NEXT.set(None);
     opened
+}
+
+/// Returns the pages behind an overlay connection.
+pub(super) fn pages_of(database: &mut Database) -> &mut Pages {
+    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
+    // SAFETY: this file control only stores a pointer to the main file, which lives as long as the connection. The
+    // assertion checks that it is an overlay, and the mutable borrow keeps SQLite from using it.
+    unsafe {
+        let handle = database.parts().0.handle();
+        ffi::sqlite3_file_control(handle, c"main".as_ptr(), ffi::SQLITE_FCNTL_FILE_POINTER, (&raw mut file).cast());
+        assert!(!file.is_null() && std::ptr::eq((*file).pMethods, &METHODS), "the connection is not an overlay");
+        pages(file)
+    }
 }
 
 /// The `sqlite3_file` subclass for an overlay.

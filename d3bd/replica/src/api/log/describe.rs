@@ -230,6 +230,13 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
             let description = if keep { "enable change data capture" } else { "disable change data capture" };
             ("changes", Some(description.to_owned()), Vec::new())
         }
+        Operation::ReserveRowids { table, count, .. } => {
+            ("rowids", Some(format!("reserve {count} rowids in table {table}")), Vec::new())
+        }
+        Operation::SetTransactionMode { concurrent, .. } => {
+            let mode = if concurrent { "concurrent" } else { "deferred" };
+            ("settings", Some(format!("set the default transaction mode to {mode}")), Vec::new())
+        }
         Operation::Compare { .. } => ("compare", Some("compare contents across replicas".to_owned()), Vec::new()),
         Operation::Access(change) => ("access", Some(describe_access_change(&change)), Vec::new()),
         Operation::Sink(change) => ("sink", Some(describe_sink_change(&change)), Vec::new()),

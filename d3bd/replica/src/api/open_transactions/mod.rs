@@ -3,29 +3,26 @@
 //! Other replicas forward statements over peer connections (see `remote`). A transaction ends when it commits, rolls
 //! back, or exceeds its idle or total time limit. It has no effect until it commits.
 //!
-//! **Write locks.** Transactions that insert into the same table, or that read and modify the same rows, would conflict
-//! repeatedly. The leader therefore grants write locks (see the `turns` module of `d3b_driver`). A transaction requests
-//! the lock before its first write, or before its first statement if the database has had recent conflicts. It then
-//! moves to the latest database state: any earlier reads are re-executed, and the transaction continues there if their
-//! results are unchanged.
+//! **Locking transactions** get the database's write lock from the leader before their first write. They then move to the
+//! state on which the lock was granted, where their earlier reads must have the same results. **Concurrent transactions**
+//! take no lock, and use reserved rowids (see `sequences`). Replay at commit validates both kinds.
 
+mod monitor;
 mod remote;
-mod wal_limit;
+mod sequences;
 
-use std::collections::HashMap;
-use std::fmt;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::str::FromStr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use d3b::{
-    ApiError, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, ResultParts, Slot, Statement,
-    Transaction, lock,
+    ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, ResultParts, Slot,
+    Statement, Transaction, lock,
 };
-use d3b_driver::Event;
-use d3b_driver::Turn;
-use d3b_engine::overlay::{Overlay, StepResult, StepStamp, may_write};
+use d3b_driver::{Event, LOCK_LEASE, LockGrant, LockOwner, LockUpdate};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write};
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -34,33 +31,41 @@ use tokio::sync::OwnedMutexGuard;
 use crate::api::fair_share::{Permit, PermitPool};
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::Events;
+use monitor::WalResets;
 pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, handle_request};
-use wal_limit::Logs;
+use sequences::{Sequences, TransactionRowids};
 
 /// A transaction that is idle for this long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Maximum lifetime of a transaction. While it is open, its database must retain old page versions.
-const OPEN_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of open transactions per replica. A single client may use half.
 const TRANSACTIONS_MAX: u64 = 256;
-/// On acquiring the write lock, a transaction re-executes its earlier statements only if they took at most this long.
-const REPLAY_TIME_MAX: Duration = Duration::from_millis(250);
-/// How soon to recheck an expired transaction that is still running a statement.
-const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many failed transactions are remembered until their clients roll them back.
+const FAILED_MAX: usize = 1_024;
+/// A new lock holder executes its predecessors for at most this long. Otherwise it waits for the engine to apply them.
+const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
 /// How often to re-interrupt a cancelled statement.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long after a conflict new transactions on that database take the write lock up front.
-const CONTENTION_WINDOW: Duration = Duration::from_secs(2);
+/// How often a write lock's lease is renewed.
+const RENEW_INTERVAL: Duration = Duration::from_millis(LOCK_LEASE.0 / 4);
+
+pub(crate) const SQLITE_BUSY: i32 = 5;
+const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 
 /// An unguessable identifier for an open transaction and the replica that hosts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
 #[display("{replica}-{secret:032x}")]
 pub struct TransactionId {
     replica: ReplicaId,
+    /// A 48-bit timestamp and 80 random bits. With the timestamp, commits append to the index of idempotency keys.
     secret: u128,
 }
 
 impl TransactionId {
+    fn new(replica: ReplicaId) -> Result<TransactionId, Rejection> {
+        let secret = u128::from(d3b::time::now_ms()) << 80 | u128::from_le_bytes(random()?) >> 48;
+        Ok(TransactionId { replica, secret })
+    }
+
     /// Returns the replica that hosts the transaction.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
@@ -96,43 +101,79 @@ impl FromStr for TransactionId {
 pub(crate) enum Finished {
     /// It was read-only, so there is nothing to commit. It saw the database as of this slot.
     Reads(Slot),
-    /// It has writes and must be proposed.
+    /// It must be proposed.
     Writes(Transaction),
 }
 
 /// A statement to run in a transaction.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct StatementRequest {
+pub struct StatementRequest {
     pub statement: Statement,
+    /// The parts of the result that the client will see.
     pub shown: ResultParts,
+    /// The number of statements that the client has seen complete. It prevents a statement from running twice.
     pub after: Option<u64>,
+    /// How long to wait for the write lock. Defaults to the request timeout.
+    pub busy_timeout: Option<Duration>,
+}
+
+/// How a transaction coordinates with other writers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TransactionMode {
+    /// Takes the write lock at its first write, or is concurrent if that is the database's default.
+    #[default]
+    Deferred,
+    /// Takes the write lock when it starts.
+    Immediate,
+    /// Takes no lock, and commits if every result that the client saw is unchanged.
+    Concurrent,
 }
 
 /// Options for starting a transaction.
 #[derive(Debug, Clone)]
 pub struct BeginOptions {
-    /// Whether to acquire the write lock immediately rather than on the first write.
-    pub immediate: bool,
+    pub mode: TransactionMode,
     /// Whether SQLite enforces foreign keys.
     pub foreign_keys: bool,
     /// Connection state carried over from earlier statements.
     pub counters: Counters,
-    /// Whether the client may write to the database.
-    pub may_write: bool,
+    /// The client's identity if it may write to the database. Other clients never get the write lock.
+    pub author: Option<Author>,
     /// The client whose fair-share limit applies.
     pub client: Client,
+    /// How long to wait for the write lock. Defaults to the request timeout.
+    pub busy_timeout: Option<Duration>,
     /// When the request times out.
     pub deadline: Instant,
 }
 
+type HostFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
+
 /// The replica services that transactions depend on.
 pub(crate) trait TransactionHost: Send + Sync {
     /// Waits until the replica has applied every previously acknowledged write to `db`.
-    fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>>;
+    fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> HostFuture<'a, ()>;
 
-    /// Waits for the write lock and for all earlier writes to be applied. Returns `None` if the transaction must
-    /// proceed without the lock.
-    fn take_turn(&self, turn: Turn, deadline: Instant) -> BoxFuture<'static, Option<HeldTurn>>;
+    /// Waits for a write lock.
+    fn acquire_lock(
+        &self,
+        owner: LockOwner,
+        busy_until: Instant,
+        deadline: Instant,
+    ) -> HostFuture<'static, (HeldLock, LockGrant)>;
+
+    /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
+    fn wait_for_granted<'a>(&self, db: &'a DatabaseName, slot: Slot, deadline: Instant) -> HostFuture<'a, ()>;
+
+    /// Reserves `count` rowids, and returns the first.
+    fn reserve_rowids(
+        &self,
+        db: DatabaseName,
+        table: String,
+        count: u32,
+        author: Author,
+        deadline: Instant,
+    ) -> HostFuture<'static, i64>;
 
     /// Returns the database readers and the current execution version.
     fn readers(&self) -> Result<(Readers, u32), Rejection>;
@@ -144,86 +185,121 @@ pub(crate) trait TransactionHost: Send + Sync {
 /// The open transactions of a replica.
 pub(crate) struct Transactions {
     replica: ReplicaId,
-    open: Mutex<HashMap<TransactionId, Arc<Open>>>,
+    /// A transaction that is idle for this long loses its write lock.
+    lock_idle_timeout: Duration,
+    registry: Mutex<Registry>,
     permits: PermitPool,
-    /// Time of the most recent conflict on each database.
-    conflicts: Mutex<HashMap<DatabaseName, Instant>>,
     /// Set when the replica has started.
-    host: OnceLock<Box<dyn TransactionHost>>,
-    logs: Logs,
+    host: OnceLock<Arc<dyn TransactionHost>>,
+    sequences: Arc<Sequences>,
+    wal_resets: WalResets,
 }
 
-pub(crate) struct Open {
+#[derive(Default)]
+struct Registry {
+    open: HashMap<TransactionId, Arc<Open>>,
+    /// Transactions that can only be rolled back, oldest first. They hold no resources.
+    failed: VecDeque<(TransactionId, Instant, DatabaseName, Rejection)>,
+    is_monitored: bool,
+}
+
+struct Open {
     id: TransactionId,
     db: DatabaseName,
-    foreign_keys: bool,
-    counters: Counters,
-    /// Whether the client may write to the database. If not, it is never granted the write lock.
-    may_write: bool,
-    client: Client,
-    stage: Arc<tokio::sync::Mutex<TransactionStage>>,
+    options: BeginOptions,
+    /// Locked while a request uses the transaction.
+    state: Arc<tokio::sync::Mutex<State>>,
     started_at: Instant,
-    /// When the last statement finished.
-    used: Mutex<Instant>,
-    /// Number of statements run so far.
-    statements: AtomicU64,
+    used_at: Mutex<Instant>,
+    /// When its overlay was opened, if it has one.
+    attached_at: Mutex<Option<Instant>>,
     /// Interrupts the running statement, which also aborts the transaction.
     cancel: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
-    /// Whether the transaction is being aborted because the WAL is too large.
-    is_outgrown: AtomicBool,
-    /// Whether the transaction has requested the write lock.
-    lock_requested: AtomicBool,
-    turn: Mutex<Option<HeldTurn>>,
+    lock: Mutex<Option<HeldLock>>,
     _permit: Permit,
 }
 
-enum TransactionStage {
+struct State {
+    stage: Stage,
+    /// Whether the transaction is concurrent. `None` until the database's default is known.
+    is_concurrent: Option<bool>,
+    /// Whether it has moved to the state of a lock grant. It may have lost the lock since.
+    has_locked: bool,
+    /// Number of statements run so far.
+    statements: u64,
+    /// Number of commit requests that may take effect.
+    commits: u32,
+}
+
+enum Stage {
     /// Has not accessed the database yet.
     New,
-    Open {
-        overlay: Box<Overlay>,
-        /// Total execution time of its statements.
-        took: Duration,
-    },
-    /// Committing, or aborted by an error.
-    Ended,
-    /// Aborted because the WAL grew too large. The client has not been notified yet.
-    Outgrown,
+    Attached(Box<Overlay>),
+    /// Has given up its overlay for a commit. If the database is locked, it can continue on a new one.
+    Detached(Transaction),
+    Aborted,
 }
 
-/// A write lock granted by the leader. Released on drop at the latest.
-pub(crate) struct HeldTurn {
-    pub turn: Turn,
-    pub events: Events,
-    /// Whether the client has requested a commit.
-    pub committed: bool,
+/// A requested or granted write lock. Released on drop.
+pub(crate) struct HeldLock {
+    /// `None` if the leader has released the lock already.
+    owner: Option<LockOwner>,
+    events: Events,
+    renewed_at: Instant,
 }
 
-impl Drop for HeldTurn {
+impl HeldLock {
+    pub fn new(owner: LockOwner, events: Events) -> HeldLock {
+        HeldLock { owner: Some(owner), events, renewed_at: Instant::now() }
+    }
+
+    /// Renews the lease if that is due.
+    fn renew(&mut self) {
+        if self.renewed_at.elapsed() >= RENEW_INTERVAL && self.send(LockUpdate::Renew) {
+            self.renewed_at = Instant::now();
+        }
+    }
+
+    fn send(&self, update: LockUpdate) -> bool {
+        self.owner.clone().is_some_and(|owner| self.events.try_send(Event::LockUpdate(owner, update)).is_ok())
+    }
+}
+
+impl Drop for HeldLock {
     fn drop(&mut self) {
-        // If the event queue is full, the lock expires instead.
-        let _ = self.events.try_send(Event::TurnEnd { turn: self.turn.clone(), committed: self.committed });
+        // If the event queue is full, the lease expires instead.
+        self.send(LockUpdate::Release);
+    }
+}
+
+/// Ends a transaction whose `BEGIN` fails or is abandoned.
+struct Unstarted<'t>(&'t Transactions, TransactionId);
+
+impl Drop for Unstarted<'_> {
+    fn drop(&mut self) {
+        self.0.end(&self.1);
     }
 }
 
 impl Transactions {
-    pub fn new(replica: ReplicaId) -> Arc<Transactions> {
+    pub fn new(replica: ReplicaId, lock_idle_timeout: Duration) -> Arc<Transactions> {
         Arc::new(Transactions {
             replica,
-            open: Mutex::default(),
+            lock_idle_timeout,
+            registry: Mutex::default(),
             permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
-            conflicts: Mutex::default(),
             host: OnceLock::new(),
-            logs: Logs::default(),
+            sequences: Arc::default(),
+            wal_resets: WalResets::default(),
         })
     }
 
     pub fn start(&self, host: impl TransactionHost + 'static) {
         // A replica starts only once.
-        let _ = self.host.set(Box::new(host));
+        let _ = self.host.set(Arc::new(host));
     }
 
-    fn host(&self) -> Result<&dyn TransactionHost, Rejection> {
+    fn host(&self) -> Result<&(dyn TransactionHost + 'static), Rejection> {
         let host = self.host.get().map(AsRef::as_ref);
         host.ok_or_else(|| Rejection::new(Code::NotReady, "this replica is starting"))
     }
@@ -233,53 +309,58 @@ impl Transactions {
     ///
     /// # Errors
     ///
-    /// Returns `overloaded`, or fails if this replica is unavailable.
+    /// Returns `overloaded` or `busy`, or fails if this replica is unavailable.
     pub async fn begin(self: &Arc<Self>, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
-        let BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline } = options;
-        let permit = self.permits.wait(&client, 1, deadline).await?;
-        let id = TransactionId { replica: self.replica, secret: u128::from_le_bytes(random()?) };
+        let BeginOptions { mode, busy_timeout, deadline, .. } = options;
+        let permit = self.permits.wait(&options.client, 1, deadline).await?;
+        let id = TransactionId::new(self.replica)?;
+        let is_concurrent = (mode != TransactionMode::Deferred).then_some(mode == TransactionMode::Concurrent);
+        let state = State { stage: Stage::New, is_concurrent, has_locked: false, statements: 0, commits: 0 };
         let now = Instant::now();
         let open = Arc::new(Open {
             id,
             db,
-            foreign_keys,
-            counters,
-            may_write,
-            client,
-            stage: Arc::new(tokio::sync::Mutex::new(TransactionStage::New)),
+            options,
+            state: Arc::new(tokio::sync::Mutex::new(state)),
             started_at: now,
-            used: Mutex::new(now),
-            statements: AtomicU64::new(0),
+            used_at: Mutex::new(now),
+            attached_at: Mutex::new(None),
             cancel: Mutex::new(None),
-            is_outgrown: AtomicBool::new(false),
-            lock_requested: AtomicBool::new(false),
-            turn: Mutex::new(None),
+            lock: Mutex::new(None),
             _permit: permit,
         });
-        if immediate && may_write {
-            let host = self.host()?;
-            let mut stage = open.lock_stage(deadline).await?;
-            open.prepare(host, true, deadline).await?;
-            let source = open.source(host)?;
-            blocking(move || stage.renew(&source)).await??;
+        {
+            let mut registry = lock(&self.registry);
+            registry.open.insert(id, Arc::clone(&open));
+            self.monitor(&mut registry.is_monitored);
         }
-        lock(&self.open).insert(id, open);
-        tokio::spawn(expire(Arc::downgrade(self), id));
-        self.watch_logs();
+        if mode == TransactionMode::Immediate && open.options.author.is_some() {
+            let unstarted = Unstarted(self, id);
+            let mut state = open.lock_state(deadline).await?;
+            self.prepare(&open, &mut state, true, busy_timeout, deadline).await?;
+            open.touch();
+            std::mem::forget(unstarted);
+        }
         Ok(id)
     }
 
+    /// # Errors
+    ///
+    /// Returns `transaction-not-found`, or the error with which the transaction has failed.
     fn find(&self, id: &TransactionId, db: &DatabaseName) -> Result<Arc<Open>, Rejection> {
-        let open = lock(&self.open).get(id).filter(|open| open.db == *db).map(Arc::clone);
-        open.ok_or_else(not_found)
+        let registry = lock(&self.registry);
+        if let Some(open) = registry.open.get(id).filter(|open| open.db == *db) {
+            return Ok(Arc::clone(open));
+        }
+        let failed = registry.failed.iter().rfind(|failed| failed.0 == *id && failed.2 == *db);
+        Err(failed.map_or_else(not_found, |(.., rejection)| rejection.clone()))
     }
 
     /// Runs a statement until it finishes or is cancelled. Statements in the same transaction run one at a time.
-    /// `after` is the number of statements that the client has seen complete.
     ///
     /// # Errors
     ///
-    /// Fails if the transaction does not exist, the wait times out, or the statement count differs from `after`.
+    /// Fails if the statement did not run. The transaction then stays open, but after `conflict` it can only be rolled back.
     pub async fn run(
         &self,
         id: &TransactionId,
@@ -288,78 +369,204 @@ impl Transactions {
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<StepResult, Rejection> {
-        let StatementRequest { statement, shown, after } = request;
+        let StatementRequest { statement, shown, after, busy_timeout } = request;
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
-        let mut stage = open.lock_stage(deadline).await?;
-        if matches!(*stage, TransactionStage::Outgrown) {
-            return Err(wal_limit::outgrown());
+        let mut state = open.lock_state(deadline).await?;
+        if state.commits > 0 {
+            return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
+                .with_hint("repeat the commit to learn its outcome"));
         }
-        let statements = open.statements.load(Ordering::Relaxed);
-        if after.is_some_and(|after| after != statements) {
-            let detail = format!("statement out of sequence: the transaction has already run {statements} statements");
+        if after.is_some_and(|after| after != state.statements) {
+            let detail =
+                format!("statement out of sequence: the transaction has already run {} statements", state.statements);
             return Err(Rejection::new(Code::BadRequest, detail)
                 .with_hint("a request was duplicated or its response was lost; roll back the transaction"));
         }
-        let host = self.host()?;
-        let wants_lock = open.wants_lock(&stage, &statement.sql, || self.is_contended(db));
         let mut cancelled = std::pin::pin!(cancelled);
-        let is_first = matches!(*stage, TransactionStage::New);
-        let mut needs_refresh = is_first;
-        if is_first || wants_lock {
-            needs_refresh |= tokio::select! {
+        let writes = open.options.author.is_some() && may_write(&statement.sql);
+        if state.needs_lock(writes) || !matches!(state.stage, Stage::Attached(_)) {
+            let prepared = tokio::select! {
                 biased;
-                has_lock = open.prepare(host, wants_lock, deadline) => has_lock?,
-                () = &mut cancelled => return Err(timed_out()),
+                prepared = Box::pin(self.prepare(&open, &mut state, writes, busy_timeout, deadline)) => prepared,
+                () = &mut cancelled => Err(timed_out()),
             };
+            open.touch();
+            if let Err(rejection) = prepared {
+                if rejection.code == Code::Conflict {
+                    state.abort();
+                    self.fail(id, rejection.clone());
+                }
+                return Err(rejection);
+            }
         }
-        open.statements.store(statements + 1, Ordering::Relaxed);
-        let stamp = StepStamp { time_ms: host.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
-        if needs_refresh {
-            self.logs.pass(db, deadline).await;
-        }
-        let source = open.source(host)?;
-        let running = Arc::clone(&open);
-        // If the client disconnects, the statement still finishes and leaves the overlay consistent.
-        let mut outcome = blocking(move || {
-            let is_newest = !needs_refresh || stage.renew(&source)?;
-            let TransactionStage::Open { overlay, took } = &mut *stage else { return Err(not_found()) };
-            *lock(&running.cancel) = Some(Box::new(overlay.canceller()));
-            let started_at = Instant::now();
-            let outcome = overlay.run(statement, shown, stamp, deadline.saturating_duration_since(started_at));
-            *took += started_at.elapsed();
-            *lock(&running.cancel) = None;
-            if !outcome.open {
-                let is_outgrown = running.is_outgrown.load(Ordering::Relaxed);
-                *stage = if is_outgrown { TransactionStage::Outgrown } else { TransactionStage::Ended };
-                if is_outgrown {
-                    return Err(wal_limit::outgrown());
+        let stamp = StepStamp { time_ms: self.host()?.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        state.statements += 1;
+        // Most statements finish faster than another thread could be woken.
+        let outcome = match state.overlay()?.run_now(&statement, shown, stamp) {
+            Some(outcome) => {
+                if !outcome.open {
+                    state.abort();
+                }
+                outcome
+            }
+            None => {
+                *lock(&open.cancel) = Some(Box::new(state.overlay()?.canceller()));
+                let running = Arc::clone(&open);
+                // If the client disconnects, the statement still finishes and leaves the overlay consistent.
+                let mut outcome = blocking(move || {
+                    let outcome = state.overlay()?.run(statement, shown, stamp, time_max);
+                    *lock(&running.cancel) = None;
+                    if !outcome.open {
+                        state.abort();
+                    }
+                    Ok::<_, Rejection>(outcome)
+                });
+                tokio::select! {
+                    biased;
+                    outcome = &mut outcome => outcome??,
+                    () = cancelled => loop {
+                        // Cancel repeatedly, because the statement may not have started yet.
+                        open.cancel();
+                        if let Ok(outcome) = tokio::time::timeout(CANCEL_INTERVAL, &mut outcome).await {
+                            break outcome??;
+                        }
+                    },
                 }
             }
-            Ok((outcome, is_newest))
-        });
-        let outcome = tokio::select! {
-            biased;
-            outcome = &mut outcome => outcome,
-            () = cancelled => loop {
-                // Cancel repeatedly, because the statement may not have started yet.
-                open.cancel();
-                if let Ok(outcome) = tokio::time::timeout(CANCEL_INTERVAL, &mut outcome).await {
-                    break outcome;
-                }
-            },
         };
-        let (outcome, is_newest): (StepResult, bool) = outcome??;
-        *lock(&open.used) = Instant::now();
-        if !is_newest {
-            // The commit will probably conflict. Make the retry take the write lock up front.
-            open.end_turn();
-            self.note_conflict(db);
-        }
+        open.touch();
         if !outcome.open {
+            // The monitor may have interrupted the statement.
+            self.find(id, db)?;
             self.end(id);
         }
         Ok(outcome)
+    }
+
+    /// Gives a transaction the overlay, and the write lock, that its next statement needs.
+    async fn prepare(
+        &self,
+        open: &Open,
+        state: &mut State,
+        writes: bool,
+        busy_timeout: Option<Duration>,
+        deadline: Instant,
+    ) -> Result<(), Rejection> {
+        let host = self.host()?;
+        let started_at = Instant::now();
+        // Only a snapshot can show that the database is concurrent by default.
+        let may_be_concurrent =
+            state.is_concurrent.is_none() && !host.readers()?.0.recently_locked_by_default(&open.db);
+        if !matches!(state.stage, Stage::Attached(_)) && (may_be_concurrent || !state.needs_lock(writes)) {
+            host.wait_until_newest(&open.db, deadline).await?;
+            self.attach(open, state, Vec::new(), deadline).await?;
+        }
+        if !state.needs_lock(writes) {
+            return Ok(());
+        }
+        let owner = LockOwner { db: open.db.clone(), key: open.id.key(), client: open.options.client.clone() };
+        let busy_until = busy_timeout.map_or(deadline, |timeout| started_at + timeout);
+        let acquire = async {
+            // An abandoned request may have left the lock behind.
+            drop(lock(&open.lock).take());
+            let (held, grant) = host.acquire_lock(owner, busy_until, deadline).await?;
+            *lock(&open.lock) = Some(held);
+            Ok(grant)
+        };
+        // The grant covers all earlier writes, unless it comes from a deposed leader.
+        let is_new = matches!(state.stage, Stage::New);
+        let confirm =
+            async { if is_new { host.wait_until_newest(&open.db, deadline.max(busy_until)).await } else { Ok(()) } };
+        let locked = async {
+            let (grant, ()) = tokio::try_join!(acquire, confirm)?;
+            // The wait for the lock does not count toward the timeout.
+            let deadline = deadline + started_at.elapsed();
+            let last = grant.last();
+            host.wait_for_granted(&open.db, grant.base, deadline).await?;
+            if !self.attach(open, state, grant.predecessors, deadline).await? {
+                host.wait_for_granted(&open.db, last, deadline).await?;
+                self.attach(open, state, Vec::new(), deadline).await?;
+            }
+            Ok(())
+        };
+        let locked: Result<(), Rejection> = locked.await;
+        state.has_locked = locked.is_ok();
+        if !state.has_locked || state.is_concurrent == Some(true) {
+            drop(lock(&open.lock).take());
+        }
+        locked
+    }
+
+    /// Moves a transaction to a new overlay: the replica's current state, followed by `predecessors`. Returns false, with no
+    /// effect, if those cannot be executed there.
+    ///
+    /// # Errors
+    ///
+    /// Returns `conflict` if an earlier statement would now have a different result.
+    async fn attach(
+        &self,
+        open: &Open,
+        state: &mut State,
+        predecessors: Vec<(Slot, Bytes)>,
+        deadline: Instant,
+    ) -> Result<bool, Rejection> {
+        if !matches!(state.stage, Stage::Attached(_)) {
+            self.wal_resets.wait(&open.db, deadline).await;
+        }
+        let (readers, execution) = self.host()?.readers()?;
+        let BeginOptions { foreign_keys, counters, .. } = open.options;
+        let quick = readers.overlay_now(&open.db, foreign_keys, counters, execution);
+        let mut overlay = match quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
+            Some(overlay) => overlay,
+            None => {
+                let db = open.db.clone();
+                let opened = blocking(move || {
+                    let overlay = readers.overlay(&db, foreign_keys, counters, execution);
+                    overlay.map(|overlay| overlay.after(&predecessors, PREDECESSORS_TIME_MAX))
+                });
+                let Some(overlay) = opened.await?? else { return Ok(false) };
+                overlay
+            }
+        };
+        let began = match &state.stage {
+            Stage::Attached(older) => older.began(),
+            Stage::Detached(transaction) => transaction.began,
+            Stage::New | Stage::Aborted => overlay.began(),
+        };
+        let steps = match &state.stage {
+            Stage::New => Vec::new(),
+            Stage::Aborted => return Err(not_found()),
+            Stage::Attached(older) if older.began() == overlay.began() && !overlay.is_speculative() => return Ok(true),
+            Stage::Attached(older) => older.transaction().steps.clone(),
+            Stage::Detached(transaction) => transaction.steps.clone(),
+        };
+        if !steps.is_empty() {
+            let time_max = deadline.saturating_duration_since(Instant::now());
+            let replayed = blocking(move || overlay.take_over(began, steps, time_max).map(|()| overlay)).await?;
+            overlay = replayed.map_err(|rejection| match rejection.code {
+                Code::Conflict => Rejection { sqlite_code: Some(SQLITE_BUSY_SNAPSHOT), ..stale_snapshot() },
+                _ => rejection,
+            })?;
+        }
+        if *state.is_concurrent.get_or_insert(overlay.is_concurrent_by_default())
+            && let (Some(host), Some(author)) = (self.host.get().cloned(), open.options.author.clone())
+        {
+            let db = open.db.clone();
+            let reserve = move |table: &str, count, deadline| -> BoxFuture<'static, Option<i64>> {
+                let reserved = host.reserve_rowids(db.clone(), table.to_owned(), count, author.clone(), deadline);
+                Box::pin(async { reserved.await.ok() })
+            };
+            overlay.reserve_rowids_from(Box::new(TransactionRowids {
+                sequences: Arc::clone(&self.sequences),
+                reserve: Box::new(reserve),
+                runtime: tokio::runtime::Handle::current(),
+                unavailable: HashSet::new(),
+            }));
+        }
+        discard(std::mem::replace(&mut state.stage, Stage::Attached(Box::new(overlay))));
+        *lock(&open.attached_at) = Some(Instant::now());
+        Ok(true)
     }
 
     /// Inspects a statement against the transaction's overlay. Returns `None` if there is no overlay.
@@ -370,15 +577,16 @@ impl Transactions {
         sql: String,
         time_max: Duration,
     ) -> Result<Option<Inspection>, Rejection> {
-        let mut stage = self.find(id, db)?.lock_stage(Instant::now() + time_max).await?;
-        blocking(move || {
-            let TransactionStage::Open { overlay, .. } = &mut *stage else { return Ok(None) };
-            overlay.inspect(&sql, time_max).inspect_err(|_| *stage = TransactionStage::Ended)?.map(Some)
-        })
-        .await?
+        let mut state = self.find(id, db)?.lock_state(Instant::now() + time_max).await?;
+        if !matches!(state.stage, Stage::Attached(_)) {
+            return Ok(None);
+        }
+        let inspected =
+            blocking(move || state.overlay()?.inspect(&sql, time_max).inspect_err(|_| state.abort())).await?;
+        inspected.inspect_err(|_| self.end(id))?.map(Some)
     }
 
-    /// Closes a transaction for commit. Its write lock is held until [`Transactions::end`].
+    /// Closes a transaction for commit. It keeps its write lock until it ends.
     ///
     /// # Errors
     ///
@@ -391,170 +599,155 @@ impl Transactions {
         time_max: Duration,
     ) -> Result<Finished, Rejection> {
         let open = self.find(id, db)?;
-        let mut stage = open.lock_stage(Instant::now() + time_max).await?;
-        let overlay = match std::mem::replace(&mut *stage, TransactionStage::Ended) {
-            TransactionStage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.progress().queued())),
-            TransactionStage::Open { overlay, took } => match overlay.check_commit() {
-                Ok(()) => overlay,
-                Err(rejection) => {
-                    *stage = TransactionStage::Open { overlay, took };
-                    return Err(rejection);
-                }
-            },
-            TransactionStage::Ended => return Err(not_found()),
-            TransactionStage::Outgrown => {
-                *stage = TransactionStage::Outgrown;
-                return Err(wal_limit::outgrown());
-            }
+        let mut state = open.lock_state(Instant::now() + time_max).await?;
+        let read_at = match &state.stage {
+            Stage::New => Some(self.host()?.readers()?.0.progress().queued()),
+            Stage::Attached(overlay) if !overlay.needs_commit() => Some(overlay.began()),
+            Stage::Attached(overlay) => overlay.check_commit().map(|()| None)?,
+            Stage::Detached(_) | Stage::Aborted => None,
         };
-        if let Some(turn) = &mut *lock(&open.turn) {
-            turn.committed = true;
+        if let Some(slot) = read_at {
+            state.abort();
+            return Ok(Finished::Reads(slot));
         }
-        let only_reads = overlay.only_reads();
-        let transaction = blocking(move || overlay.into_transaction()).await?;
-        Ok(if only_reads { Finished::Reads(transaction.began) } else { Finished::Writes(transaction) })
+        if let Stage::Attached(overlay) = &state.stage {
+            let detached = Stage::Detached(overlay.transaction().clone());
+            discard(std::mem::replace(&mut state.stage, detached));
+        }
+        // From here on the monitor leaves the transaction alone, but it may just have aborted it.
+        *lock(&open.attached_at) = None;
+        self.find(id, db)?;
+        let Stage::Detached(transaction) = &state.stage else { return Err(not_found()) };
+        let transaction = transaction.clone();
+        state.commits = state.commits.saturating_add(1);
+        Ok(Finished::Writes(transaction))
+    }
+
+    /// Lets a transaction continue after a commit that was never proposed.
+    async fn reopen(&self, id: &TransactionId, db: &DatabaseName, time_max: Duration) -> Result<(), Rejection> {
+        let mut state = self.find(id, db)?.lock_state(Instant::now() + time_max).await?;
+        state.commits = state.commits.saturating_sub(1);
+        Ok(())
+    }
+
+    /// Discards a transaction. Until it is rolled back, all its requests fail with `rejection`.
+    fn fail(&self, id: &TransactionId, rejection: Rejection) {
+        self.fail_if(id, rejection, || true);
+    }
+
+    fn fail_if(&self, id: &TransactionId, rejection: Rejection, condition: impl FnOnce() -> bool) {
+        let mut registry = lock(&self.registry);
+        if !condition() {
+            return;
+        }
+        let Some(failed) = registry.open.remove(id) else { return };
+        if registry.failed.len() == FAILED_MAX {
+            registry.failed.pop_front();
+        }
+        registry.failed.push_back((*id, Instant::now(), failed.db.clone(), Rejection { statement: None, ..rejection }));
+        drop(registry);
+        failed.close();
     }
 
     /// Discards a transaction and releases its write lock.
-    pub fn end(&self, id: &TransactionId) {
-        if let Some(ended) = lock(&self.open).remove(id) {
-            ended.end_turn();
-            // Dropping an overlay can free a lot of memory, so do it off the async threads.
-            drop(blocking(move || drop(ended)));
+    fn end(&self, id: &TransactionId) {
+        let ended = lock(&self.registry).open.remove(id);
+        ended.inspect(|ended| ended.close());
+    }
+
+    /// Discards a committed transaction. The leader released its lock when it proposed the commit.
+    fn committed(&self, id: &TransactionId) {
+        let ended = lock(&self.registry).open.remove(id);
+        if let Some(ended) = ended {
+            lock(&ended.lock).iter_mut().for_each(|held| held.owner = None);
+            ended.close();
         }
+    }
+
+    /// Discards an open or failed transaction.
+    fn roll_back(&self, id: &TransactionId, db: &DatabaseName) -> Result<(), Rejection> {
+        match self.find(id, db) {
+            Ok(_) => self.end(id),
+            Err(rejection) => {
+                let failed = &mut lock(&self.registry).failed;
+                failed.remove(failed.iter().rposition(|failed| failed.0 == *id && failed.2 == *db).ok_or(rejection)?);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the number of open transactions.
     pub fn count(&self) -> usize {
-        lock(&self.open).len()
-    }
-
-    /// Records a conflict on `db`.
-    pub fn note_conflict(&self, db: &DatabaseName) {
-        let mut conflicts = lock(&self.conflicts);
-        conflicts.retain(|_, at| at.elapsed() < CONTENTION_WINDOW);
-        conflicts.insert(db.clone(), Instant::now());
-    }
-
-    fn is_contended(&self, db: &DatabaseName) -> bool {
-        lock(&self.conflicts).get(db).is_some_and(|at| at.elapsed() < CONTENTION_WINDOW)
+        lock(&self.registry).open.len()
     }
 }
 
 impl Open {
-    async fn lock_stage(&self, deadline: Instant) -> Result<OwnedMutexGuard<TransactionStage>, Rejection> {
-        let stage = tokio::time::timeout_at(deadline.into(), Arc::clone(&self.stage).lock_owned()).await;
-        stage.map_err(|_| {
+    async fn lock_state(&self, deadline: Instant) -> Result<OwnedMutexGuard<State>, Rejection> {
+        self.touch();
+        let state = tokio::time::timeout_at(deadline.into(), Arc::clone(&self.state).lock_owned()).await;
+        let state = state.map_err(|_| {
             Rejection::new(
                 Code::RequestTimeout,
                 "timed out waiting for another statement in this transaction to finish",
             )
-        })
+        })?;
+        if matches!(state.stage, Stage::Aborted) { Err(not_found()) } else { Ok(state) }
     }
 
-    /// Returns whether to acquire the write lock before this statement: before the first write, or before the very
-    /// first statement if there have been recent conflicts.
-    fn wants_lock(&self, stage: &TransactionStage, sql: &str, is_contended: impl FnOnce() -> bool) -> bool {
-        let may_request = self.may_write && !self.lock_requested.load(Ordering::Relaxed);
-        may_request
-            && match stage {
-                TransactionStage::New => may_write(sql) || is_contended(),
-                TransactionStage::Open { took, .. } => *took <= REPLAY_TIME_MAX && may_write(sql),
-                TransactionStage::Ended | TransactionStage::Outgrown => false,
-            }
+    fn touch(&self) {
+        *lock(&self.used_at) = Instant::now();
+    }
+
+    fn idle(&self) -> Duration {
+        lock(&self.used_at).elapsed()
+    }
+
+    fn snapshot_age(&self) -> Option<Duration> {
+        lock(&self.attached_at).map(|at| at.elapsed())
     }
 
     fn cancel(&self) {
         lock(&self.cancel).iter().for_each(|cancel| cancel());
     }
 
-    /// Waits until the transaction may access the database. Returns whether it acquired the write lock.
-    async fn prepare(
-        &self,
-        host: &dyn TransactionHost,
-        wants_lock: bool,
-        deadline: Instant,
-    ) -> Result<bool, Rejection> {
-        let fresh = host.wait_until_newest(&self.db, deadline);
-        if !wants_lock {
-            return fresh.await.map(|()| false);
+    /// Releases the write lock and, unless a statement is still running, the overlay.
+    fn close(&self) {
+        drop(lock(&self.lock).take());
+        if let Ok(mut state) = self.state.try_lock() {
+            state.abort();
         }
-        self.lock_requested.store(true, Ordering::Relaxed);
-        let turn = Turn { db: self.db.clone(), key: self.id.key(), client: self.client.clone() };
-        let (turn, fresh) = tokio::join!(host.take_turn(turn, deadline), fresh);
-        let has_lock = turn.is_some();
-        *lock(&self.turn) = turn;
-        fresh.map(|()| has_lock)
-    }
-
-    fn source(&self, host: &dyn TransactionHost) -> Result<OverlaySource, Rejection> {
-        let (readers, execution) = host.readers()?;
-        Ok(OverlaySource {
-            readers,
-            db: self.db.clone(),
-            foreign_keys: self.foreign_keys,
-            counters: self.counters,
-            execution,
-        })
-    }
-
-    fn end_turn(&self) {
-        drop(lock(&self.turn).take());
-    }
-
-    /// Returns the time until the transaction expires, assuming no further statements.
-    fn time_left(&self) -> Duration {
-        let used = *lock(&self.used);
-        (used + IDLE_MAX).min(self.started_at + OPEN_MAX).saturating_duration_since(Instant::now())
     }
 }
 
-/// Parameters for opening an overlay.
-struct OverlaySource {
-    readers: Readers,
-    db: DatabaseName,
-    foreign_keys: bool,
-    counters: Counters,
-    execution: u32,
-}
+impl State {
+    fn needs_lock(&self, writes: bool) -> bool {
+        writes && !self.has_locked && self.is_concurrent != Some(true)
+    }
 
-impl TransactionStage {
-    /// Moves to an overlay of the latest database state. If earlier reads would now return different results, keeps the
-    /// old overlay and returns `false`.
-    fn renew(&mut self, source: &OverlaySource) -> Result<bool, Rejection> {
-        let newest = source.readers.overlay(&source.db, source.foreign_keys, source.counters, source.execution);
-        if let TransactionStage::Open { overlay: older, .. } = self {
-            let Ok(mut newest) = newest else { return Ok(false) };
-            if older.began() == newest.began() {
-                return Ok(true);
-            }
-            let is_equal = newest.replace(older, REPLAY_TIME_MAX);
-            if is_equal {
-                **older = newest;
-            }
-            return Ok(is_equal);
-        }
-        *self = TransactionStage::Open { overlay: Box::new(newest?), took: Duration::ZERO };
-        Ok(true)
+    fn overlay(&mut self) -> Result<&mut Overlay, Rejection> {
+        if let Stage::Attached(overlay) = &mut self.stage { Ok(overlay) } else { Err(not_found()) }
+    }
+
+    /// Ensures that the transaction never continues or commits.
+    fn abort(&mut self) {
+        discard(std::mem::replace(&mut self.stage, Stage::Aborted));
     }
 }
 
-/// Rolls back a transaction when it times out.
-async fn expire(transactions: Weak<Transactions>, id: TransactionId) {
-    let mut wait = IDLE_MAX;
-    loop {
-        tokio::time::sleep(wait).await;
-        let Some(transactions) = transactions.upgrade() else { return };
-        let Some(open) = lock(&transactions.open).get(&id).map(Arc::clone) else { return };
-        wait = open.time_left();
-        if wait.is_zero() {
-            let Ok(_idle) = open.stage.try_lock() else {
-                wait = BUSY_POLL_INTERVAL;
-                continue;
-            };
-            return transactions.end(&id);
-        }
+/// Drops a stage. A large overlay takes a while to roll back and free, so that happens off the async threads.
+fn discard(stage: Stage) {
+    if matches!(&stage, Stage::Attached(overlay) if !overlay.is_short()) {
+        drop(blocking(move || drop(stage)));
     }
+}
+
+fn stale_snapshot() -> Rejection {
+    Rejection::new(
+        Code::Conflict,
+        "serialization failure: a concurrent write changed the result of an earlier statement",
+    )
+    .with_hint("roll back and retry the transaction; BEGIN IMMEDIATE prevents this error")
 }
 
 fn not_found() -> Rejection {
@@ -566,12 +759,8 @@ fn not_found() -> Rejection {
 
 fn random<const N: usize>() -> Result<[u8; N], Rejection> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| internal(&error))?;
+    getrandom::fill(&mut bytes).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
     Ok(bytes)
-}
-
-fn internal(error: &dyn fmt::Display) -> Rejection {
-    Rejection::new(Code::Internal, error.to_string())
 }
 
 #[cfg(test)]

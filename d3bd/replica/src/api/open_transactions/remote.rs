@@ -29,8 +29,15 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(crate) enum TransactionAction {
     Run(StatementRequest),
     Finish,
-    End,
-    Inspect { sql: String },
+    /// Its commit was never proposed.
+    Reopen,
+    Committed,
+    /// Its commit was rejected.
+    Fail(Rejection),
+    RollBack,
+    Inspect {
+        sql: String,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,7 +53,7 @@ struct RemoteCall {
 pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
     Finished(Finished),
-    Ended,
+    Done,
     Inspected(Option<Inspection>),
 }
 
@@ -73,10 +80,15 @@ impl Transactions {
             TransactionAction::Inspect { sql } => {
                 TransactionReply::Inspected(self.inspect(id, db, sql, time_max).await?)
             }
-            TransactionAction::End => {
-                self.find(id, db)?;
-                self.end(id);
-                TransactionReply::Ended
+            TransactionAction::Reopen => self.reopen(id, db, time_max).await.map(|()| TransactionReply::Done)?,
+            TransactionAction::RollBack => self.roll_back(id, db).map(|()| TransactionReply::Done)?,
+            TransactionAction::Committed => {
+                self.committed(id);
+                TransactionReply::Done
+            }
+            TransactionAction::Fail(rejection) => {
+                self.fail(id, rejection);
+                TransactionReply::Done
             }
         })
     }
@@ -116,9 +128,14 @@ impl Remote {
         time_max: Duration,
         action: TransactionAction,
     ) -> Result<TransactionReply, Rejection> {
+        let busy_timeout = if let TransactionAction::Run(request) = &action {
+            request.busy_timeout.unwrap_or(time_max)
+        } else {
+            Duration::ZERO
+        };
         let call = RemoteCall { id: *id, db: db.clone(), time_max, action };
         let body = postcard::to_allocvec(&call).expect("postcard can serialize every request");
-        let reply = tokio::time::timeout(time_max + GRACE, self.send(id.replica(), body)).await;
+        let reply = tokio::time::timeout(time_max + busy_timeout + GRACE, self.send(id.replica(), body)).await;
         let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         reply.unwrap_or_else(|error| {
             let detail = format!("cannot reach replica {}, which hosts this transaction: {error}", id.replica());

@@ -342,7 +342,7 @@ pub(super) mod tests {
                 let service = PeerService {
                     blobs: store.clone(),
                     on_served: Arc::clone(&on_served),
-                    transactions: Transactions::new(ReplicaId(1)),
+                    transactions: Transactions::new(ReplicaId(1), std::time::Duration::MAX),
                     copier: None,
                     backup: None,
                     history: Arc::default(),

@@ -322,7 +322,8 @@ async fn peer(store: BlobStore) -> Connect {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let transactions = crate::api::open_transactions::Transactions::new(d3b::ReplicaId(1));
+            let transactions =
+                crate::api::open_transactions::Transactions::new(d3b::ReplicaId(1), std::time::Duration::MAX);
             let blobs = store.clone();
             let on_served = Arc::new(|_: &Digest| None);
             tokio::spawn(

@@ -134,7 +134,7 @@ impl EffectRunner {
             Effect::MemberRequestDone { ticket, result } => self.replies.member_requests.done(ticket, result),
             Effect::CompactLog(base) => self.log.cut(base),
             Effect::WriteDone { ticket, result } => self.replies.write_done(ticket, result),
-            Effect::TurnDone { ticket, result } => self.replies.turns.done(ticket, result),
+            Effect::LockDone { ticket, result } => self.replies.locks.done(ticket, result),
             Effect::ReadDone { ticket, result } => self.replies.reads.done(ticket, result),
         }
         None

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::api::fair_share::Permit;
 use crate::storage::blobs::BlobPin;
-use d3b_driver::{MemberFailure, SerialCounter, Unavailable, WriteFailure};
+use d3b_driver::{LockFailure, LockGrant, MemberFailure, SerialCounter, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 
@@ -36,7 +36,7 @@ pub(crate) struct Replies {
     pending: Mutex<PendingWrites>,
     pub(crate) reads: Waiters<Result<Slot, Unavailable>>,
     pub(crate) member_requests: Waiters<Result<Slot, MemberFailure>>,
-    pub(crate) turns: Waiters<Option<Slot>>,
+    pub(crate) locks: Waiters<Result<LockGrant, LockFailure>>,
 }
 
 impl Replies {
@@ -87,7 +87,7 @@ impl Replies {
         drop(ended);
         *self.reads.senders() = None;
         *self.member_requests.senders() = None;
-        *self.turns.senders() = None;
+        *self.locks.senders() = None;
     }
 }
 

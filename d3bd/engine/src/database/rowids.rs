@@ -1,0 +1,170 @@
+//! Rowid reservations, which keep `BEGIN CONCURRENT` transactions from generating the same rowids.
+//!
+//! A replica reserves a range through the log, as from a sequence, and its transactions take their rowids from it. The
+//! database stores only the first unreserved rowid of each table, and all other inserts start there.
+//!
+//! Each statement of an interactive transaction records how its rowids were chosen ([`RowidRule`]), and the replay at
+//! commit follows that record. Reservations only prevent conflicts: a pinned rowid that is in use fails the commit.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use d3b::{Code, DatabaseId, Rejection, RowidRule, StatementResult, Value};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::rowids::NewRowid;
+use d3b_sqlite::text::quoted_name;
+use rusqlite::OptionalExtension;
+
+use crate::database::Database;
+
+/// The first unreserved rowid, by table name. Tables without reservations are omitted.
+pub(crate) type Reservations = Arc<BTreeMap<String, i64>>;
+
+/// Returns the rowid for an insert outside a concurrent transaction.
+pub(crate) fn unreserved(reservations: &Reservations, new: NewRowid<'_>) -> i64 {
+    reservations.get(new.table).map_or(new.next, |first| new.next.max(*first))
+}
+
+/// Reserves `count` rowids, at least `gap` above the table's highest rowid. The result is one row with the first of them.
+///
+/// # Errors
+///
+/// Returns `sql-error` if the table does not exist or has too few rowids left.
+pub(crate) fn reserve(
+    database: &mut Database,
+    table: &str,
+    count: u32,
+    gap: u32,
+) -> Result<StatementResult, OperationError> {
+    let refusal = || Rejection::new(Code::SqlError, format!("cannot reserve rowids in table {table:?}"));
+    let highest = match highest_rowid(database, table) {
+        Ok(highest) => highest.filter(|_| database.id != DatabaseId::catalogue()),
+        // An uploaded table may depend on a function or collation that d3b does not have.
+        Err(error) => return Err(rejection(error, &database.guard)?.into()),
+    };
+    let first = highest.ok_or_else(refusal)?.saturating_add(1 + i64::from(gap));
+    let first = database.reservations.get(table).map_or(first, |unreserved| first.max(*unreserved));
+    let end = first.checked_add(count.into()).filter(|end| *end < i64::MAX).ok_or_else(refusal)?;
+    Arc::make_mut(&mut database.reservations).insert(table.to_owned(), end);
+    store(database)?;
+    Ok(StatementResult { rows: vec![vec![Value::Integer(first)]], ..StatementResult::default() })
+}
+
+/// Returns the highest rowid that a table has or, with AUTOINCREMENT, ever had. Returns `None` if there is no such table,
+/// or if its columns hide the rowid.
+fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i64>> {
+    let sql = "/*d3b*/SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
+               WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, 'main') WHERE name = column1 COLLATE NOCASE) \
+               AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, 'main'))";
+    if !exists(database, table)? {
+        return Ok(None);
+    }
+    // `index_info` of a table has rows only if it is WITHOUT ROWID.
+    let Some(alias) = database.own(sql)?.query_row([table], |row| row.get::<_, String>(0)).optional()? else {
+        return Ok(None);
+    };
+    let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{}", quoted_name(table));
+    let highest: i64 = database.connection.query_row(&sql, [], |row| row.get(0))?;
+    if !exists(database, "sqlite_sequence")? {
+        return Ok(Some(highest));
+    }
+    let sql = "/*d3b*/SELECT coalesce(max(CAST(seq AS INTEGER)), ?2) FROM main.sqlite_sequence WHERE name = ?1";
+    let sequence: i64 = database.own(sql)?.query_row(rusqlite::params![table, highest], |row| row.get(0))?;
+    Ok(Some(highest.max(sequence)))
+}
+
+fn exists(database: &Database, table: &str) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND name = ? AND rootpage > 0";
+    database.own(sql)?.exists([table])
+}
+
+/// Removes the reservations of tables that no longer exist.
+pub(crate) fn prune(database: &mut Database) -> rusqlite::Result<()> {
+    let before = Arc::clone(&database.reservations);
+    for table in before.keys() {
+        if !exists(database, table)? {
+            Arc::make_mut(&mut database.reservations).remove(table);
+        }
+    }
+    if before.len() == database.reservations.len() { Ok(()) } else { store(database) }
+}
+
+fn store(database: &Database) -> rusqlite::Result<()> {
+    let bytes = postcard::to_allocvec(&*database.reservations).expect("serializing to a Vec cannot fail");
+    database.own("/*d3b*/UPDATE sqlite_d3b_state SET reservations = ?")?.execute([bytes]).map(drop)
+}
+
+/// Chooses the rowids of a new statement, and records the choices.
+pub(crate) struct RowidRecorder<'a> {
+    pub reservations: &'a Reservations,
+    pub rules: Vec<RowidRule>,
+    /// The index of each table's last rule.
+    pub last: HashMap<String, usize>,
+}
+
+impl RowidRecorder<'_> {
+    /// Chooses SQLite's rowid, skipping reserved ones.
+    pub fn next(&mut self, new: NewRowid<'_>) -> i64 {
+        if let Some(first) = self.reservations.get(new.table).filter(|_| !self.last.contains_key(new.table)) {
+            self.push(RowidRule::AtLeast { table: new.table.to_owned(), first: *first }, new.table);
+        }
+        unreserved(self.reservations, new)
+    }
+
+    /// Chooses `reserved`, or an unreserved rowid if that is `None`, and pins it.
+    pub fn pin(&mut self, new: NewRowid<'_>, reserved: Option<i64>) -> i64 {
+        let rowid = reserved.unwrap_or_else(|| unreserved(self.reservations, new));
+        if let Some(RowidRule::Pinned { rowids, .. }) = self.last.get(new.table).map(|at| &mut self.rules[*at]) {
+            // The previous choice was in use, so the replay must skip it.
+            rowids.end -= i64::from(new.is_retry);
+            if rowids.end == rowid {
+                rowids.end = rowid.saturating_add(1);
+                return rowid;
+            }
+        }
+        self.push(RowidRule::Pinned { table: new.table.to_owned(), rowids: rowid..rowid.saturating_add(1) }, new.table);
+        rowid
+    }
+
+    fn push(&mut self, rule: RowidRule, table: &str) {
+        self.last.insert(table.to_owned(), self.rules.len());
+        self.rules.push(rule);
+    }
+}
+
+/// Repeats the choices of a [`RowidRecorder`].
+#[derive(Default)]
+pub(crate) struct RowidReplay<'a> {
+    lowest: BTreeMap<&'a str, i64>,
+    pinned: BTreeMap<&'a str, VecDeque<Range<i64>>>,
+    /// Whether a pinned rowid was already in use.
+    pub has_collided: bool,
+}
+
+impl<'a> RowidReplay<'a> {
+    pub fn new(rules: &'a [RowidRule]) -> RowidReplay<'a> {
+        let mut replay = RowidReplay::default();
+        for rule in rules {
+            match rule {
+                RowidRule::AtLeast { table, first } => _ = replay.lowest.insert(table, *first),
+                RowidRule::Pinned { rowids, .. } if rowids.is_empty() => {}
+                RowidRule::Pinned { table, rowids } => {
+                    replay.pinned.entry(table).or_default().push_back(rowids.clone())
+                }
+            }
+        }
+        replay
+    }
+
+    pub fn next(&mut self, new: NewRowid<'_>) -> i64 {
+        self.has_collided |= new.is_retry;
+        let pinned = self.pinned.get_mut(new.table).filter(|_| !self.has_collided).and_then(|ranges| {
+            let rowid = ranges.front_mut()?.next();
+            ranges.pop_front_if(|range| range.is_empty());
+            rowid
+        });
+        pinned.unwrap_or_else(|| self.lowest.get(new.table).map_or(new.next, |first| new.next.max(*first)))
+    }
+}
