@@ -301,6 +301,8 @@ mod tests {
             time_ms,
             seed: 1,
             reads: true,
+            failed: false,
+            rowids: Vec::new(),
             shown: ResultParts::ALL,
             result_digest: ResultDigest([0; 16]),
         };

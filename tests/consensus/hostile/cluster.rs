@@ -219,7 +219,7 @@ impl DriverCluster {
             | Effect::Void(_)
             | Effect::ServeRemains { .. }
             | Effect::CheckDatabase { .. }
-            | Effect::TurnDone { .. }
+            | Effect::LockDone { .. }
             | Effect::MemberRequestDone { .. } => {}
         }
     }
@@ -269,7 +269,10 @@ impl DriverCluster {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
         let deadline = Ticks(self.ticks + 5_000);
-        self.event(at, Event::Write(WriteRequest { ticket, command, blob: None, deadline }));
+        self.event(
+            at,
+            Event::Write(WriteRequest { ticket, command, blob: None, busy_until: Some(deadline), deadline }),
+        );
     }
 
     pub fn pass(&mut self, ticks: u64) {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, Ticket};
-use d3b_driver::{ForwardResult, PeerMessage, Turn};
+use d3b_driver::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{OwnStarts, StartId, StartMessage};
@@ -123,7 +123,11 @@ impl Forge {
         match self.random.below(24) {
             0..12 => PeerMessage::Paxos(self.envelope(from, to)),
             12 => PeerMessage::Formation(self.hello(from)),
-            13 => PeerMessage::Forward { ticket: Ticket(self.number()), command: self.bytes() },
+            13 => PeerMessage::Forward {
+                ticket: Ticket(self.number()),
+                command: self.bytes(),
+                hold_ms: self.random.percent(50).then(|| self.number()),
+            },
             14 => PeerMessage::ForwardReply { ticket: Ticket(self.number()), result: self.forward_result() },
             15 => PeerMessage::BlobOffer { digest: self.digest(), size: self.number() },
             16 => PeerMessage::BlobHeld { digest: self.digest() },
@@ -134,22 +138,29 @@ impl Forge {
                 PeerMessage::Gossip { applied: self.slot(), fingerprints }
             }
             19 => self.start(from),
-            20 => {
-                PeerMessage::TurnRequest { ticket: Ticket(self.number()), turn: self.turn(), timeout_ms: self.number() }
-            }
-            21 => PeerMessage::TurnReply {
+            20 => PeerMessage::LockRequest {
                 ticket: Ticket(self.number()),
-                slot: self.random.percent(50).then(|| self.slot()),
+                owner: self.lock_owner(),
+                timeout_ms: self.number(),
             },
-            22 => PeerMessage::TurnEnd { turn: self.turn(), committed: self.random.percent(50) },
+            21 => PeerMessage::LockReply {
+                ticket: Ticket(self.number()),
+                grant: self
+                    .random
+                    .percent(50)
+                    .then(|| LockGrant { base: self.slot(), predecessors: vec![(self.slot(), self.bytes())] }),
+            },
+            22 => {
+                PeerMessage::LockUpdate(self.lock_owner(), *self.random.pick(&[LockUpdate::Renew, LockUpdate::Release]))
+            }
             _ => PeerMessage::BlobFetching { digest: self.digest() },
         }
     }
 
-    fn turn(&mut self) -> Turn {
+    fn lock_owner(&mut self) -> LockOwner {
         let db = DatabaseName::new(format!("db{}", self.index(3))).expect("invalid database name");
         let key = IdempotencyKey::new(self.number().to_string()).expect("invalid idempotency key");
-        Turn { db, key, client: Client::Address([10, 0, 0, self.index(200).to_le_bytes()[0]].into()) }
+        LockOwner { db, key, client: Client::Address([10, 0, 0, self.index(200).to_le_bytes()[0]].into()) }
     }
 
     /// Forges a start message. Replicas are trusted about their own starts, so it names a different disk.
@@ -168,9 +179,10 @@ impl Forge {
     }
 
     fn forward_result(&mut self) -> ForwardResult {
-        match self.random.below(3) {
+        match self.random.below(4) {
             0 => ForwardResult::Proposed { slot: self.slot() },
             1 => ForwardResult::NotLeader { leader: self.random.percent(50).then(|| self.id()) },
+            2 => ForwardResult::Locked,
             _ => ForwardResult::Overloaded,
         }
     }

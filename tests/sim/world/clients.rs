@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot, Ticket};
-use d3b_driver::{Turn, WriteFailure};
+use d3b_driver::{LockOwner, WriteFailure};
 
 use super::machine::file_value;
 use super::scenario::Scenario;
@@ -31,7 +31,7 @@ pub struct SimRequest {
     /// For a transfer, the transaction to commit, once its statements have run.
     pub transfer: Option<BankTransfer>,
     /// The transaction's write lock and the replica that requested it.
-    pub turn: Option<(ReplicaId, Turn)>,
+    pub lock: Option<(ReplicaId, LockOwner)>,
     /// Number of attempts so far.
     pub attempts: u32,
     /// Whether an earlier attempt may have taken effect, or still might.
@@ -59,7 +59,7 @@ impl SimRequest {
             key,
             called,
             transfer: None,
-            turn: None,
+            lock: None,
             attempts: 0,
             may_have_executed: false,
             floor,
@@ -86,7 +86,7 @@ pub struct SimClient {
     /// For a scripted client, its replica and the requests to send in order.
     pub script: Option<(ReplicaId, Vec<(Register, RegisterAction)>)>,
     /// Incremented at each step, so that timeouts from earlier steps can be ignored.
-    pub turn: u64,
+    pub step: u64,
 }
 
 /// The outcome of a request that stores a token.
@@ -202,7 +202,7 @@ fn seen(register: Register, action: RegisterAction) -> RegisterAction {
 impl SimClient {
     #[must_use]
     pub fn new(random: Random) -> SimClient {
-        SimClient { random, stage: ClientStage::Idle, script: None, turn: 0 }
+        SimClient { random, stage: ClientStage::Idle, script: None, step: 0 }
     }
 
     /// Generates the next request.
@@ -269,7 +269,9 @@ pub fn observe(request: &SimRequest, outcome: &Outcome) -> Option<Observed> {
 pub fn may_take_effect(failure: &WriteFailure) -> bool {
     match failure {
         WriteFailure::OutcomeUnknown => true,
-        WriteFailure::Unavailable(_) | WriteFailure::Overloaded | WriteFailure::BlobNotHeld => false,
+        WriteFailure::Unavailable(_) | WriteFailure::Overloaded | WriteFailure::BlobNotHeld | WriteFailure::Busy => {
+            false
+        }
     }
 }
 

@@ -70,7 +70,7 @@ impl Machine for Real {
     type Image = EngineFiles;
     type Taking = SnapshotSource;
     type Copy = TempDir;
-    type Branch = d3b_engine::overlay::Overlay;
+    type Overlay = d3b_engine::overlay::Overlay;
     const REAL: bool = true;
 
     fn blank() -> EngineFiles {
@@ -337,9 +337,10 @@ impl Machine for Real {
         rows.into_iter().map(account).collect::<Option<_>>().ok_or_else(|| "invalid account row".to_owned())
     }
 
-    fn branch(&self, execution: u32) -> Result<Self::Branch, String> {
-        let branch = self.readers_of(DATABASE).overlay(&workload::name(DATABASE), true, Counters::default(), execution);
-        branch.map_err(|rejection| rejection.detail)
+    fn overlay(&self, execution: u32) -> Result<Self::Overlay, String> {
+        let overlay =
+            self.readers_of(DATABASE).overlay(&workload::name(DATABASE), true, Counters::default(), execution);
+        overlay.map_err(|rejection| rejection.detail)
     }
 
     fn referenced(&self) -> Result<Vec<Digest>, String> {

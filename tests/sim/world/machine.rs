@@ -54,7 +54,7 @@ pub trait Machine: Sized {
     type Copy;
 
     /// A private overlay for an interactive transaction.
-    type Branch: BankOverlay;
+    type Overlay: BankOverlay;
 
     /// Creates an empty disk image.
     fn blank() -> Self::Image;
@@ -222,7 +222,7 @@ pub trait Machine: Sized {
     /// # Errors
     ///
     /// Fails if the database cannot be read.
-    fn branch(&self, execution: u32) -> Result<Self::Branch, String>;
+    fn overlay(&self, execution: u32) -> Result<Self::Overlay, String>;
 
     /// The blobs referenced by the data.
     ///
@@ -301,6 +301,8 @@ impl BankOverlay for FakeOverlay {
             time_ms,
             seed,
             reads,
+            failed: result.is_err(),
+            rowids: Vec::new(),
             shown: ResultParts::ALL,
             result_digest,
         });
@@ -459,6 +461,8 @@ impl FakeData {
             Operation::Access(_)
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
+            | Operation::ReserveRowids { .. }
+            | Operation::SetTransactionMode { .. }
             | Operation::Sink(_)
             | Operation::Script { .. }
             | Operation::Catalogue(
@@ -541,6 +545,8 @@ fn bytes_of(operation: &Operation) -> u64 {
         Operation::Access(_)
         | Operation::KeepChanges { .. }
         | Operation::Compare { .. }
+        | Operation::ReserveRowids { .. }
+        | Operation::SetTransactionMode { .. }
         | Operation::Script { .. }
         | Operation::Catalogue(_)
         | Operation::Sink(_) => 0,
@@ -551,7 +557,7 @@ impl Machine for Fake {
     type Image = FakeImage;
     type Taking = ();
     type Copy = Rc<FakeData>;
-    type Branch = FakeOverlay;
+    type Overlay = FakeOverlay;
     const REAL: bool = false;
 
     fn blank() -> FakeImage {
@@ -698,7 +704,7 @@ impl Machine for Fake {
         Ok(self.state.accounts.to_vec())
     }
 
-    fn branch(&self, _execution: u32) -> Result<FakeOverlay, String> {
+    fn overlay(&self, _execution: u32) -> Result<FakeOverlay, String> {
         let FakeData { accounts, changed, .. } = *self.state;
         let transaction = Transaction {
             db: workload::name(DATABASE),

@@ -81,7 +81,7 @@ impl<M: Machine> World<M> {
         }));
         let deadline = Ticks(now.ticks.0 + 1_000);
         // No client waits for the result.
-        self.event(through, Event::Write(WriteRequest { ticket, command, blob: None, deadline }))?;
+        self.event(through, Event::Write(WriteRequest { ticket, command, blob: None, busy_until: None, deadline }))?;
         Ok(true)
     }
 

@@ -42,9 +42,9 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::MemberReply { .. }
         | PeerMessage::SnapshotReady { .. }
         | PeerMessage::Start { message: StartMessage::Started { .. }, .. }
-        | PeerMessage::TurnRequest { .. }
-        | PeerMessage::TurnReply { .. }
-        | PeerMessage::TurnEnd { .. }
+        | PeerMessage::LockRequest { .. }
+        | PeerMessage::LockReply { .. }
+        | PeerMessage::LockUpdate(..)
         | PeerMessage::FailedEntries(_)
         | PeerMessage::AccountsChanged(_)
         | PeerMessage::Stalled { .. } => false,

@@ -31,8 +31,8 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::StartsPersisted(_) => 18 | 1 << 8,
         Event::FileUnavailable(slot) => 20 | slot.0 << 8,
         Event::DatabaseCorrupt { .. } => 21 | 1 << 8,
-        Event::Turn(_) => 22 | 1 << 8,
-        Event::TurnEnd { .. } => 23 | 1 << 8,
+        Event::Lock(_) => 22 | 1 << 8,
+        Event::LockUpdate(..) => 23 | 1 << 8,
         Event::Disk(disk) => 24 | disk.writes << 8,
         Event::Corrupt(_) => 25 | 1 << 8,
         Event::DatabaseRepaired { .. } => 26 | 1 << 8,
@@ -58,8 +58,8 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::BlobFetched { .. }
         | Event::BlobFetching { .. }
         | Event::Read(_)
-        | Event::Turn(_)
-        | Event::TurnEnd { .. }
+        | Event::Lock(_)
+        | Event::LockUpdate(..)
         | Event::TransferLeadership
         | Event::LocalRead
         | Event::MemberRequest { .. }

@@ -56,7 +56,7 @@ pub struct BankTransfer {
 impl BankTransfer {
     /// Runs the statements of a transfer between random accounts.
     fn run(
-        mut branch: impl BankOverlay,
+        mut overlay: impl BankOverlay,
         token: u64,
         clock_ms: u64,
         random: &mut Random,
@@ -68,7 +68,7 @@ impl BankTransfer {
         let accounts: Vec<u64> = [from, to].into_iter().chain(others.filter(|_| reads_all)).collect();
         let mut run = |sql: &str, arguments: &[u64]| {
             let result =
-                branch.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
+                overlay.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
             result.map_err(|rejection| Violation(format!("{sql} failed on the overlay: {rejection:?}")))
         };
         let mut found = Vec::new();
@@ -87,7 +87,7 @@ impl BankTransfer {
         let total = run(TOTAL, &[])?.rows.concat();
         ensure!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on the overlay");
         let read = accounts.into_iter().zip(found.iter().map(|account| account.version)).collect();
-        Ok(BankTransfer { transaction: branch.into_transaction(), read, written: vec![from, to] })
+        Ok(BankTransfer { transaction: overlay.into_transaction(), read, written: vec![from, to] })
     }
 }
 
@@ -103,10 +103,10 @@ impl<M: Machine> World<M> {
         let node = &self.nodes[&id];
         let Some(process) = node.process.as_ref().filter(|process| !process.paused) else { return Ok(false) };
         let execution = process.driver.status().execution;
-        let (Ok(_), Ok(branch)) = (process.machine.accounts(), process.machine.branch(execution)) else {
+        let (Ok(_), Ok(overlay)) = (process.machine.accounts(), process.machine.overlay(execution)) else {
             return Ok(false);
         };
-        request.transfer = Some(BankTransfer::run(branch, request.token, node.now(time).clock_ms, &mut random)?);
+        request.transfer = Some(BankTransfer::run(overlay, request.token, node.now(time).clock_ms, &mut random)?);
         Ok(true)
     }
 

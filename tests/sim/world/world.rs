@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use d3b::{BlobReference, ClusterId, DatabaseId, Digest, DiskId, ReplicaId, Slot};
-use d3b_driver::{Effect, Event, PeerMessage, Turn};
+use d3b_driver::{Effect, Event, LockOwner, LockUpdate, PeerMessage};
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Configuration, Member};
 
@@ -62,11 +62,11 @@ pub enum SimEvent {
     /// The result of background work reaches the driver.
     Late { at: ReplicaId, start: u64, event: Event<Written> },
     /// A client sends its next request.
-    Client { index: usize, turn: u64 },
+    Client { index: usize, step: u64 },
     /// A client times out.
-    ClientTimeout { index: usize, turn: u64 },
+    ClientTimeout { index: usize, step: u64 },
     /// A transaction that held the write lock ends.
-    TurnEnd { at: ReplicaId, turn: Turn, committed: bool },
+    Unlock { at: ReplicaId, owner: LockOwner },
     /// The operator makes its next request.
     Operator,
     /// Fresh disks ask to join, and the operator checks the hosts.
@@ -271,9 +271,9 @@ impl<M: Machine> World<M> {
             | SimEvent::Restart { .. }
             | SimEvent::Repair { .. }
             | SimEvent::Maintenance { .. } => Ok(()),
-            SimEvent::Client { index, turn } => self.client_turn(index, turn),
-            SimEvent::ClientTimeout { index, turn } => self.client_gives_up(index, turn),
-            SimEvent::TurnEnd { at, turn, committed } => self.event(at, Event::TurnEnd { turn, committed }),
+            SimEvent::Client { index, step } => self.client_step(index, step),
+            SimEvent::ClientTimeout { index, step } => self.client_gives_up(index, step),
+            SimEvent::Unlock { at, owner } => self.event(at, Event::LockUpdate(owner, LockUpdate::Release)),
             SimEvent::Operator => self.operate(),
             SimEvent::Hosts => Hosts::of(self).poll(),
             SimEvent::Rebuild { at } => self.request_rebuild(at),
@@ -375,7 +375,7 @@ impl<M: Machine> World<M> {
             };
             let load = process.driver.load();
             let most =
-                [load.writes, load.reads, load.proposals, load.offers, load.turns].into_iter().max().unwrap_or(0);
+                [load.writes, load.reads, load.proposals, load.offers, load.locks].into_iter().max().unwrap_or(0);
             ensure!(
                 most < LOAD_MAX && load.batches <= 1,
                 "{id} holds more requests than its clients could have sent: {load:?}"
@@ -498,8 +498,8 @@ impl<M: Machine> World<M> {
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is corrupt on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),
-            Effect::TurnDone { ticket, .. } => {
-                self.turn_done(id, ticket);
+            Effect::LockDone { ticket, .. } => {
+                self.lock_done(id, ticket);
                 Ok(())
             }
         }

@@ -483,6 +483,8 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         | Operation::Access(_)
         | Operation::KeepChanges { .. }
         | Operation::Compare { .. }
+        | Operation::ReserveRowids { .. }
+        | Operation::SetTransactionMode { .. }
         | Operation::Sink(_)
         | Operation::Script { .. } => operation,
     }

@@ -132,6 +132,8 @@ fn follow(
             | Operation::Access(_)
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
+            | Operation::ReserveRowids { .. }
+            | Operation::SetTransactionMode { .. }
             | Operation::Sink(_)
             | Operation::Script { .. },
             _,

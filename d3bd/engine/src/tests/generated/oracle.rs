@@ -56,7 +56,10 @@ impl Oracle {
                     None => Ok(()),
                     Some(file) => compare(&open(file), operation, outcome),
                 },
-                Operation::KeepChanges { .. } | Operation::Compare { .. } => Ok(()),
+                Operation::KeepChanges { .. }
+                | Operation::Compare { .. }
+                | Operation::ReserveRowids { .. }
+                | Operation::SetTransactionMode { .. } => Ok(()),
                 Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } | Operation::Sink(_) => {
                     unreachable!("logs for the oracle contain no such operations")
                 }

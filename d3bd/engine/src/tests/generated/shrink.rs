@@ -42,7 +42,12 @@ fn describe(operation: &Operation) -> String {
         Operation::Catalogue(change) => format!("{change:?}"),
         Operation::Transaction(transaction) => format!("{transaction:?}"),
         Operation::Access(change) => format!("{change:?}"),
-        Operation::KeepChanges { .. } | Operation::Compare { .. } | Operation::Script { .. } | Operation::Sink(_) => {
+        Operation::KeepChanges { .. }
+        | Operation::Compare { .. }
+        | Operation::ReserveRowids { .. }
+        | Operation::SetTransactionMode { .. }
+        | Operation::Script { .. }
+        | Operation::Sink(_) => {
             format!("{operation:?}")
         }
     }

@@ -1,4 +1,4 @@
-//! Sends the requests of clients, and checks the answers.
+//! Sends client requests and checks the responses.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use d3b::command;
 use d3b::operation::KeyedOperation;
 use d3b::{Command, Ticket};
 use d3b::{Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
-use d3b_driver::{Event, ReadRequest, Turn, TurnRequest, Unavailable, WriteFailure, WriteRequest};
+use d3b_driver::{Event, LockOwner, LockRequest, ReadRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
 use super::clients::{ClientStage, SimClient, SimRequest, may_retry, may_take_effect, observe};
@@ -23,14 +23,14 @@ impl<M: Machine> World<M> {
     /// Schedules a client's next step.
     pub(super) fn wake(&mut self, index: usize, delay: u64) {
         let client = &mut self.clients[index];
-        client.turn += 1;
-        let turn = client.turn;
-        self.after(delay, SimEvent::Client { index, turn });
+        client.step += 1;
+        let step = client.step;
+        self.after(delay, SimEvent::Client { index, step });
     }
 
     /// Runs a client's next step.
-    pub(super) fn client_turn(&mut self, index: usize, turn: u64) -> Result<(), Violation> {
-        if self.clients[index].turn != turn {
+    pub(super) fn client_step(&mut self, index: usize, step: u64) -> Result<(), Violation> {
+        if self.clients[index].step != step {
             return Ok(());
         }
         match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
@@ -71,7 +71,7 @@ impl<M: Machine> World<M> {
     fn submit(&mut self, index: usize, mut request: SimRequest) -> Result<(), Violation> {
         let ids = self.ids();
         let client = &mut self.clients[index];
-        let id = match (&client.script, &request.turn) {
+        let id = match (&client.script, &request.lock) {
             (Some((replica, _)), _) => *replica,
             (None, Some((replica, _))) if request.transfer.is_none() => *replica,
             (None, _) => *client.random.pick(&ids),
@@ -134,7 +134,7 @@ impl<M: Machine> World<M> {
                     counters: d3b::Counters::default(),
                     keyed,
                 }));
-                Event::Write(WriteRequest { ticket, command, blob, deadline })
+                Event::Write(WriteRequest { ticket, command, blob, busy_until: Some(deadline), deadline })
             }
         };
         self.note(700 + request.token, |_| {
@@ -143,16 +143,16 @@ impl<M: Machine> World<M> {
         });
         self.waiting.insert((id, ticket.0), index);
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
-        self.clients[index].turn += 1;
-        let turn = self.clients[index].turn;
-        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, turn });
+        self.clients[index].step += 1;
+        let step = self.clients[index].step;
+        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step });
         self.event(id, event)
     }
 
-    /// A client runs a transfer on a branch of a replica's data. It commits it at once, or thinks about it for a while.
+    /// A client runs a transfer on an overlay of a replica's data. It commits it at once, or thinks about it for a while.
     fn transfer(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
-        if request.turn.is_none() && self.random.percent(70) {
-            return self.ask_turn(index, id, request);
+        if request.lock.is_none() && self.random.percent(70) {
+            return self.request_lock(index, id, request);
         } else if self.begin_transfer(id, &mut request)? && self.random.percent(50) {
             return self.submit(index, request);
         }
@@ -162,8 +162,8 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    /// A client waits for its turn before it looks at the accounts.
-    fn ask_turn(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
+    /// Requests the write lock before a transfer reads the accounts.
+    fn request_lock(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
         let timeout_ms = self.random.between(100, 5_000);
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(self.time);
@@ -176,18 +176,26 @@ impl<M: Machine> World<M> {
         let ticket = Ticket(process.next_ticket);
         let key = request.key.clone().expect("transfers have keys");
         let client = d3b::Client::Address([10, 0, 0, u8::try_from(index % 3).expect("value fits in usize")].into());
-        let turn = Turn { db: workload::name(workload::DATABASE), key, client };
-        request.turn = Some((id, turn.clone()));
+        let owner = LockOwner { db: workload::name(workload::DATABASE), key, client };
+        request.lock = Some((id, owner.clone()));
         self.waiting.insert((id, ticket.0), index);
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
-        self.clients[index].turn += 1;
-        let number = self.clients[index].turn;
-        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, turn: number });
-        self.event(id, Event::Turn(TurnRequest { ticket, turn, deadline: Ticks(now.ticks.0 + timeout_ms) }))
+        self.clients[index].step += 1;
+        let number = self.clients[index].step;
+        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step: number });
+        self.event(
+            id,
+            Event::Lock(LockRequest {
+                ticket,
+                owner,
+                busy_until: Ticks(now.ticks.0 + timeout_ms / 2),
+                deadline: Ticks(now.ticks.0 + timeout_ms),
+            }),
+        )
     }
 
-    /// A transaction has its turn, or goes on without. Some clients die now, and others think for longer than turns last.
-    pub(super) fn turn_done(&mut self, id: ReplicaId, ticket: Ticket) {
+    /// Handles the reply to a lock request. Some clients die now, and others are slow.
+    pub(super) fn lock_done(&mut self, id: ReplicaId, ticket: Ticket) {
         let Some((index, request)) = self.addressee(id, ticket) else { return };
         if self.clients[index].script.is_none() && self.random.percent(10) {
             self.history.end(&request, None, self.time);
@@ -200,8 +208,8 @@ impl<M: Machine> World<M> {
     }
 
     /// A client gives up waiting. It ignores a later answer.
-    pub(super) fn client_gives_up(&mut self, index: usize, turn: u64) -> Result<(), Violation> {
-        if self.clients[index].turn != turn {
+    pub(super) fn client_gives_up(&mut self, index: usize, step: u64) -> Result<(), Violation> {
+        if self.clients[index].step != step {
             return Ok(());
         }
         self.give_up(index);
@@ -275,8 +283,8 @@ impl<M: Machine> World<M> {
 
     fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
         let observed = observed.or(request.may_have_executed.then_some(Observed::Unknown));
-        if let Some((at, turn)) = request.turn.clone().filter(|_| self.random.percent(70)) {
-            self.after(0, SimEvent::TurnEnd { at, turn, committed: observed == Some(Observed::Done(true)) });
+        if let Some((at, owner)) = request.lock.clone().filter(|_| self.random.percent(70)) {
+            self.after(0, SimEvent::Unlock { at, owner });
         }
         self.history.end(&request, observed, self.time);
         self.rest(index);
