@@ -325,7 +325,7 @@ mod tests {
             let page = std::fs::read_to_string(path).unwrap().replace("\\fB", " ");
             let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             let named: BTreeSet<&str> =
-                words.filter(|word| word.starts_with("d3b_") && *word != "d3b_session").collect();
+                words.filter(|word| word.starts_with("d3b_") && !["d3b_session", "d3b_txid"].contains(word)).collect();
             assert!(!named.is_empty(), "{file} names no metric");
             for name in named {
                 assert!(metrics.contains(name), "{file} names {name}, which does not exist");
