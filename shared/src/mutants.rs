@@ -124,6 +124,12 @@ define_mutants! {
         VoidByMajority,
         /// A write lock is held until its transaction ends, without a time limit.
         WriteLockNeverExpires,
+        /// A write lock is granted although another transaction holds it.
+        WriteLockGrantedTwice,
+        /// A lock grant omits the commit of the previous holder.
+        GrantOmitsPredecessor,
+        /// A write fails with `busy` although an earlier attempt may have been proposed.
+        BusyWhileInDoubt,
         /// A new SQLite version is activated once a majority runs it, without comparing their databases.
         SqliteUpgradeUnverified,
         /// Replicas on an inactive SQLite version gossip fingerprints, and outvote a replica on the active version.
@@ -229,6 +235,14 @@ define_mutants! {
         OldCopyAccepted,
         /// Each part of a shape's initial copy is read at the latest slot instead of a common one.
         ShapePartsReadAtLatest,
+        /// A rowid reservation ignores earlier reservations.
+        RowidReservedTwice,
+        /// A pinned rowid that is in use does not fail the commit. In the simulator's fake, `OR REPLACE` overwrites its row.
+        PinnedRowidOverwrites,
+        /// Results that depend on a predecessor are not validated, so a transaction commits although that was lost.
+        PredecessorAssumedChosen,
+        /// A read-only transaction that has seen a predecessor commits without a log entry.
+        SpeculativeReadsTrusted,
     }
 
     /// Mutants of backup and restore.

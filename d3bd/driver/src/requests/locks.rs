@@ -207,7 +207,7 @@ impl Locks {
     pub(crate) fn grant(&mut self, last: Slot, now: Ticks) -> Vec<(Requester, LockGrant)> {
         let mut granted = Vec::new();
         self.queues.retain(|_, queue| {
-            if queue.holder.is_none()
+            if (queue.holder.is_none() || mutant!(WriteLockGrantedTwice))
                 && let Some(Waiter { owner, requester, .. }) = queue.take_next()
             {
                 if queue.predecessors.is_empty() {
@@ -215,7 +215,8 @@ impl Locks {
                 }
                 let until = Ticks(now.0 + LOCK_LEASE.0);
                 queue.holder = Some(Holder { key: owner.key, replica: requester.0, until });
-                let predecessors = queue.predecessors.iter().cloned().collect();
+                let predecessors =
+                    queue.predecessors.iter().filter(|_| !mutant!(GrantOmitsPredecessor)).cloned().collect();
                 granted.push((requester, LockGrant { base: queue.base, predecessors }));
             }
             queue.holder.is_some()

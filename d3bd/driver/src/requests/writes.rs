@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{BlobReference, Digest, ReplicaId, Ticket};
+use d3b::{BlobReference, Digest, ReplicaId, Ticket, mutant};
 use d3b_paxos::types::Ticks;
 
 use crate::event::{WriteFailure, WriteRequest};
@@ -256,7 +256,7 @@ impl Writes {
             self.by_deadline.remove(&(pending.deadline, ticket));
             pending.deadline = pending.deadline.max(Ticks(now.0 + LOCK_GRACE.0));
             self.by_deadline.insert((pending.deadline, ticket));
-        } else if pending.in_doubt {
+        } else if pending.in_doubt && !mutant!(BusyWhileInDoubt) {
             self.not_proposed(ticket, by);
         } else {
             self.remove(ticket);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use d3b::{Code, DatabaseId, Rejection, RowidRule, StatementResult, Value};
+use d3b::{Code, DatabaseId, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::rowids::NewRowid;
@@ -45,7 +45,8 @@ pub(crate) fn reserve(
         Err(error) => return Err(rejection(error, &database.guard)?.into()),
     };
     let first = highest.ok_or_else(refusal)?.saturating_add(1 + i64::from(gap));
-    let first = database.reservations.get(table).map_or(first, |unreserved| first.max(*unreserved));
+    let unreserved = database.reservations.get(table).filter(|_| !mutant!(RowidReservedTwice));
+    let first = unreserved.map_or(first, |unreserved| first.max(*unreserved));
     let end = first.checked_add(count.into()).filter(|end| *end < i64::MAX).ok_or_else(refusal)?;
     Arc::make_mut(&mut database.reservations).insert(table.to_owned(), end);
     store(database)?;

@@ -73,7 +73,7 @@ pub(crate) fn repeat(
 ) -> rusqlite::Result<Result<(), Rejection>> {
     let mut rowids = RowidReplay::new(&step.rowids);
     let outcome = with_chooser(&mut |new| rowids.next(new), || run(database, step, time_ms, execution))?;
-    if rowids.has_collided {
+    if rowids.has_collided && !mutant!(PinnedRowidOverwrites) {
         return Ok(Err(conflict(
             "serialization failure: a concurrent write took a rowid that this statement generated",
         )));

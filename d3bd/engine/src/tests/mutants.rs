@@ -53,6 +53,11 @@ fn finder(mutant: Mutant) -> &'static str {
         Mutant::OldCopyAccepted => "tests::repair::peer_copy_replaces_corrupt_database_while_entries_wait",
         Mutant::ShapePartsReadAtLatest => "tests::shapes::paginated_copy_is_consistent_at_one_slot",
         Mutant::RejectionsNotStored => "tests::keys::stores_rejections",
+        Mutant::RowidReservedTwice => "tests::rowids::rowids_are_reserved_once_and_skipped_by_other_inserts",
+        Mutant::PinnedRowidOverwrites => "tests::rowids::taken_rowid_conflicts_whatever_the_conflict_clause",
+        Mutant::PredecessorAssumedChosen | Mutant::SpeculativeReadsTrusted => {
+            "tests::overlays::successor_of_a_lost_predecessor_conflicts"
+        }
         _ => panic!("no test is assigned to {mutant:?}"),
     }
 }

@@ -8,19 +8,19 @@ use super::*;
 use crate::reader::overlay::{Overlay, StepResult, StepStamp};
 
 /// The clock and seed for statements on overlays.
-const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };
-const TIME_MAX: Duration = Duration::from_secs(60);
+pub(super) const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };
+pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
 
-fn begin(lab: &mut Lab) -> Overlay {
+pub(super) fn begin(lab: &mut Lab) -> Overlay {
     lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap()
 }
 
-fn run(overlay: &mut Overlay, sql: &str) -> StepResult {
+pub(super) fn run(overlay: &mut Overlay, sql: &str) -> StepResult {
     overlay.run(statement(sql, vec![]), ResultParts::ALL, STAMP, TIME_MAX)
 }
 
 #[track_caller]
-fn rows(overlay: &mut Overlay, sql: &str) -> Vec<Vec<Value>> {
+pub(super) fn rows(overlay: &mut Overlay, sql: &str) -> Vec<Vec<Value>> {
     run(overlay, sql).result.unwrap().rows
 }
 
@@ -29,12 +29,12 @@ fn error_of(step: StepResult) -> Rejection {
     step.result.unwrap_err()
 }
 
-fn commit(lab: &mut Lab, overlay: Overlay) -> Applied {
+pub(super) fn commit(lab: &mut Lab, overlay: Overlay) -> Applied {
     lab.one(Operation::Transaction(overlay.into_transaction()))
 }
 
 #[track_caller]
-fn check_committed(applied: &Applied) {
+pub(super) fn check_committed(applied: &Applied) {
     assert_eq!(applied.outcome, Some(Ok(OperationResult::Results(vec![]))));
 }
 

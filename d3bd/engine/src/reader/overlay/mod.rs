@@ -16,7 +16,7 @@ use bytes::Bytes;
 use d3b::pragma::Pragma;
 use d3b::{
     Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
-    StatementResult, Transaction, TransactionStep, command,
+    StatementResult, Transaction, TransactionStep, command, mutant,
 };
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::Limited;
@@ -235,7 +235,8 @@ impl Overlay {
                 && self.database.is_clean()
         });
         self.slice.begin(None);
-        are_applied && self.enter().is_ok()
+        // The flag must not outlive this call, or it would abort this thread's next statement.
+        !vfs::take_full() && are_applied && self.enter().is_ok()
     }
 
     /// Whether the transaction has seen commits that may never be chosen.
@@ -287,12 +288,18 @@ impl Overlay {
         }
     }
 
+    fn roll_back(&mut self) -> rusqlite::Result<()> {
+        self.database.roll_back()?;
+        // The interrupted statement may have been the first to use a virtual table, whose module keeps state.
+        if self.database.guard.take_used_virtual() { self.database.reload_schema() } else { Ok(()) }
+    }
+
     /// An interrupt rolls back SQLite's transaction, so this repeats everything on the same snapshot.
     fn restart_if_interrupted(&mut self, time_max: Duration) -> Result<(), Rejection> {
         if !std::mem::take(&mut self.is_interrupted) {
             return Ok(());
         }
-        let restarted = self.database.roll_back().and_then(|()| self.begin());
+        let restarted = self.roll_back().and_then(|()| self.begin());
         restarted.map_err(|error| self.fail(&error))?;
         if !self.apply_predecessors(time_max) {
             return Err(timed_out());
@@ -325,6 +332,9 @@ impl Overlay {
             result_digest: ResultDigest([0; 16]),
             statement,
         };
+        if mutant!(PredecessorAssumedChosen) && self.is_speculative() {
+            step.shown = ResultParts::NOTHING;
+        }
         let started_at = Instant::now();
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
@@ -440,7 +450,8 @@ impl Overlay {
     /// Whether the commit must go through the log: the transaction has written, or has read speculative data.
     #[must_use]
     pub fn needs_commit(&self) -> bool {
-        let is_confirmed = |step: &TransactionStep| step.reads && !self.is_speculative();
+        let is_confirmed =
+            |step: &TransactionStep| step.reads && (!self.is_speculative() || mutant!(SpeculativeReadsTrusted));
         !self.transaction.steps.iter().all(|step| is_confirmed(step) || text::is_savepoint(&step.statement.sql))
     }
 

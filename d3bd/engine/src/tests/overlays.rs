@@ -1,0 +1,183 @@
+//! Tests of pooled overlays, inline execution and predecessors.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use d3b::{Counters, ResultParts};
+
+use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
+use super::*;
+use crate::reader::overlay::Overlay;
+
+/// Counts for much longer than a statement may run inline.
+const SLOW: &str =
+    "(WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s WHERE i < 50000) SELECT max(i) FROM s)";
+
+fn pooled(lab: &mut Lab) -> Option<Overlay> {
+    lab.engine().readers().overlay_now(&name("shop"), true, Counters::default(), EXECUTION)
+}
+
+/// Returns the commit of a lock holder that runs on top of `earlier`, as it appears in the next grant.
+fn predecessor(lab: &mut Lab, earlier: &[(Slot, Bytes)], statements: &[&str]) -> (Slot, Bytes) {
+    let mut overlay = begin(lab).after(earlier, TIME_MAX).unwrap();
+    statements.iter().for_each(|text| drop(rows(&mut overlay, text)));
+    let slot = earlier.last().map_or(Slot(lab.log.len() as u64), |(slot, _)| *slot).next();
+    let operation = Operation::Transaction(overlay.into_transaction());
+    let key = IdempotencyKey::new(format!("commit {slot}")).unwrap();
+    let keyed = KeyedOperation { key, request: Digest([0; 32]), operation };
+    let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(slot.0) };
+    let command = Command { origin, author: None, serial: None, counters: Counters::default(), keyed };
+    (slot, command::encode(&command).into())
+}
+
+fn apply(lab: &mut Lab, (_, command): &(Slot, Bytes)) {
+    lab.append_bytes(Some(command.to_vec()));
+    check_committed(&lab.catch_up(1)[0]);
+}
+
+#[test]
+fn pooled_connection_behaves_like_a_new_one() {
+    let mut lab = shop();
+    let schema =
+        ["CREATE TABLE c(t REFERENCES t(id) DEFERRABLE INITIALLY DEFERRED)", "CREATE VIRTUAL TABLE f USING fts5(x)"];
+    results(&lab.one(sql("shop", &schema)));
+    let probes = [
+        "SELECT last_insert_rowid(), changes(), total_changes(), (SELECT count(*) FROM sqlite_schema)",
+        "SELECT count(*), sum(length(x)) FROM t",
+        "RELEASE mine",
+        "INSERT INTO t(x) VALUES(random()) RETURNING *",
+        "SELECT 'a' LIKE 'A'",
+    ];
+    for (earlier, is_reused) in [
+        (&["INSERT INTO t(x) VALUES(1), (2)"][..], true),
+        (&["SAVEPOINT mine", "INSERT INTO c VALUES(77)"], true),
+        (&["INSERT INTO t(x) VALUES(1)", "INSERT OR ROLLBACK INTO t(x) VALUES(1)"], true),
+        (&["INSERT INTO t VALUES(9223372036854775807, 1)"], true),
+        // This spills from the page cache.
+        (&["INSERT INTO c SELECT zeroblob(900000) FROM (VALUES(1), (2), (3), (4))"], true),
+        (&["CREATE TABLE more(x)"], false),
+        (&["PRAGMA defer_foreign_keys = ON"], false),
+        (&["INSERT INTO f VALUES('word')"], false),
+    ] {
+        let mut overlay =
+            lab.engine().readers().overlay(&name("shop"), is_reused, Counters::default(), EXECUTION).unwrap();
+        let cancel = overlay.canceller();
+        earlier.iter().for_each(|text| drop(run(&mut overlay, text)));
+        drop(overlay);
+        results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(randomblob(9))"])));
+        let reused = pooled(&mut lab);
+        assert_eq!(reused.is_some(), is_reused, "{earlier:?}");
+        let Some(mut reused) = reused else { continue };
+        cancel();
+        let mut new = begin(&mut lab);
+        assert_eq!(probes.map(|text| run(&mut reused, text)), probes.map(|text| run(&mut new, text)), "{earlier:?}");
+        assert_eq!(reused.transaction(), new.transaction());
+        reused.check_commit().unwrap();
+        // Keep the new connection out of the pool.
+        rows(&mut new, "CREATE TABLE more(x)");
+    }
+}
+
+#[test]
+fn pooled_connection_keeps_the_time_limit_and_the_clients_settings() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"])));
+    for foreign_keys in [false, true, false] {
+        let overlay = lab.engine().readers().overlay(&name("shop"), foreign_keys, Counters::default(), EXECUTION);
+        assert_eq!(run(&mut overlay.unwrap(), "INSERT INTO c VALUES(1)").result.is_err(), foreign_keys);
+    }
+    let slow = statement(&format!("SELECT {SLOW}"), vec![]);
+    let step = pooled(&mut lab).unwrap().run(slow, ResultParts::ALL, STAMP, Duration::ZERO);
+    assert_eq!(step.result.unwrap_err().code, Code::RequestTimeout);
+}
+
+#[test]
+fn pooled_connection_is_not_reused_with_a_stale_schema() {
+    let mut lab = shop();
+    let changes = ["ALTER TABLE t ADD COLUMN y", "ANALYZE", "ANALYZE", "VACUUM"].map(|text| sql("shop", &[text]));
+    for change in changes.into_iter().chain([upload("shop", None, InsertMode::Replace)]) {
+        drop(begin(&mut lab));
+        assert!(pooled(&mut lab).is_some());
+        lab.one(change.clone()).outcome.unwrap().unwrap();
+        assert!(pooled(&mut lab).is_none(), "{change:?}");
+    }
+}
+
+#[test]
+fn interrupted_statement_restarts_the_transaction() {
+    for table in ["t", "f"] {
+        let mut lab = shop();
+        results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
+        let earlier = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('a')"]);
+        let insert = statement(&format!("INSERT INTO {table}(x) VALUES('c'), ({SLOW})"), vec![]);
+        let start = || {
+            let mut overlay = begin(&mut lab).after(std::slice::from_ref(&earlier), TIME_MAX).unwrap();
+            rows(&mut overlay, "SAVEPOINT mine");
+            rows(&mut overlay, "INSERT INTO t(x) VALUES('b')");
+            overlay
+        };
+        // On a busy machine, a transaction may already be too slow to run inline.
+        let mut overlay = std::iter::repeat_with(start).take(1_000).find(Overlay::is_short).unwrap();
+        apply(&mut lab, &earlier);
+        assert_eq!(overlay.run_now(&insert, ResultParts::ALL, STAMP), None);
+        assert_eq!(overlay.run(insert, ResultParts::ALL, STAMP, TIME_MAX).result.unwrap().rows_affected, 2);
+        rows(&mut overlay, "RELEASE mine");
+        let all = "SELECT group_concat(x) FROM (SELECT x FROM (SELECT x FROM t ORDER BY id) UNION ALL SELECT x FROM f)";
+        let seen = rows(&mut overlay, all);
+        assert_eq!(overlay.transaction().steps.len(), 5);
+        check_committed(&commit(&mut lab, overlay));
+        assert_eq!(lab.rows("shop", all), seen);
+        assert_eq!(lab.value("shop", "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM f)"), Value::Integer(4));
+    }
+}
+
+#[test]
+fn successor_sees_each_predecessor_once() {
+    let mut lab = shop();
+    let mut chain = vec![predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES(random())", "SAVEPOINT theirs"])];
+    chain.push(predecessor(&mut lab, &chain, &["INSERT INTO t(x) VALUES(hex(random()))"]));
+    let mut successors = Vec::new();
+    for applied in 0..=chain.len() {
+        let mut overlay = begin(&mut lab).after(&chain, TIME_MAX).unwrap();
+        assert_eq!(rows(&mut overlay, "SELECT * FROM t").len(), 2);
+        assert_eq!(rows(&mut overlay, "SELECT last_insert_rowid() + total_changes()"), [[Value::Integer(0)]]);
+        run(&mut overlay, "ROLLBACK TO theirs").result.unwrap_err();
+        assert_eq!(overlay.is_speculative(), applied < chain.len());
+        successors.push(overlay);
+        chain.get(applied).inspect(|next| apply(&mut lab, next));
+    }
+    for overlay in successors {
+        check_committed(&commit(&mut lab, overlay));
+    }
+}
+
+#[test]
+fn successor_of_a_lost_predecessor_conflicts() {
+    let mut lab = shop();
+    for text in ["SELECT x FROM t", "UPDATE t SET x = 'mine'", "INSERT INTO t(x) VALUES('mine')"] {
+        let lost = [predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('lost')"])];
+        let mut overlay = begin(&mut lab).after(&lost, TIME_MAX).unwrap();
+        rows(&mut overlay, text);
+        assert!(overlay.needs_commit(), "{text}");
+        check_code(&commit(&mut lab, overlay), Code::Conflict);
+    }
+}
+
+#[test]
+fn successor_waits_for_predecessors_that_it_cannot_run() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
+    let slow = format!("INSERT INTO t(x) VALUES(1), ({SLOW})");
+    for (text, time_max) in
+        [("DROP TABLE t", TIME_MAX), ("INSERT INTO f VALUES('a')", TIME_MAX), (&slow, Duration::ZERO)]
+    {
+        let earlier = predecessor(&mut lab, &[], &[text]);
+        assert!(begin(&mut lab).after(&[earlier], time_max).is_none(), "{text}");
+        assert_eq!(rows(&mut begin(&mut lab), "SELECT count(*) FROM t"), [[Value::Integer(0)]]);
+    }
+    let (slot, conflicting) = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES(1)"]);
+    results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)"])));
+    for command in [conflicting, Bytes::from_static(b"invalid")] {
+        assert!(begin(&mut lab).after(&[(slot.next(), command)], TIME_MAX).is_none());
+    }
+}
