@@ -57,6 +57,8 @@ enum RunSize {
     Readers,
     /// Fifteen seconds, with fresh disks that replace members
     Disks,
+    /// Three seconds of mostly transactions
+    Transactions,
     /// Weeks of continuous backups to an unreliable store; operations are restores
     Backups,
 }
@@ -108,6 +110,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Releases => Scale::Releases,
         RunSize::Readers => Scale::Readers,
         RunSize::Disks => Scale::Disks,
+        RunSize::Transactions => Scale::Transactions,
         RunSize::Backups => return backups::run(seed, arguments.trace),
     };
     d3b_sim::run(
@@ -243,6 +246,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Releases => "releases",
         RunSize::Readers => "readers",
         RunSize::Disks => "disks",
+        RunSize::Transactions => "transactions",
         RunSize::Backups => "backups",
     };
     let machine = arguments.machine.name();

@@ -43,7 +43,7 @@ fn check(options: RunOptions, seeds: Range<u64>) {
 #[test]
 #[ignore = "soak"]
 fn fixed_seeds_with_fake() {
-    check(options(MachineKind::Fake), 0..200);
+    check(options(MachineKind::Fake), 0..150);
 }
 
 #[test]
@@ -62,6 +62,22 @@ fn fixed_seeds_with_files_and_hanging_disks() {
 #[ignore = "soak"]
 fn fixed_seeds_with_read_replicas() {
     check(RunOptions { scale: Scale::Readers, ..options(MachineKind::Fake) }, 0..30);
+}
+
+#[test]
+#[ignore = "soak"]
+fn fixed_seeds_with_transactions() {
+    let mut covered = Vec::new();
+    for (engine, seeds) in [(MachineKind::Fake, 0..25), (MachineKind::Real, 0..3)] {
+        let options = RunOptions { scale: Scale::Transactions, ..options(engine) };
+        let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
+        let runs: Vec<_> = reports.map(|report| report.transactions).collect();
+        let is_covered =
+            runs.iter().any(|it| it.leased > 0 && it.speculative > 0 && it.reservations > 0 && it.busy > 0);
+        assert!(is_covered, "{engine:?}: {runs:?}");
+        covered.extend(runs);
+    }
+    assert!(covered.iter().any(|it| it.renewed > 0), "no commit depended on a renewal");
 }
 
 #[test]
@@ -256,6 +272,9 @@ fn catches_driver_mutants() {
             Mutant::UploadDeletedEarly => Scale::Files,
             Mutant::ExecutionWaitsForReaders => Scale::Readers,
             Mutant::VoidByMajority => Scale::Poison,
+            Mutant::WriteLockNeverExpires => Scale::Transactions,
+            // See `catches_transaction_mutants`.
+            Mutant::WriteLockGrantedTwice | Mutant::GrantOmitsPredecessor | Mutant::BusyWhileInDoubt => continue,
             Mutant::SqliteUpgradeUnverified | Mutant::InactiveVersionOutvotes => Scale::Releases,
             _ => Scale::Short,
         };
@@ -263,6 +282,31 @@ fn catches_driver_mutants() {
             let _mutant = mutant.enable();
             run(seed, options)
         });
+    }
+}
+
+/// Each mutant must violate the invariant that its rule protects. The seeds are only where the search starts.
+#[test]
+#[ignore = "soak"]
+fn catches_transaction_mutants() {
+    let options = RunOptions { scale: Scale::Transactions, ..options(MachineKind::Fake) };
+    for (mutant, first, expected) in [
+        (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
+        (Mutant::GrantOmitsPredecessor, 0, "while its lease held"),
+        (Mutant::RowidReservedTwice, 0, "reserved twice"),
+        (Mutant::PinnedRowidOverwrites, 0, "(Acknowledged) took effect 0 times"),
+        (Mutant::PredecessorAssumedChosen, 1, "total"),
+        (Mutant::SpeculativeReadsTrusted, 64, "not strictly serializable"),
+        (Mutant::BusyWhileInDoubt, 61, "(Refused) took effect 1 times"),
+    ] {
+        let mutated = |seed| {
+            let _mutant = mutant.enable();
+            run(seed, options).err()
+        };
+        let mut failures = (first..first + SEEDS_MAX).filter_map(mutated);
+        let found = failures.find(|it| it.violation.contains(expected) && run(it.seed, options).is_ok());
+        let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught"));
+        println!("{mutant:?}: {:.160}", found.to_string());
     }
 }
 

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot, Ticket};
-use d3b_driver::{LockOwner, WriteFailure};
+use d3b_driver::WriteFailure;
 
 use super::machine::file_value;
 use super::scenario::Scenario;
 use super::shapes::SimCopy;
-use super::transfers::BankTransfer;
+use super::transactions::SimTransaction;
+use super::transfers::{BankTransfer, Program};
 use super::workload::{self, Register};
 use crate::serializability::ObservedTransaction;
 use d3b_tests::linearizability::{Observed, RegisterAction, RegisterOperation};
@@ -30,8 +31,8 @@ pub struct SimRequest {
     pub called: u64,
     /// For a transfer, the transaction to commit, once its statements have run.
     pub transfer: Option<BankTransfer>,
-    /// The transaction's write lock and the replica that requested it.
-    pub lock: Option<(ReplicaId, LockOwner)>,
+    /// For a transfer, its write lock or reserved rowids.
+    pub transaction: Option<SimTransaction>,
     /// Number of attempts so far.
     pub attempts: u32,
     /// Whether an earlier attempt may have taken effect, or still might.
@@ -59,7 +60,7 @@ impl SimRequest {
             key,
             called,
             transfer: None,
-            lock: None,
+            transaction: None,
             attempts: 0,
             may_have_executed: false,
             floor,
@@ -147,7 +148,8 @@ impl ClientHistory {
         if let Register::SetUp(_) = request.register {
             return;
         }
-        if request.action != RegisterAction::Read && request.register != Register::Database {
+        let is_read_only = request.transfer.as_ref().is_some_and(|transfer| transfer.program == Program::Read);
+        if request.action != RegisterAction::Read && request.register != Register::Database && !is_read_only {
             self.fates.insert(request.token, fate);
         }
         if let Some(BankTransfer { read, written, .. }) = &request.transfer {
@@ -158,10 +160,13 @@ impl ClientHistory {
             let read = read.clone();
             let written = written.clone();
             let called = request.called;
-            self.transfers.push((Some(request.token), ObservedTransaction { read, written, called, returned }));
+            if took_effect || !is_read_only {
+                let token = (!is_read_only).then_some(request.token);
+                self.transfers.push((token, ObservedTransaction { read, written, called, returned }));
+            }
             return;
         }
-        if let Some(observed) = observed {
+        if let Some(observed) = observed.filter(|_| request.register != Register::Accounts) {
             let action = seen(request.register, request.action);
             let operation = RegisterOperation { action, observed, called: request.called, returned: now };
             self.operations.entry(request.register).or_default().push(operation);

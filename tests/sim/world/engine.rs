@@ -5,17 +5,19 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use d3b::entry::{Applied, ChosenEntry, FingerprintRead};
 use d3b::{
     Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
 use d3b_engine::checksum;
-use d3b_engine::overlay::StepStamp;
+use d3b_engine::overlay::{RowidSource, StepStamp};
 use d3b_engine::reader::{CancelToken, Demand};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
@@ -379,9 +381,33 @@ impl Machine for Real {
     }
 }
 
+struct ReservedRowids(Range<i64>);
+
+impl RowidSource for ReservedRowids {
+    fn take(&mut self, _: DatabaseId, _: &str, _: Option<Instant>) -> Option<i64> {
+        self.0.next()
+    }
+}
+
 impl BankOverlay for d3b_engine::overlay::Overlay {
-    fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection> {
-        self.run(statement, ResultParts::ALL, moment, Duration::from_secs(60)).result
+    fn after(self, predecessors: &[(Slot, Bytes)]) -> Option<Self> {
+        self.after(predecessors, Duration::from_secs(60))
+    }
+
+    fn reserve_rowids(&mut self, rowids: Range<i64>) {
+        self.reserve_rowids_from(Box::new(ReservedRowids(rowids)));
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.is_speculative()
+    }
+
+    fn needs_commit(&self) -> bool {
+        self.needs_commit()
+    }
+
+    fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection> {
+        self.run(statement, ResultParts::ALL, stamp, Duration::from_secs(60)).result
     }
 
     fn into_transaction(self) -> Transaction {

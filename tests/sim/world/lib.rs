@@ -15,7 +15,8 @@
 //! transfers must be strictly serializable, every acknowledged request must have taken effect exactly once, and all
 //! replicas must have the same data.
 //!
-//! In some runs, clients transfer money between accounts using interactive transactions ([`transfers`]).
+//! In some runs, clients transfer money between accounts ([`transfers`]), in locking and concurrent transactions
+//! ([`transactions`]).
 //!
 //! The state machine is either the real engine ([`engine`]) or a fake ([`machine`]) that is fast enough to explore many
 //! more schedules. The same seed always produces the same events, which [`RunReport::digest`] verifies.
@@ -47,6 +48,7 @@ pub mod serializability;
 mod shapes;
 mod snapshots;
 mod trace;
+mod transactions;
 mod transfers;
 mod upgrades;
 mod work;
@@ -62,6 +64,7 @@ use scenario::{Fault, Scale, Scenario};
 use world::World;
 
 pub use node::SimDriver;
+pub use transactions::TransactionCoverage;
 
 /// The state machine used by a run's replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +134,7 @@ pub struct RunReport {
     pub committed: u32,
     /// Number of interactive transactions aborted by a conflict.
     pub conflicts: u32,
+    pub transactions: TransactionCoverage,
     /// Number of comparisons of a shape subscriber's copy with its table.
     pub copies_compared: u32,
     /// Number of snapshots installed.
@@ -197,6 +201,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFa
             simulated_us: world.time,
             committed: world.history.committed,
             conflicts: world.history.conflicts,
+            transactions: world.transactions.coverage,
             copies_compared: world.history.live.compared,
             installed: world.installed,
             quarantined: world.quarantined,

@@ -2,15 +2,17 @@
 //! engine.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use d3b::command;
 use d3b::entry::Applied;
 use d3b::entry::{ChosenEntry, FingerprintRead};
 use d3b::{
     Arguments, BlobReference, CatalogueChange, Code, Counters, DatabaseId, Digest, Expectation, FileId, IdempotencyKey,
-    MediaChange, Operation, OperationResult, Outcome, Rejection, ReplicaId, ResultDigest, ResultParts, Slot, Statement,
-    StatementResult, Transaction, TransactionStep, Value,
+    MediaChange, Operation, OperationResult, Outcome, Rejection, ReplicaId, ResultDigest, ResultParts, RowidRule, Slot,
+    Statement, StatementResult, Transaction, TransactionStep, Value, mutant,
 };
 use d3b_engine::overlay::StepStamp;
 use d3b_engine::{ApplyResult, Blobs};
@@ -253,6 +255,10 @@ pub struct FakeData {
     files: BTreeMap<FileId, Digest>,
     tokens: BTreeMap<i64, u32>,
     accounts: [BankAccount; ACCOUNTS as usize],
+    /// The tokens of transactions, by rowid.
+    transferred: BTreeMap<i64, i64>,
+    /// The first unreserved rowid.
+    unreserved: i64,
     /// The value of the database register.
     database: Option<u64>,
     requests: BTreeMap<IdempotencyKey, (Digest, Slot, Outcome)>,
@@ -285,26 +291,60 @@ pub struct Fake {
 /// An interactive transaction on the fake.
 #[derive(Debug)]
 pub struct FakeOverlay {
-    /// Only the accounts are populated.
+    /// Only the data that transactions use is populated.
     state: FakeData,
     transaction: Transaction,
+    is_speculative: bool,
+    /// Set in a concurrent transaction.
+    reserved: Option<Range<i64>>,
 }
 
 impl BankOverlay for FakeOverlay {
+    fn after(mut self, predecessors: &[(Slot, Bytes)]) -> Option<FakeOverlay> {
+        for (_, bytes) in predecessors.iter().filter(|(slot, _)| *slot > self.transaction.began) {
+            self.state.execute(&command::decode(bytes).ok()?.keyed.operation, None).ok()?;
+            self.is_speculative = true;
+        }
+        Some(self)
+    }
+
+    fn reserve_rowids(&mut self, rowids: Range<i64>) {
+        self.reserved = Some(rowids);
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.is_speculative
+    }
+
+    fn needs_commit(&self) -> bool {
+        self.transaction.steps.iter().any(|step| !step.reads)
+            || self.is_speculative && !mutant!(SpeculativeReadsTrusted)
+    }
+
     fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection> {
         let StepStamp { time_ms, seed } = stamp;
-        let result = self.state.run(&statement, &mut Vec::new());
-        let reads = statement.sql.starts_with("SELECT");
-        let result_digest = digest(&result);
+        let table = String::new();
+        let first = self.state.unreserved;
+        let rowids = match &mut self.reserved {
+            _ if statement.sql != TRANSFERRED => Vec::new(),
+            None => vec![RowidRule::AtLeast { table, first }],
+            Some(reserved) => {
+                let rowid = reserved.find(|rowid| !self.state.transferred.contains_key(rowid));
+                let rowid = rowid.unwrap_or(self.state.next_rowid().max(first));
+                vec![RowidRule::Pinned { table, rowids: rowid..rowid + 1 }]
+            }
+        };
+        let result = self.state.run(&statement, &rowids, &mut Vec::new());
+        let is_trusted = self.is_speculative && mutant!(PredecessorAssumedChosen);
         self.transaction.steps.push(TransactionStep {
+            reads: statement.sql.starts_with("SELECT"),
             statement,
             time_ms,
             seed,
-            reads,
             failed: result.is_err(),
-            rowids: Vec::new(),
-            shown: ResultParts::ALL,
-            result_digest,
+            rowids,
+            shown: if is_trusted { ResultParts::NOTHING } else { ResultParts::ALL },
+            result_digest: digest(&result),
         });
         result
     }
@@ -323,12 +363,22 @@ fn digest(result: &Result<StatementResult, Rejection>) -> ResultDigest {
 /// An undo log record.
 enum Undo {
     Token(i64),
+    Transferred(i64, Option<i64>),
     Row(i64, Option<i64>),
     Account(usize, BankAccount),
 }
 
 impl FakeData {
-    fn run(&mut self, statement: &Statement, undo: &mut Vec<Undo>) -> Result<StatementResult, Rejection> {
+    fn next_rowid(&self) -> i64 {
+        self.transferred.last_key_value().map_or(1, |(rowid, _)| rowid + 1)
+    }
+
+    fn run(
+        &mut self,
+        statement: &Statement,
+        rowids: &[RowidRule],
+        undo: &mut Vec<Undo>,
+    ) -> Result<StatementResult, Rejection> {
         let mut result = StatementResult::default();
         let Arguments::Positional(values) = &statement.arguments else { return Ok(result) };
         let integer = |index: usize| match values.get(index) {
@@ -337,7 +387,20 @@ impl FakeData {
         };
         let account = usize::try_from(integer(0)).unwrap_or(0) % self.accounts.len();
         result.rows_affected = match statement.sql.as_str() {
-            TOKEN | TRANSFERRED => {
+            TRANSFERRED => {
+                let rowid = match rowids.first() {
+                    Some(RowidRule::Pinned { rowids, .. }) => rowids.start,
+                    Some(RowidRule::AtLeast { first, .. }) => self.next_rowid().max(*first),
+                    None => self.next_rowid(),
+                };
+                if self.transferred.contains_key(&rowid) && !mutant!(PinnedRowidOverwrites) {
+                    return Err(Rejection::new(Code::Conflict, "the pinned rowid is in use"));
+                }
+                undo.push(Undo::Transferred(rowid, self.transferred.insert(rowid, integer(0))));
+                result.counters.last_insert_rowid = rowid;
+                1
+            }
+            TOKEN => {
                 *self.tokens.entry(integer(0)).or_default() += 1;
                 undo.push(Undo::Token(integer(0)));
                 1
@@ -390,8 +453,8 @@ impl FakeData {
     ) -> Result<(), Rejection> {
         let skips_reads = mutant == Some(SimMutant::ReadsNotReplayed);
         for step in transaction.steps.iter().filter(|step| !(skips_reads && step.reads)) {
-            let result = digest(&self.run(&step.statement, undo));
-            if result != step.result_digest && mutant != Some(SimMutant::ResultsNotCompared) {
+            let result = digest(&self.run(&step.statement, &step.rowids, undo));
+            if result != step.result_digest && step.shown.rows && mutant != Some(SimMutant::ResultsNotCompared) {
                 return Err(Rejection::new(Code::Conflict, "a statement returned a different result"));
             }
         }
@@ -404,6 +467,8 @@ impl FakeData {
                 Some(count) if *count > 1 => *count -= 1,
                 Some(_) | None => drop(self.tokens.remove(&token)),
             },
+            Undo::Transferred(rowid, Some(token)) => drop(self.transferred.insert(rowid, token)),
+            Undo::Transferred(rowid, None) => drop(self.transferred.remove(&rowid)),
             Undo::Row(row, Some(value)) => drop(self.rows.insert(row, value)),
             Undo::Row(row, None) => drop(self.rows.remove(&row)),
             Undo::Account(index, account) => self.accounts[index] = account,
@@ -417,7 +482,7 @@ impl FakeData {
                 let mut undo = Vec::new();
                 let mut result = Ok(());
                 for statement in statements {
-                    result = result.and_then(|()| self.run(statement, &mut undo).map(|_| ()));
+                    result = result.and_then(|()| self.run(statement, &[], &mut undo).map(|_| ()));
                 }
                 let result = result.and_then(|()| match media {
                     Some(MediaChange::Upload { file_id, blob, .. }) => {
@@ -458,10 +523,16 @@ impl FakeData {
                 }
                 result.map(|()| OperationResult::Results(Vec::new()))
             }
+            Operation::ReserveRowids { count, gap, .. } => {
+                let unreserved = if mutant!(RowidReservedTwice) { 0 } else { self.unreserved };
+                let first = unreserved.max(self.next_rowid() + i64::from(*gap));
+                self.unreserved = first + i64::from(*count);
+                let rows = vec![vec![Value::Integer(first)]];
+                Ok(OperationResult::Results(vec![StatementResult { rows, ..StatementResult::default() }]))
+            }
             Operation::Access(_)
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
-            | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
             | Operation::Sink(_)
             | Operation::Script { .. }
@@ -664,12 +735,12 @@ impl Machine for Fake {
     }
 
     fn scrub(&self) -> Vec<ScrubbedContent> {
-        let FakeData { rows, files, tokens, accounts, database, changed, .. } = &*self.state;
+        let FakeData { rows, files, tokens, accounts, transferred, database, changed, .. } = &*self.state;
         if *changed == Slot::ZERO {
             return Vec::new();
         }
         let mut digest = [0; 16];
-        let data = format!("{rows:?} {files:?} {tokens:?} {accounts:?} {database:?}");
+        let data = format!("{rows:?} {files:?} {tokens:?} {accounts:?} {transferred:?} {database:?}");
         digest.copy_from_slice(&Digest::of(data.as_bytes()).0[..16]);
         vec![ScrubbedContent { database: DatabaseId::catalogue(), slot: *changed, chain: self.state.chain(), digest }]
     }
@@ -705,7 +776,7 @@ impl Machine for Fake {
     }
 
     fn overlay(&self, _execution: u32) -> Result<FakeOverlay, String> {
-        let FakeData { accounts, changed, .. } = *self.state;
+        let FakeData { accounts, unreserved, changed, .. } = *self.state;
         let transaction = Transaction {
             db: workload::name(DATABASE),
             began: changed,
@@ -713,7 +784,9 @@ impl Machine for Fake {
             counters: Counters::default(),
             steps: Vec::new(),
         };
-        Ok(FakeOverlay { state: FakeData { accounts, ..FakeData::default() }, transaction })
+        let state =
+            FakeData { accounts, transferred: self.state.transferred.clone(), unreserved, ..FakeData::default() };
+        Ok(FakeOverlay { state, transaction, is_speculative: false, reserved: None })
     }
 
     fn referenced(&self) -> Result<Vec<Digest>, String> {
@@ -721,8 +794,14 @@ impl Machine for Fake {
     }
 
     fn audit(&self) -> Result<Audit, String> {
-        let FakeData { rows, files, tokens, accounts, database, fingerprint, .. } = &*self.state;
-        let tokens = tokens.iter().map(|(token, count)| (token.unsigned_abs(), *count)).collect();
-        Ok(Audit { tokens, contents: format!("{rows:?} {files:?} {accounts:?} {database:?} {fingerprint:x}") })
+        let FakeData { rows, files, tokens, accounts, transferred, database, fingerprint, .. } = &*self.state;
+        let mut tokens: BTreeMap<_, _> = tokens.iter().map(|(token, count)| (token.unsigned_abs(), *count)).collect();
+        for token in transferred.values() {
+            *tokens.entry(token.unsigned_abs()).or_default() += 1;
+        }
+        Ok(Audit {
+            tokens,
+            contents: format!("{rows:?} {files:?} {accounts:?} {transferred:?} {database:?} {fingerprint:x}"),
+        })
     }
 }

@@ -43,6 +43,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         let copies = self.random.percent(20);
+        let has_locks = self.scenario.transfers_percent > 0;
         let node = self.node(id);
         if copies && !node.is_lost() && !node.needs_rebuild() {
             node.copy = M::copy_of(&node.image).map(|image| (node.disk.copy(), image));
@@ -82,6 +83,9 @@ impl<M: Machine> World<M> {
             start_lifetime: Ticks(2_000),
             stall,
         };
+        // As in `d3bd`, a reply to an earlier process must not match a new ticket. Only a request that waits for a write
+        // lock is answered that late.
+        let next_ticket = if has_locks { start << 32 } else { 0 };
         let pace = node.pace;
         let execution = node.execution;
         let corrupt = machine.corrupt();
@@ -115,7 +119,7 @@ impl<M: Machine> World<M> {
             to_apply: None,
             voided: Vec::new(),
             tick_at: None,
-            next_ticket: 0,
+            next_ticket,
             serials: SerialCounter::default(),
             unsettled: false,
             fetching: BTreeSet::new(),

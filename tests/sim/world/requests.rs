@@ -6,14 +6,15 @@ use bytes::Bytes;
 use d3b::Origin;
 use d3b::command;
 use d3b::operation::KeyedOperation;
+use d3b::{Code, Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
 use d3b::{Command, Ticket};
-use d3b::{Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
-use d3b_driver::{Event, LockOwner, LockRequest, ReadRequest, Unavailable, WriteFailure, WriteRequest};
+use d3b_driver::{Event, ReadRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
 use super::clients::{ClientStage, SimClient, SimRequest, may_retry, may_take_effect, observe};
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
+use super::transactions::{SimTransaction, Transactions};
 use super::workload::{self, Register};
 use super::world::{SimEvent, World};
 use crate::serializability::ObservedTransaction;
@@ -71,17 +72,26 @@ impl<M: Machine> World<M> {
     fn submit(&mut self, index: usize, mut request: SimRequest) -> Result<(), Violation> {
         let ids = self.ids();
         let client = &mut self.clients[index];
-        let id = match (&client.script, &request.lock) {
+        let id = match (&client.script, &request.transaction) {
             (Some((replica, _)), _) => *replica,
-            (None, Some((replica, _))) if request.transfer.is_none() => *replica,
+            (None, Some(SimTransaction::Locking(lock))) if request.attempts == 0 && client.random.percent(80) => {
+                lock.replica
+            }
             (None, _) => *client.random.pick(&ids),
+        };
+        let reservation = match request.transaction {
+            Some(SimTransaction::Reserving { gap }) => Some(workload::reservation(gap)),
+            Some(SimTransaction::Locking(_) | SimTransaction::Concurrent(_)) | None => None,
         };
         if request.register == Register::Accounts
             && request.action != RegisterAction::Read
             && request.transfer.is_none()
+            && reservation.is_none()
         {
-            return self.transfer(index, id, request);
+            return Transactions { world: self }.step(index, id, request);
         }
+        let has_locks = self.scenario.transfers_percent > 0;
+        let busy_ms = if has_locks { *client.random.pick(&[0, 20, 700, 5_000]) } else { 5_000 };
         let timeout_ms = client.random.between(100, 5_000);
         let time = self.time;
         let relays = self.relays(id);
@@ -109,10 +119,11 @@ impl<M: Machine> World<M> {
             RegisterAction::Write(_) | RegisterAction::Swap { .. } | RegisterAction::Delete => {
                 let identity = process.identity;
                 let origin = Origin { replica: id, incarnation: identity.incarnation, ticket };
-                let operation = match transaction {
-                    Some(transaction) => Operation::Transaction(transaction),
-                    None => workload::operation(request.register, request.action, request.token, !M::REAL),
-                };
+                let client_key = request.key.clone().filter(|_| reservation.is_none());
+                let operation = reservation
+                    .or(transaction.map(Operation::Transaction))
+                    .unwrap_or_else(|| workload::operation(request.register, request.action, request.token, !M::REAL));
+                let busy_until = operation.waits_for_lock().then(|| Ticks(now.ticks.0 + busy_ms.min(timeout_ms)));
                 let blob = operation.blob();
                 if let Some(reference) = blob {
                     if node.full {
@@ -124,7 +135,7 @@ impl<M: Machine> World<M> {
                 }
                 let needs_serial = request.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
                 let serial = needs_serial.then(|| process.serials.begin(ticket));
-                let key = request.key.clone().unwrap_or_else(|| origin.key());
+                let key = client_key.unwrap_or_else(|| origin.key());
                 let digest = Digest::of(&request.token.to_le_bytes());
                 let keyed = KeyedOperation { key, request: digest, operation };
                 let command = Bytes::from(command::encode(&Command {
@@ -134,77 +145,32 @@ impl<M: Machine> World<M> {
                     counters: d3b::Counters::default(),
                     keyed,
                 }));
-                Event::Write(WriteRequest { ticket, command, blob, busy_until: Some(deadline), deadline })
+                Event::Write(WriteRequest { ticket, command, blob, busy_until, deadline })
             }
         };
         self.note(700 + request.token, |_| {
             let SimRequest { register, action, token, .. } = &request;
             format!("client {index} asks {id}: {action:?} on {register:?}, token {token}")
         });
-        self.waiting.insert((id, ticket.0), index);
-        self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
-        self.clients[index].step += 1;
-        let step = self.clients[index].step;
-        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step });
+        self.await_response(index, request, id, ticket, timeout_ms);
         self.event(id, event)
     }
 
-    /// A client runs a transfer on an overlay of a replica's data. It commits it at once, or thinks about it for a while.
-    fn transfer(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
-        if request.lock.is_none() && self.random.percent(70) {
-            return self.request_lock(index, id, request);
-        } else if self.begin_transfer(id, &mut request)? && self.random.percent(50) {
-            return self.submit(index, request);
-        }
-        self.clients[index].stage = ClientStage::Sending(request);
-        let delay = self.random.around(20_000);
-        self.wake(index, delay);
-        Ok(())
-    }
-
-    /// Requests the write lock before a transfer reads the accounts.
-    fn request_lock(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
-        let timeout_ms = self.random.between(100, 5_000);
-        let node = self.nodes.get_mut(&id).expect("a replica of this world");
-        let now = node.now(self.time);
-        let Some(process) = &mut node.process else {
-            self.clients[index].stage = ClientStage::Sending(request);
-            self.wake(index, 20_000);
-            return Ok(());
-        };
-        process.next_ticket += 1;
-        let ticket = Ticket(process.next_ticket);
-        let key = request.key.clone().expect("transfers have keys");
-        let client = d3b::Client::Address([10, 0, 0, u8::try_from(index % 3).expect("value fits in usize")].into());
-        let owner = LockOwner { db: workload::name(workload::DATABASE), key, client };
-        request.lock = Some((id, owner.clone()));
-        self.waiting.insert((id, ticket.0), index);
-        self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
-        self.clients[index].step += 1;
-        let number = self.clients[index].step;
-        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step: number });
-        self.event(
-            id,
-            Event::Lock(LockRequest {
-                ticket,
-                owner,
-                busy_until: Ticks(now.ticks.0 + timeout_ms / 2),
-                deadline: Ticks(now.ticks.0 + timeout_ms),
-            }),
-        )
-    }
-
-    /// Handles the reply to a lock request. Some clients die now, and others are slow.
-    pub(super) fn lock_done(&mut self, id: ReplicaId, ticket: Ticket) {
-        let Some((index, request)) = self.addressee(id, ticket) else { return };
-        if self.clients[index].script.is_none() && self.random.percent(10) {
-            self.history.end(&request, None, self.time);
-            return self.rest(index);
-        }
-        self.clients[index].stage = ClientStage::Sending(request);
-        let usual = if self.random.percent(10) { 1_000_000 } else { 5_000 };
-        let delay = self.random.around(usual);
-        self.wake(index, delay);
+    /// Makes a client wait for the response to a request that times out after `timeout_ms`.
+    pub(super) fn await_response(
+        &mut self,
+        index: usize,
+        request: SimRequest,
+        replica: ReplicaId,
+        ticket: Ticket,
+        timeout_ms: u64,
+    ) {
+        self.waiting.insert((replica, ticket.0), index);
+        let client = &mut self.clients[index];
+        client.stage = ClientStage::Waiting { request, replica, ticket };
+        client.step += 1;
+        let step = client.step;
+        self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step });
     }
 
     /// A client gives up waiting. It ignores a later answer.
@@ -274,24 +240,27 @@ impl<M: Machine> World<M> {
         self.over(index, request, None);
     }
 
-    fn rest(&mut self, index: usize) {
+    pub(super) fn rest(&mut self, index: usize) {
         self.clients[index].stage = ClientStage::Idle;
         let usual = if self.clients[index].script.is_some() { 1_000 } else { self.scenario.rest_us };
         let delay = self.random.around(usual);
         self.wake(index, delay);
     }
 
-    fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
+    pub(super) fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
         let observed = observed.or(request.may_have_executed.then_some(Observed::Unknown));
-        if let Some((at, owner)) = request.lock.clone().filter(|_| self.random.percent(70)) {
-            self.after(0, SimEvent::Unlock { at, owner });
+        // The release is lost now and then, as when the event queue is full.
+        if let Some(SimTransaction::Locking(lock)) = &request.transaction
+            && self.random.percent(99)
+        {
+            self.after(0, SimEvent::Unlock { at: lock.replica, owner: lock.owner.clone() });
         }
         self.history.end(&request, observed, self.time);
         self.rest(index);
     }
 
     /// The client that waits for an answer, with its request; `None` if it has given up.
-    fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
+    pub(super) fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
         let index = self.waiting.remove(&(id, ticket.0))?;
         match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
             ClientStage::Waiting { request, .. } => Some((index, request)),
@@ -311,8 +280,12 @@ impl<M: Machine> World<M> {
         }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         self.note(800 + request.token, |_| format!("{id} answers client {index}, token {}: {result:?}", request.token));
+        if matches!(request.transaction, Some(SimTransaction::Reserving { .. })) {
+            return Transactions { world: self }.reserved(index, request, result.ok().map(|(_, outcome)| outcome));
+        }
         match result {
             Ok((slot, outcome)) => {
+                Transactions { world: self }.check_lease(&request, outcome.as_ref().err().map(|it| it.code))?;
                 self.oracle.mark_visible(slot);
                 ensure!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
                 ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a write");
@@ -326,6 +299,12 @@ impl<M: Machine> World<M> {
                     self.check_media(id, slot, &request)?;
                 }
                 self.over(index, request, observed);
+            }
+            // Without a retry, the final checks show that the write never takes effect.
+            Err(WriteFailure::Busy) if self.clients[index].script.is_none() => {
+                Transactions { world: self }.check_lease(&request, Some(Code::Busy))?;
+                self.transactions.coverage.busy += 1;
+                self.over(index, request, None);
             }
             Err(failure) => self.take_back(index, request, may_take_effect(&failure)),
         }

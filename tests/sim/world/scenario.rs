@@ -158,6 +158,8 @@ pub enum Scale {
     Readers,
     /// Fifteen seconds in which fresh disks replace members at their addresses, and old disks come back.
     Disks,
+    /// Three seconds of mostly transactions, with leader changes and crashes.
+    Transactions,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
@@ -268,6 +270,7 @@ impl Scenario {
                 // Membership changes need more time.
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
+                Scale::Transactions => 3 * SECOND,
                 Scale::Poison => 8 * SECOND,
                 Scale::Releases | Scale::Disks => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
@@ -323,6 +326,27 @@ impl Scenario {
                 drawn.faults.extend((like == Scale::Short).then_some(Fault::Upgrade));
                 Scenario { replicas, readers, forms: false, ..drawn }
             }
+            Scale::Transactions => Scenario {
+                replicas: *random.pick(&[3, 3, 5]),
+                forms: false,
+                clients: 5,
+                rest_us: 20_000,
+                reads_percent: 10,
+                transfers_percent: 80,
+                changes_us: None,
+                // Slow consensus keeps predecessors unchosen for longer.
+                sync_us: *random.pick(&[2_000, 20_000]),
+                faults: vec![
+                    Fault::LoneLeader,
+                    Fault::Ambush,
+                    Fault::Kill,
+                    Fault::PowerCut,
+                    Fault::Pause,
+                    Fault::Transfer,
+                ],
+                fault_interval_us: *random.pick(&[SECOND / 2, SECOND, 4 * SECOND]),
+                ..scenario
+            },
             Scale::Poison => Scenario {
                 forms: false,
                 apply_us: 200_000,

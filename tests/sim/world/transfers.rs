@@ -5,10 +5,12 @@
 //! wrong. Each transfer also increments its accounts' versions, so that [`crate::serializability`] can check the order
 //! of all transfers and reads.
 
-use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
+use std::ops::Range;
+
+use bytes::Bytes;
+use d3b::{Rejection, ReplicaId, Slot, Statement, StatementResult, Transaction, Value};
 use d3b_engine::overlay::StepStamp;
 
-use super::clients::SimRequest;
 use super::machine::{Audit, Machine};
 use super::oracle::{Violation, ensure};
 use super::workload::{ACCOUNT, ACCOUNTS, AMOUNT, CHANGE, TOTAL, TRANSFERRED, statement};
@@ -32,31 +34,57 @@ impl Default for BankAccount {
 }
 
 /// A private overlay of a replica's data on which a client runs a transaction.
-pub trait BankOverlay {
+pub trait BankOverlay: Sized {
+    /// See [`d3b_engine::overlay::Overlay::after`].
+    fn after(self, predecessors: &[(Slot, Bytes)]) -> Option<Self>;
+
+    /// Makes the transaction concurrent, with these reserved rowids.
+    fn reserve_rowids(&mut self, rowids: Range<i64>);
+
+    /// Whether the transaction has seen commits that may never be chosen.
+    fn is_speculative(&self) -> bool;
+
+    /// Whether the commit must go through the log.
+    fn needs_commit(&self) -> bool;
+
     /// Runs a statement with the given time and random seed.
     ///
     /// # Errors
     ///
     /// Fails if the statement is rejected.
-    fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection>;
+    fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection>;
 
     /// Returns the transaction to propose on commit.
     fn into_transaction(self) -> Transaction;
 }
 
-/// A transfer that is ready to commit.
+/// The statements of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Program {
+    /// Transfers money between random accounts, and inserts a row with a generated rowid.
+    Transfer,
+    /// Only inserts the row.
+    Insert,
+    /// Reads all accounts.
+    Read,
+}
+
+/// A transaction that is ready to commit.
 #[derive(Debug, Clone)]
 pub struct BankTransfer {
     pub transaction: Transaction,
+    pub program: Program,
+    pub needs_commit: bool,
     /// The accounts that were read, with their versions.
     pub read: Vec<RowVersion>,
     pub written: Vec<u64>,
 }
 
 impl BankTransfer {
-    /// Runs the statements of a transfer between random accounts.
-    fn run(
+    /// Runs a program's statements.
+    pub(super) fn run(
         mut overlay: impl BankOverlay,
+        program: Program,
         token: u64,
         clock_ms: u64,
         random: &mut Random,
@@ -64,8 +92,9 @@ impl BankTransfer {
         let from = random.below(ACCOUNTS);
         let to = (from + random.between(1, ACCOUNTS - 1)) % ACCOUNTS;
         let others = (0..ACCOUNTS).filter(|account| ![from, to].contains(account));
-        let reads_all = random.percent(30);
-        let accounts: Vec<u64> = [from, to].into_iter().chain(others.filter(|_| reads_all)).collect();
+        let reads_all = program == Program::Read || random.percent(30);
+        let accounts: Vec<u64> =
+            [from, to].into_iter().chain(others.filter(|_| reads_all)).filter(|_| program != Program::Insert).collect();
         let mut run = |sql: &str, arguments: &[u64]| {
             let result =
                 overlay.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
@@ -79,15 +108,22 @@ impl BankTransfer {
             };
             found.push(BankAccount { amount: amount.unsigned_abs(), version: version.unsigned_abs() });
         }
-        let amount = token % (found[0].amount + 1);
-        run(TRANSFERRED, &[token])?;
-        run(CHANGE, &[from, found[0].amount - amount, found[0].version + 1])?;
-        run(CHANGE, &[to, found[1].amount + amount, found[1].version + 1])?;
+        if program != Program::Read {
+            run(TRANSFERRED, &[token])?;
+        }
+        let mut written = Vec::new();
+        if program == Program::Transfer {
+            let amount = token % (found[0].amount + 1);
+            run(CHANGE, &[from, found[0].amount - amount, found[0].version + 1])?;
+            run(CHANGE, &[to, found[1].amount + amount, found[1].version + 1])?;
+            written = vec![from, to];
+        }
         // Other transfers do not change the total, so reading it causes no conflict.
         let total = run(TOTAL, &[])?.rows.concat();
         ensure!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on the overlay");
         let read = accounts.into_iter().zip(found.iter().map(|account| account.version)).collect();
-        Ok(BankTransfer { transaction: overlay.into_transaction(), read, written: vec![from, to] })
+        let needs_commit = overlay.needs_commit();
+        Ok(BankTransfer { transaction: overlay.into_transaction(), program, needs_commit, read, written })
     }
 }
 
@@ -95,21 +131,6 @@ impl BankTransfer {
 const TOTAL_AMOUNT: u64 = ACCOUNTS * AMOUNT;
 
 impl<M: Machine> World<M> {
-    /// Runs a transfer's statements on an overlay of a replica's data. Returns false if the replica is unresponsive or
-    /// does not have the table yet.
-    pub(super) fn begin_transfer(&mut self, id: ReplicaId, request: &mut SimRequest) -> Result<bool, Violation> {
-        let time = self.time;
-        let mut random = self.random.fork();
-        let node = &self.nodes[&id];
-        let Some(process) = node.process.as_ref().filter(|process| !process.paused) else { return Ok(false) };
-        let execution = process.driver.status().execution;
-        let (Ok(_), Ok(overlay)) = (process.machine.accounts(), process.machine.overlay(execution)) else {
-            return Ok(false);
-        };
-        request.transfer = Some(BankTransfer::run(overlay, request.token, node.now(time).clock_ms, &mut random)?);
-        Ok(true)
-    }
-
     /// Reads all accounts on a replica atomically and checks the total.
     pub(super) fn read_accounts(&self, id: ReplicaId) -> Result<Vec<RowVersion>, Violation> {
         let Some(process) = &self.nodes[&id].process else { return Ok(Vec::new()) };

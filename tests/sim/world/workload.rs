@@ -26,7 +26,7 @@ pub const SCHEMA: [&str; 8] = [
     "CREATE INDEX done_by_noise ON done(noise)",
     "CREATE TABLE account(id INTEGER PRIMARY KEY, amount INTEGER NOT NULL, version INTEGER NOT NULL)",
     "INSERT INTO account VALUES(0, 100, 0), (1, 100, 0), (2, 100, 0), (3, 100, 0)",
-    "CREATE TABLE transferred(token INTEGER PRIMARY KEY, at DEFAULT (strftime('%s %f', 'now')), dice DEFAULT (random()))",
+    "CREATE TABLE transferred(id INTEGER PRIMARY KEY, token, at DEFAULT (strftime('%s %f', 'now')), dice DEFAULT (random()))",
 ];
 /// Stores a request's token, to detect duplicate execution.
 pub const TOKEN: &str = "INSERT INTO done(token) VALUES(?1)";
@@ -42,8 +42,10 @@ pub const ACCOUNT: &str = "SELECT amount, version FROM account WHERE id = ?1";
 pub const CHANGE: &str = "UPDATE account SET amount = ?2, version = ?3 WHERE id = ?1";
 /// Reads the sum of all accounts.
 pub const TOTAL: &str = "SELECT sum(amount) FROM account";
-/// Stores a transfer's token. Unlike the rowid from [`TOKEN`], its result does not depend on other requests.
-pub const TRANSFERRED: &str = "INSERT INTO transferred(token) VALUES(?1)";
+/// Stores a transaction's token. If its generated rowid is in use, another transaction's token is lost.
+pub const TRANSFERRED: &str = "INSERT OR REPLACE INTO transferred(token) VALUES(?1)";
+/// Number of rowids per reservation.
+pub const RESERVED_ROWIDS: u32 = 2;
 
 /// Crashes the replica whose ID is the argument, or every replica if it is 0.
 pub const POISON: &str = "INSERT INTO done(token) SELECT poison(?1)";
@@ -145,6 +147,12 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
         | (Register::SetUp(_), RegisterAction::Delete)
         | (_, RegisterAction::Read) => panic!("{register:?} does not support {action:?}"),
     }
+}
+
+/// Builds a rowid reservation for [`TRANSFERRED`].
+#[must_use]
+pub fn reservation(gap: u32) -> Operation {
+    Operation::ReserveRowids { db: name(DATABASE), table: "transferred".to_owned(), count: RESERVED_ROWIDS, gap }
 }
 
 /// Builds a poison operation. See [`POISON`].

@@ -23,6 +23,7 @@ use super::queue::Queue;
 use super::repairs::allowed_in_quarantine;
 use super::scenario::{Fault, Scenario};
 use super::trace::{describe, fact};
+use super::transactions::{TransactionOracle, Transactions};
 use d3b_tests::rng::Random;
 
 /// A run that reaches this many events is considered livelocked.
@@ -98,6 +99,7 @@ pub struct World<M: Machine> {
     pub(super) nodes: BTreeMap<ReplicaId, Node<M>>,
     pub(super) network: SimNetwork,
     pub(super) oracle: SimOracle,
+    pub(super) transactions: TransactionOracle,
     pub(super) clients: Vec<SimClient>,
     pub(super) history: ClientHistory,
     pub(super) operator: Operator,
@@ -156,6 +158,7 @@ impl<M: Machine> World<M> {
             nodes,
             network,
             oracle,
+            transactions: TransactionOracle::default(),
             clients,
             history: ClientHistory::default(),
             operator,
@@ -331,6 +334,7 @@ impl<M: Machine> World<M> {
         }
         let fact = u64::from(id.0) << 8 | fact(&event);
         self.note(fact, |_| format!("{id} <- {}", describe(&event)));
+        self.transactions.observe(id, &event, time);
         let process = self.node(id).process.as_mut().expect("process was checked above");
         if let Event::Peer { from, .. } = &event {
             process.contacts.hear(*from, time);
@@ -498,8 +502,8 @@ impl<M: Machine> World<M> {
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is corrupt on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),
-            Effect::LockDone { ticket, .. } => {
-                self.lock_done(id, ticket);
+            Effect::LockDone { ticket, result } => {
+                Transactions { world: self }.lock_done(id, ticket, result);
                 Ok(())
             }
         }
@@ -536,9 +540,12 @@ impl<M: Machine> World<M> {
         }
         let mut arrivals = self.network.arrivals((from, to), self.time);
         let last = arrivals.pop();
-        // Connections deliver a frame at most once. Paxos tolerates duplicates, but forwarded writes that were rejected
+        // Connections deliver a frame at most once. Paxos tolerates duplicates, but rejected writes and lock requests
         // would not.
-        if matches!(message, PeerMessage::Forward { .. } | PeerMessage::ForwardReply { .. }) {
+        if matches!(
+            message,
+            PeerMessage::Forward { .. } | PeerMessage::ForwardReply { .. } | PeerMessage::LockRequest { .. }
+        ) {
             arrivals.clear();
         }
         for arrival in arrivals {

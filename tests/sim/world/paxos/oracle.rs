@@ -45,6 +45,11 @@ impl LogOracle {
         &self.chosen
     }
 
+    /// The highest ballot that any replica has durably promised.
+    pub fn highest_promise(&self) -> Ballot {
+        self.promised.values().copied().max().unwrap_or(Ballot::ZERO)
+    }
+
     /// All chosen configurations in order, starting with the founding one.
     pub fn configurations(&self) -> impl DoubleEndedIterator<Item = &Configuration> {
         self.configurations.values()
