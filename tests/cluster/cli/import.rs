@@ -1,5 +1,6 @@
 //! `d3bctl import`: file dialects, and repeated or interrupted imports.
 
+use d3b::api::LogPage;
 use d3b_tests::Cluster;
 
 use super::shell::{CommandOutput, ctl, one_replica};
@@ -157,4 +158,35 @@ fn shell_resumes_an_import_that_created_the_table() {
         assert!(stopped.errors.contains("rows before line 9001 were imported"), "{stopped:?}");
         assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 9_000);
     }
+}
+
+/// Files of more than 20,000 rows are sent as multi-row statements.
+#[test]
+fn large_import_locates_errors_and_resumes_in_order() {
+    let cluster = one_replica();
+    // Ignored rows make a statement's change count differ from its number of rows.
+    cluster.create_with("shop", "t(n INTEGER UNIQUE, s TEXT DEFAULT 'absent' NOT NULL ON CONFLICT IGNORE)");
+    let replica = cluster.replica(1);
+    let row = |n: u32| match n {
+        5 | 6 => "{}\n".to_owned(),
+        7 => "{\"n\":7,\"s\":null}\n".to_owned(),
+        150 | 151 => format!("{{\"n\":{n}}}\n"),
+        // Together, these exceed the size limit of a multi-row statement.
+        300..310 => format!("{{\"n\":{n},\"s\":\"{}\"}}\n", "x".repeat(120_000)),
+        9_250 | 20_000 => "{\"n\":1,\"s\":\"again\"}\n".to_owned(),
+        _ => format!("{{\"n\":{n},\"s\":\"\"}}\n"),
+    };
+    let text: String = (1..=20_050).map(row).collect();
+    let errors = import(&cluster, 1, "t.ndjson", &text, "").errors;
+    assert!(errors.contains("t.ndjson line 9250: ") && errors.contains("rows before line 9001 were"), "{errors}");
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 8_999);
+
+    let resumed = import(&cluster, 0, "t.ndjson", &text, "--skip-existing").out;
+    assert_eq!(resumed, "20047 rows imported into t, 8999 of them by an earlier run, 3 skipped\n");
+    let summary = "SELECT format('%d %d %d', count(*), sum(s = 'absent'), max(length(s))) FROM t";
+    assert_eq!(replica.value("shop", summary), "20047 4 120000");
+    let unordered = "SELECT count(*) FROM t AS a JOIN t AS b ON b.rowid = a.rowid + 1 WHERE b.n <= a.n";
+    assert_eq!(replica.value("shop", unordered), 0);
+    let log: LogPage = replica.get("/v1/log").expect(200).json();
+    assert!(log.entries.iter().any(|entry| entry.statements == Some(91)), "no batch of 90 inserts and a summary");
 }

@@ -23,14 +23,14 @@ fn import_is_summarized_as_one_log_line() {
     assert!(response.body.len() < 5_000, "{} bytes", response.body.len());
     let batches: Vec<LogEntryInfo> =
         response.json::<LogPage>().entries.into_iter().filter(|it| it.kind == "sql").collect();
-    assert_eq!(batches.iter().map(|it| it.statements).collect::<Vec<_>>(), [Some(9_002), Some(9_000), None]);
+    assert_eq!(batches.iter().map(|it| it.statements).collect::<Vec<_>>(), [Some(9_002), Some(9_001), None]);
     assert!(table.contains(&format!("{}-{} ", batches[0].slot, batches[2].slot)), "{table}");
 
     // Individual rows can still be searched for and displayed.
     let found = ctl(&cluster, 0, &["-o", "table", "log", "list", "--grep", "TOY 12345.", "--args"], "").out;
-    assert!(found.contains(r#"["12345","toy 12345."]; and 8,999 more"#), "{found}");
+    assert!(found.contains(r#"[12345,"toy 12345."]; and 9,000 more"#), "{found}");
     let whole: LogEntryInfo = replica.get(&format!("/v1/log/{}", batches[1].slot)).expect(200).json();
-    assert_eq!((whole.sql.len(), whole.args.len(), whole.shortened), (9_000, 9_000, false));
+    assert_eq!((whole.sql.len(), whole.args.len(), whole.shortened), (9_001, 9_001, false));
     let full = ctl(&cluster, 0, &["-o", "line", "log", "list", "--full"], "").out;
     assert_eq!(full.matches("INSERT INTO toys").count(), 18_000);
 }

@@ -27,11 +27,14 @@ pub(super) struct CsvReader<R> {
     dialect: Dialect,
     /// The number of lines read so far.
     pub(super) line: u64,
+    /// Reused buffers for the current line and field.
+    buffer: Vec<u8>,
+    field: Vec<u8>,
 }
 
 impl<R: BufRead> CsvReader<R> {
     pub(super) fn new(input: R, dialect: Dialect) -> CsvReader<R> {
-        CsvReader { input, dialect, line: 0 }
+        CsvReader { input, dialect, line: 0, buffer: Vec::new(), field: Vec::new() }
     }
 
     /// Reads the next row, or returns `None` at the end of input.
@@ -39,13 +42,12 @@ impl<R: BufRead> CsvReader<R> {
         let Dialect { delimiter, quote } = self.dialect;
         let first = self.line + 1;
         let mut fields = Vec::new();
-        let mut field = Vec::new();
         let mut state = State::Start;
         let mut size = 0;
-        let mut line = Vec::new();
+        self.field.clear();
         loop {
-            line.clear();
-            match (&mut self.input).take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut line) {
+            self.buffer.clear();
+            match (&mut self.input).take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut self.buffer) {
                 Ok(0) if state == State::Quoted => {
                     return Err(ReadError::new(first, "unterminated quoted field").hint(DIALECT_HINT));
                 }
@@ -57,18 +59,22 @@ impl<R: BufRead> CsvReader<R> {
             if size >= ROW_BYTES_MAX {
                 return Err(ReadError::too_long(first));
             }
-            if self.line == 1 && declared_delimiter(&line).is_some() {
+            let line = self.buffer.as_slice();
+            if self.line == 1 && declared_delimiter(line).is_some() {
                 return self.next();
             }
-            let content = line.strip_suffix(b"\n").unwrap_or(&line);
+            let content = line.strip_suffix(b"\n").unwrap_or(line);
             let content = content.strip_suffix(b"\r").unwrap_or(content);
-            for &byte in content {
+            let mut rest = content;
+            while let [byte, after @ ..] = rest {
+                let byte = *byte;
+                rest = after;
                 let is_quote = Some(byte) == quote;
                 state = match state {
                     State::Start if is_quote => State::Quoted,
                     State::Quoted if is_quote => State::Quote,
                     State::Start | State::Bare | State::Quote if byte == delimiter => {
-                        fields.push(self.finish(&mut field, state)?);
+                        fields.push(finish(&mut self.field, state, self.line)?);
                         State::Start
                     }
                     State::Start | State::Bare | State::Quote if byte == b'\r' && self.line == 1 => {
@@ -79,32 +85,42 @@ impl<R: BufRead> CsvReader<R> {
                         return Err(error.hint(DIALECT_HINT));
                     }
                     State::Quoted | State::Quote => {
-                        field.push(byte);
+                        self.field.push(byte);
+                        rest = copy_until(rest, &mut self.field, |byte| Some(byte) == quote);
                         State::Quoted
                     }
                     State::Start | State::Bare => {
-                        field.push(byte);
+                        self.field.push(byte);
+                        rest = copy_until(rest, &mut self.field, |byte| byte == delimiter || byte == b'\r');
                         State::Bare
                     }
                 };
             }
             if state != State::Quoted {
-                fields.push(self.finish(&mut field, state)?);
+                fields.push(finish(&mut self.field, state, self.line)?);
                 return Ok(Some(Row { line: first, names: None, fields }));
             }
-            field.extend_from_slice(&line[content.len()..]);
+            self.field.extend_from_slice(&line[content.len()..]);
         }
     }
+}
 
-    /// Takes the completed field out of the buffer.
-    fn finish(&self, field: &mut Vec<u8>, state: State) -> Result<Field, ReadError> {
-        let text = String::from_utf8(std::mem::take(field)).map_err(|_| ReadError::not_utf8(self.line))?;
-        Ok(match state {
-            State::Start => Field::Null,
-            State::Bare => Field::Bare(text),
-            State::Quoted | State::Quote => Field::Quoted(text),
-        })
-    }
+/// Appends the bytes before the first special one to `field`, and returns the rest.
+fn copy_until<'a>(bytes: &'a [u8], field: &mut Vec<u8>, is_special: impl Fn(u8) -> bool) -> &'a [u8] {
+    let (plain, rest) = bytes.split_at(bytes.iter().position(|byte| is_special(*byte)).unwrap_or(bytes.len()));
+    field.extend_from_slice(plain);
+    rest
+}
+
+/// Takes the completed field out of the buffer.
+fn finish(field: &mut Vec<u8>, state: State, line: u64) -> Result<Field, ReadError> {
+    let text = str::from_utf8(field).map_err(|_| ReadError::not_utf8(line))?.to_owned();
+    field.clear();
+    Ok(match state {
+        State::Start => Field::Null,
+        State::Bare => Field::Bare(text),
+        State::Quoted | State::Quote => Field::Quoted(text),
+    })
 }
 
 /// Returns the delimiter that a first line such as `sep=;` declares, as in files written for Excel.

@@ -3,6 +3,7 @@
 //! The first pass finds the columns, their types and any malformed lines before anything is changed. The second pass
 //! sends the rows. A file that fits in one batch is imported atomically. [`runs`] describes how a larger one is resumed.
 
+mod batch;
 mod csv;
 mod json;
 mod plan;
@@ -10,7 +11,6 @@ mod rows;
 mod runs;
 mod source;
 
-use d3b::json::{write_list, write_string};
 use d3b::{Hasher, IdempotencyKey, Value};
 
 use super::query::send_batch;
@@ -24,14 +24,14 @@ use crate::sql::location::suggest;
 use crate::sql::results::select;
 use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
+use batch::{Batch, Extras, Grouping};
 use plan::{Insert, Plan, TableColumn};
-use rows::{Field, ReadError};
+use rows::ReadError;
 use runs::{Applied, END, Imported, Run, Step};
 use source::Source;
 
-/// Batch limits. d3bd accepts up to 10,000 statements and 8 MiB.
-const BATCH_ROWS_MAX: usize = 9_000;
-const BATCH_BYTES_MAX: usize = 6 << 20;
+/// Files of up to this many rows get one statement per row, which is easier to read in the log.
+const SINGLE_ROWS_MAX: u64 = 20_000;
 
 pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<()> {
     let Import { db, table, file, .. } = import;
@@ -84,41 +84,6 @@ fn table_columns(import: &Import, session: &Session) -> Result<Vec<TableColumn>>
     Ok(select(session, &import.db, &sql)?.into_iter().filter_map(column).collect())
 }
 
-/// The rows of one atomic write.
-#[derive(Default)]
-struct Batch {
-    /// Comma-terminated JSON statements.
-    body: Vec<u8>,
-    /// Each row's line in the file.
-    lines: Vec<u64>,
-}
-
-impl Batch {
-    fn read(inserts: &mut impl Iterator<Item = Result<Insert>>) -> Result<Batch> {
-        let mut batch = Batch::default();
-        while batch.lines.len() < BATCH_ROWS_MAX
-            && batch.body.len() < BATCH_BYTES_MAX
-            && let Some(insert) = inserts.next().transpose()?
-        {
-            write_statement(&mut batch.body, &insert.sql, &insert.args);
-            batch.lines.push(insert.line);
-        }
-        Ok(batch)
-    }
-}
-
-fn write_statement(out: &mut Vec<u8>, sql: &str, args: &[Field]) {
-    out.extend_from_slice(b"{\"sql\":");
-    write_string(out, sql);
-    out.extend_from_slice(b",\"args\":");
-    write_list(out, args, |out, field| match field {
-        Field::Null => out.extend_from_slice(b"null"),
-        Field::Bare(text) | Field::Quoted(text) | Field::Text(text) => write_string(out, text),
-        Field::Json(json) => out.extend_from_slice(json.as_bytes()),
-    });
-    out.extend_from_slice(b"},");
-}
-
 struct Sender<'a> {
     import: &'a Import,
     session: &'a Session,
@@ -132,13 +97,15 @@ impl Sender<'_> {
         let Sender { import, session, source, plan } = *self;
         let message = format!("importing {}", import.file.display());
         let progress = Indicator::bytes(&session.settings, message, Some(source.file.length));
-        let mut prelude: Vec<String> = import.create.then(|| plan.create()).into_iter().collect();
+        let create = import.create.then(|| plan.create());
         let mut hasher = Hasher::new();
-        let first = Batch::read(&mut self.inserts(&mut hasher, &progress)?)?;
-        if first.lines.len() as u64 == plan.rows {
+        let first = Batch::read(&mut self.inserts(&mut hasher, &progress)?, plan)?;
+        if first.rows() == plan.rows {
             let mut imported = Imported::default();
             if plan.rows > 0 || import.create {
-                imported.add(&self.send(&prelude, &first, &session.key())?, prelude.len(), import);
+                let extras = Extras { prelude: create, rows_before: None };
+                let applied = self.send(&extras, &first, Grouping::SingleRow, &session.key())?;
+                imported.add(&applied, first.rows(), import);
             }
             return Ok(imported);
         }
@@ -146,19 +113,22 @@ impl Sender<'_> {
 
         let count = if table_exists { self.count()? } else { 0 };
         let (run, mut imported) = Run::choose(import, session, content, count)?;
-        prelude.push(format!("SELECT {count} AS rows_before_import"));
         let mut hasher = Hasher::new();
         let mut inserts = self.inserts(&mut hasher, &progress)?.skip(imported.position() as usize);
+        let mut next = Batch::read(&mut inserts, plan);
         while imported.position() < plan.rows {
             let position = imported.position();
-            let batch = Batch::read(&mut inserts)?;
-            let Some(line) = batch.lines.first() else { break };
-            let prelude = if position == 0 { prelude.as_slice() } else { &[] };
-            let applied = run.step(&position.to_string()).and_then(|step| match step {
-                Step::Pending(key) => self.send(prelude, &batch, &key),
-                Step::Done(_) => {
-                    Err(Exit::Conflict.error("another process is importing the same file into this table"))
-                }
+            let batch = next?;
+            let Some(line) = batch.line(0) else { break };
+            let extras = match position {
+                0 => Extras { prelude: create.clone(), rows_before: Some(count) },
+                _ => Extras { prelude: None, rows_before: Some(0) },
+            };
+            // Only one batch is in flight, because no row may be imported after one that was rejected.
+            let applied;
+            (next, applied) = std::thread::scope(|scope| {
+                let sending = scope.spawn(|| self.send_step(&run, position, &extras, &batch));
+                (Batch::read(&mut inserts, plan), sending.join().expect("the sending thread panicked"))
             });
             if applied.is_err() && position > 0 {
                 print_error(&format!(
@@ -166,7 +136,7 @@ impl Sender<'_> {
                      remaining rows if you edit the file"
                 ));
             }
-            imported.add(&applied?, prelude.len(), import);
+            imported.add(&applied?, batch.rows(), import);
         }
         if inserts.count() > 0 || format!("{} {}", hasher.finish(), imported.position()) != content {
             let cause = format!("{} changed during the import", import.file.display());
@@ -174,9 +144,26 @@ impl Sender<'_> {
         }
         // A separate write, so that a rerun does not repeat the import if the response to the last batch was lost.
         if let Step::Pending(key) = run.step(END)? {
-            self.send(&[format!("SELECT {} AS rows_imported", imported.rows)], &Batch::default(), &key)?;
+            let end = Extras { prelude: Some(format!("SELECT {} AS rows_imported", imported.rows)), rows_before: None };
+            self.send(&end, &Batch::default(), Grouping::SingleRow, &key)?;
         }
         Ok(imported)
+    }
+
+    /// Sends the batch of `run` that starts at row `position`.
+    fn send_step(&self, run: &Run<'_>, position: u64, extras: &Extras, batch: &Batch) -> Result<Applied> {
+        let attempt = |grouping| match run.step(&position.to_string())? {
+            Step::Pending(key) => self.send(extras, batch, grouping, &key),
+            Step::Done(_) => Err(Exit::Conflict.error("another process is importing the same file into this table")),
+        };
+        if self.plan.rows > SINGLE_ROWS_MAX {
+            match attempt(Grouping::MultiRow) {
+                // The batch was rolled back. Repeat it to find the row.
+                Err(error) if error.statement().is_some() => {}
+                other => return other,
+            }
+        }
+        attempt(Grouping::SingleRow)
     }
 
     /// Reads the file from the start.
@@ -199,22 +186,15 @@ impl Sender<'_> {
     }
 
     /// Atomically runs the statements in `prelude` and inserts the rows.
-    fn send(&self, prelude: &[String], batch: &Batch, key: &IdempotencyKey) -> Result<Applied> {
-        let mut body = vec![b'['];
-        for sql in prelude {
-            write_statement(&mut body, sql, &[]);
-        }
-        body.extend_from_slice(&batch.body);
-        body.pop();
-        body.push(b']');
-        let body = String::from_utf8(body).expect("JSON is UTF-8");
-        let locate = |error: CliError| match error
-            .statement()
-            .and_then(|index| batch.lines.get(index.checked_sub(prelude.len())?))
-        {
-            Some(line) => ErrorLocation::named(&format!("{} line {line}", self.import.file.display())).of(error),
-            None => error,
+    fn send(&self, extras: &Extras, batch: &Batch, grouping: Grouping, key: &IdempotencyKey) -> Result<Applied> {
+        let locate = |error: CliError| {
+            let statement = error.statement().filter(|_| grouping == Grouping::SingleRow);
+            match statement.and_then(|index| batch.line(index.checked_sub(usize::from(extras.prelude.is_some()))?)) {
+                Some(line) => ErrorLocation::named(&format!("{} line {line}", self.import.file.display())).of(error),
+                None => error,
+            }
         };
+        let body = batch.body(extras, grouping, self.plan);
         let response = send_batch(&self.import.db, &body, key, self.session).map_err(locate)?;
         Ok(response.expect("a dry run ends before the second pass").json()?)
     }

@@ -1,9 +1,10 @@
 //! The first pass: finds the columns, their types and their NULL markers, and decides how each field is stored.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 
 use super::csv::DIALECT_HINT;
-use super::rows::{Field, ReadError, Row, Type, is_infinity, is_number};
+use super::rows::{Field, ReadError, Row, Type, canonical_integer, is_infinity, is_number};
 use crate::cli::{ColumnType, Import};
 use crate::error::{Result, rejected};
 use crate::session::print_error;
@@ -69,7 +70,11 @@ impl Column {
         }
         self.inferred = self.inferred.and(field);
         let Some(text) = field.text() else { return };
-        let with_point = text.trim_matches(' ').replacen(',', ".", 1);
+        // More text changes nothing in a column that is known to be unquoted text.
+        if self.with_commas == Type::Text && self.first_text.is_some() && !self.quotes_text {
+            return;
+        }
+        let with_point = with_decimal_point(text.trim_matches(' '));
         if self.with_commas != Type::Text {
             self.with_commas = self.with_commas.and_text(&with_point);
         }
@@ -94,16 +99,26 @@ impl Column {
             Field::Bare(text) if self.is_null(&text) => Field::Null,
             Field::Bare(text) | Field::Quoted(text) | Field::Text(text) if self.kind().is_number() => {
                 let number = text.trim_matches(' ');
-                let number = if import.decimal_comma { number.replacen(',', ".", 1) } else { number.to_owned() };
+                let number = if import.decimal_comma { with_decimal_point(number) } else { number.into() };
+                // An existing column without a declared type stores the text.
+                if (import.create || self.declared.is_some())
+                    && let Some(integer) = canonical_integer(&number)
+                {
+                    return Field::Integer(integer);
+                }
                 if is_infinity(&number) {
                     return Field::Json(format!("{{\"$real\":\"{}\"}}", number.to_ascii_lowercase()));
                 }
                 // The column's affinity converts it to a number.
-                Field::Text(if is_number(&number) { number } else { text })
+                Field::Text(if *number != *text && is_number(&number) { number.into_owned() } else { text })
             }
             other => other,
         }
     }
+}
+
+fn with_decimal_point(number: &str) -> Cow<'_, str> {
+    if number.contains(',') { number.replacen(',', ".", 1).into() } else { number.into() }
 }
 
 pub(super) struct Plan<'a> {
@@ -305,29 +320,40 @@ impl<'a> Plan<'a> {
         format!("CREATE TABLE {}({})", quoted_name(&self.import.table), columns.collect::<Vec<_>>().join(", "))
     }
 
-    /// Returns the statement that inserts a row, or `None` if the row is not data. Absent JSON members are omitted, so
-    /// that they get their column's default.
+    /// Returns a row's arguments, or `None` if the row is not data.
     pub(super) fn insert(&self, row: Row) -> Result<Option<Insert>, ReadError> {
         let line = row.line;
         let Some(fields) = self.fields(row)? else { return Ok(None) };
-        let present = self.columns.iter().zip(fields).filter(|(column, _)| !column.is_skipped);
-        let (names, args): (Vec<&str>, Vec<Field>) = present
-            .filter_map(|(column, field)| Some((column.sql.as_str(), column.convert(field?, self.import))))
-            .unzip();
+        let mut insert = Insert { line, absent: Vec::new(), args: Vec::with_capacity(fields.len()) };
+        for (index, (column, field)) in self.columns.iter().zip(fields).enumerate() {
+            match field {
+                _ if column.is_skipped => {}
+                Some(field) => insert.args.push(column.convert(field, self.import)),
+                None => insert.absent.push(index),
+            }
+        }
+        Ok(Some(insert))
+    }
+
+    /// Returns the statement that inserts `rows` rows without the `absent` columns.
+    pub(super) fn insert_sql(&self, absent: &[usize], rows: usize) -> String {
+        let columns = self.columns.iter().enumerate();
+        let present = columns.filter(|(index, column)| !column.is_skipped && absent.binary_search(index).is_err());
+        let names: Vec<&str> = present.map(|(_, column)| column.sql.as_str()).collect();
         let table = quoted_name(&self.import.table);
+        if names.is_empty() {
+            return format!("INSERT INTO {table} DEFAULT VALUES");
+        }
         // OR IGNORE would also skip rows that violate NOT NULL or CHECK.
         let conflict = if self.import.skip_existing { " ON CONFLICT DO NOTHING" } else { "" };
-        let sql = if names.is_empty() {
-            format!("INSERT INTO {table} DEFAULT VALUES")
-        } else {
-            format!("INSERT INTO {table}({}) VALUES({}){conflict}", names.join(", "), vec!["?"; names.len()].join(","))
-        };
-        Ok(Some(Insert { line, sql, args }))
+        let row = format!("({})", vec!["?"; names.len()].join(","));
+        format!("INSERT INTO {table}({}) VALUES{}{conflict}", names.join(", "), vec![row.as_str(); rows].join(","))
     }
 }
 
 pub(super) struct Insert {
     pub(super) line: u64,
-    pub(super) sql: String,
+    /// The indexes of the columns that a JSON object lacks, in ascending order. They get their default value.
+    pub(super) absent: Vec<usize>,
     pub(super) args: Vec<Field>,
 }

@@ -52,6 +52,7 @@ pub(super) enum Field {
     /// Quoted CSV text, which may represent a number.
     Quoted(String),
     Text(String),
+    Integer(i64),
     /// Any other value, in d3b's JSON encoding.
     Json(String),
 }
@@ -72,7 +73,7 @@ impl Field {
     pub(super) fn text(&self) -> Option<&str> {
         match self {
             Field::Bare(text) | Field::Quoted(text) | Field::Text(text) => Some(text),
-            Field::Null | Field::Json(_) => None,
+            Field::Null | Field::Integer(_) | Field::Json(_) => None,
         }
     }
 }
@@ -86,6 +87,12 @@ pub(super) fn is_infinity(text: &str) -> bool {
 pub(super) fn is_number(text: &str) -> bool {
     let text = text.trim_matches(' ');
     is_infinity(text) || text.parse().is_ok_and(f64::is_finite)
+}
+
+/// Parses an integer that is written as SQLite would print it: not `007`, `+5` or `-0`.
+pub(super) fn canonical_integer(text: &str) -> Option<i64> {
+    let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    if is_canonical { text.parse().ok() } else { None }
 }
 
 /// An inferred column type that stores all values losslessly.
@@ -119,6 +126,7 @@ impl Type {
             Field::Bare(text) => return self.and_text(text.trim_matches(' ')),
             Field::Quoted(text) => return self.and_text(text),
             Field::Text(_) => Type::Text,
+            Field::Integer(integer) => Type::of_integer(*integer),
             Field::Json(json) if json.starts_with('{') => Type::Any,
             Field::Json(json) if json.contains(['.', 'e', 'E']) && !json.ends_with('e') => Type::Real,
             Field::Json(json) => json.parse().map_or(Type::Integer, Type::of_integer),
@@ -129,7 +137,7 @@ impl Type {
     }
 
     pub(super) fn and_text(self, text: &str) -> Type {
-        self.join(Type::of_text(text), Type::Text)
+        if self >= Type::Text { self } else { self.join(Type::of_text(text), Type::Text) }
     }
 
     pub(super) fn is_number(self) -> bool {
@@ -150,7 +158,7 @@ impl Type {
     /// Infers the type of a CSV field. It is numeric only if a program could have printed it from an INTEGER or REAL:
     /// `007`, `+5` and `12345678901234567.8` are text.
     fn of_text(text: &str) -> Type {
-        if let Some(integer) = text.parse::<i64>().ok().filter(|integer| integer.to_string() == text) {
+        if let Some(integer) = canonical_integer(text) {
             return Type::of_integer(integer);
         }
         let digits = text.strip_prefix('-').unwrap_or(text);
@@ -159,6 +167,10 @@ impl Type {
             && (!digits.starts_with('0') || digits.starts_with("0."))
             && digits.contains(['.', 'e', 'E']);
         let is_lossless = |real: f64| {
+            // The common case of the rule below, without its allocations.
+            if digits.len() <= 17 && real.is_normal() && real.abs() < 1e13 {
+                return true;
+            }
             let given = significant(digits);
             let rounded = significant(&format!("{:.*e}", given.len().clamp(1, 800) - 1, real));
             // Programs print either the shortest round-trip digits or a fixed number of digits. sqlite3 prints up to
@@ -206,7 +218,7 @@ mod tests {
         csv("1\n9007199254740993", Type::LargeInteger);
         csv("9007199254740993\n1.5", Type::Text);
         csv("9223372036854775808", Type::Text);
-        for text in ["+5", "1_000", "-", "1.", ".", "00.5", "1e999", "x"] {
+        for text in ["+5", "-0", "1_000", "-", "1.", ".", "00.5", "1e999", "x"] {
             csv(text, Type::Text);
         }
         csv(".097\n-.5\n 2\n-Inf", Type::Real);

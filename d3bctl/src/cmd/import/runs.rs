@@ -2,8 +2,8 @@
 //!
 //! A run is identified by the file, the table, the hour in which it started, and its number within that hour. Keys
 //! expire, so numbering all runs consecutively would leave gaps that hide later runs. A batch's key contains the run and
-//! the index of its first row. The first batch also records the table's row count, and a final write marks the run as
-//! finished.
+//! the index of its first row. Each batch's result records its number of rows, and the first also records the table's
+//! row count. A final write marks the run as finished.
 
 use d3b::api::RequestOutcome;
 use d3b::api::log::{IMPORT_ID_BYTES, IMPORT_KEY};
@@ -35,15 +35,11 @@ pub(super) struct Imported {
 }
 
 impl Imported {
-    /// Adds a batch whose rows start at statement `first`.
-    pub(super) fn add(&mut self, batch: &Applied, first: usize, import: &Import) {
-        for result in batch.results.iter().skip(first) {
-            if import.skip_existing && result.rows_affected == 0 {
-                self.skipped += 1;
-            } else {
-                self.rows += 1;
-            }
-        }
+    /// Adds a batch of `rows` rows.
+    pub(super) fn add(&mut self, batch: &Applied, rows: u64, import: &Import) {
+        let skipped = if import.skip_existing { rows.saturating_sub(batch.inserted()) } else { 0 };
+        self.skipped += skipped;
+        self.rows += rows - skipped;
         self.slot = batch.slot;
     }
 
@@ -58,6 +54,12 @@ impl Imported {
 pub(super) struct Applied {
     results: Vec<StatementResult>,
     slot: u64,
+}
+
+impl Applied {
+    fn inserted(&self) -> u64 {
+        self.results.iter().map(|result| result.rows_affected).sum()
+    }
 }
 
 #[derive(Deserialize)]
@@ -141,14 +143,13 @@ impl<'a> Run<'a> {
         let mut imported = Imported::default();
         let mut expected = 0;
         while let Step::Done(batch) = self.step(&imported.position().to_string())? {
-            // Only the statement that records the initial row count returns a row.
-            let first = batch.results.iter().position(|result| !result.rows.is_empty()).map_or(0, |index| index + 1);
-            if first == batch.results.len() {
+            // Only the last statement returns a row.
+            let summary = batch.results.last().and_then(|result| result.rows.first());
+            let Some(&[rows @ 1..=u64::MAX, rows_before]) = summary.map(Vec::as_slice) else {
                 return Err(rejected(format!("the idempotency keys {}-* were used for another write", self.id)));
-            }
-            expected += batch.results.iter().flat_map(|result| result.rows.iter().flatten()).sum::<u64>();
-            expected += batch.results[first..].iter().map(|result| result.rows_affected).sum::<u64>();
-            imported.add(&batch, first, self.import);
+            };
+            expected += rows_before + batch.inserted();
+            imported.add(&batch, rows, self.import);
         }
         Ok((Imported { earlier: imported.rows, ..imported }, expected))
     }
