@@ -7,13 +7,11 @@ use std::sync::Arc;
 use d3b::splitmix64;
 
 use super::ledger::Ledger;
-use super::mix::OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
+use super::mix::OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Tpcb, Update};
 use super::mix::{Mix, OperationKind};
 use super::response::HttpResponse;
+use super::tpcb::{TpcbOptions, Transaction};
 use super::work::{Lost, ResponseVerdict, WorkKind, Workload};
-
-/// Maximum bytes of an unexpected response quoted in an error message.
-const QUOTED_BYTES_MAX: usize = 300;
 
 /// Statements that create the benchmark tables.
 pub const TABLES: [&str; 2] = [
@@ -41,6 +39,7 @@ pub struct Spec {
     pub rows: u64,
     /// The number of preloaded media files per database.
     pub files: u64,
+    pub tpcb: TpcbOptions,
     /// The run name, used as the idempotency key prefix.
     pub run: String,
     /// A query string added to every request. May be empty.
@@ -86,6 +85,8 @@ struct LoadClient {
     operation: SentOperation,
     /// The number of the next row or file to write.
     next: u64,
+    /// The state of a TPC-B operation.
+    transaction: Transaction,
 }
 
 /// Generates operations for one thread's clients.
@@ -114,7 +115,9 @@ impl D3b {
         D3b {
             kinds: spec.mix.kinds(),
             base,
-            clients: (0..clients).map(|_| LoadClient { operation: idle.clone(), next: 0 }).collect(),
+            clients: (0..clients)
+                .map(|_| LoadClient { operation: idle.clone(), next: 0, transaction: Transaction::default() })
+                .collect(),
             random: base,
             count: base,
             text: "x".repeat(spec.size),
@@ -145,6 +148,7 @@ impl D3b {
             }
             Update => ledger.updated.add(numbers.start),
             MediaPut => ledger.media.acknowledged.push((number, numbers.start)),
+            Tpcb => ledger.committed.add(numbers.start),
             Read | StaleRead | MediaGet => {}
         }
         numbers.end - numbers.start
@@ -159,14 +163,15 @@ impl D3b {
             Insert | KeyedInsert | Batch => ledger.inserted_unknown.push((number, numbers.clone())),
             Update => ledger.updated_unknown += 1,
             MediaPut => ledger.media.unknown.push((number, numbers.start)),
+            Tpcb => ledger.committed_unknown += u64::from(self.clients[client].transaction.is_committing()),
             Read | StaleRead | MediaGet => {}
         }
     }
 
     /// Writes the body of a client's request to `self.body`.
-    fn write_body(&mut self, client: usize) {
+    fn write_body(&mut self, client: usize, host: &str) {
         let number = self.number_of(client);
-        let SentOperation { kind, numbers, .. } = &self.clients[client].operation;
+        let LoadClient { operation: SentOperation { kind, numbers, .. }, transaction, .. } = &mut self.clients[client];
         let body = &mut self.body;
         let text = &self.text;
         body.clear();
@@ -197,6 +202,7 @@ impl D3b {
                 Ok(())
             }
             MediaGet => Ok(()),
+            Tpcb => transaction.write_body(self.spec.tpcb.begin, host, body),
         };
         written.expect("writing to a Vec cannot fail");
     }
@@ -212,7 +218,7 @@ impl D3b {
                 body.windows(word.len()).filter(|window| window == word).count() as u64 == numbers.end - first
             }
             Read | StaleRead => contains(body, format!(r#""rows":[[{first},"{first}:"#).as_bytes()),
-            MediaPut => true,
+            MediaPut | Tpcb => true,
             MediaGet => {
                 let id = given_id(first);
                 body.len() == self.spec.media_size.max(id.len() + 1) && body.starts_with(id.as_bytes())
@@ -245,6 +251,10 @@ impl Workload for D3b {
                 at.start + 1..at.end + 1
             }
             MediaGet => pick(self.spec.files),
+            Tpcb => {
+                it.transaction = Transaction::new(self.spec.tpcb.scale, &mut self.random);
+                it.transaction.account()..it.transaction.account() + 1
+            }
         };
         if matches!(kind, Insert | KeyedInsert | MediaPut | Batch) {
             it.next = numbers.end;
@@ -257,7 +267,7 @@ impl Workload for D3b {
     }
 
     fn request(&mut self, client: usize, host: &str, out: &mut Vec<u8>) {
-        self.write_body(client);
+        self.write_body(client, host);
         let number = self.number_of(client);
         let SentOperation { kind, database, numbers } = &self.clients[client].operation;
         let Spec { databases, run, parameters, headers, .. } = &*self.spec;
@@ -274,6 +284,7 @@ impl Workload for D3b {
                 "POST /v1/db/{db}/query{parameters} HTTP/1.1\r\n{json}idempotency-key: {run}-{number}-{first}\r\n"
             ),
             Batch => write!(out, "POST /v1/db/{db}/batch{parameters} HTTP/1.1\r\n{json}"),
+            Tpcb => write!(out, "POST /v1/db/{db}/v2/pipeline{parameters} HTTP/1.1\r\n{json}"),
             StaleRead => {
                 let sign = if parameters.is_empty() { '?' } else { '&' };
                 write!(out, "POST /v1/db/{db}/query{parameters}{sign}level=stale HTTP/1.1\r\n{json}")
@@ -293,6 +304,16 @@ impl Workload for D3b {
     }
 
     fn check_response(&mut self, client: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let it = &mut self.clients[client];
+        if it.operation.kind == Tpcb {
+            let verdict = it.transaction.check_response(self.spec.tpcb.think, response);
+            match verdict {
+                ResponseVerdict::Done(_) => return ResponseVerdict::Done(self.acknowledge(client)),
+                ResponseVerdict::Unknown | ResponseVerdict::Wrong(_) => self.record_unknown(client),
+                _ => {}
+            }
+            return verdict;
+        }
         match response.status {
             200 | 201 if self.is_expected(client, response.body) => ResponseVerdict::Done(self.acknowledge(client)),
             429 | 503 => ResponseVerdict::Refused,
@@ -300,21 +321,22 @@ impl Workload for D3b {
                 Lost::Repeat => ResponseVerdict::Repeat,
                 Lost::Unknown => ResponseVerdict::Unknown,
             },
-            status => {
+            _ => {
                 self.record_unknown(client);
-                let shown = &response.body[..response.body.len().min(QUOTED_BYTES_MAX)];
-                let kind = self.clients[client].operation.kind.name();
-                ResponseVerdict::Wrong(format!("{kind}: {status} {}", String::from_utf8_lossy(shown).escape_debug()))
+                ResponseVerdict::unexpected(self.clients[client].operation.kind.name(), response)
             }
         }
     }
 
     fn lost(&mut self, client: usize, is_final: bool) -> Lost {
-        let retryable = match self.clients[client].operation.kind {
+        let it = &mut self.clients[client];
+        let retryable = match it.operation.kind {
+            Tpcb => !it.transaction.is_committing(),
             Insert | Update | Batch => false,
             KeyedInsert | Read | StaleRead | MediaPut | MediaGet => true,
         };
         if retryable && !is_final {
+            it.transaction.restart();
             return Lost::Repeat;
         }
         self.record_unknown(client);
@@ -335,6 +357,7 @@ mod tests {
             media_size: 20,
             rows: 10,
             files: 2,
+            tpcb: TpcbOptions::default(),
             run: "run".to_owned(),
             parameters: String::new(),
             headers: String::new(),

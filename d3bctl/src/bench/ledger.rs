@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Squares are reduced modulo this prime to avoid overflow. The queries in `verify.rs` use the same value.
+/// Squares are reduced modulo this prime to avoid overflow. The verification queries use the same value.
 const MODULUS: u64 = 1_000_003;
 
 /// A checksum of a multiset of numbers. Two multisets with the same tally are almost certainly equal.
@@ -51,6 +51,10 @@ pub struct Ledger {
     /// The number of updates whose response was lost.
     pub updated_unknown: u64,
     pub media: MediaLedger,
+    /// The account IDs of acknowledged TPC-B transactions.
+    pub committed: Tally,
+    /// The number of TPC-B commits with an unknown outcome.
+    pub committed_unknown: u64,
 }
 
 impl Ledger {
@@ -62,6 +66,8 @@ impl Ledger {
         self.inserted_unknown.extend(other.inserted_unknown);
         self.updated.merge(&other.updated);
         self.updated_unknown += other.updated_unknown;
+        self.committed.merge(&other.committed);
+        self.committed_unknown += other.committed_unknown;
         self.media.acknowledged.extend(other.media.acknowledged);
         self.media.unknown.extend(other.media.unknown);
     }

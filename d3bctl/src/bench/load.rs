@@ -145,6 +145,8 @@ struct ConnectedClient {
     deadline: Instant,
     /// When the current backoff ends.
     resume: Option<Instant>,
+    /// Whether the client is pausing between two requests of its operation.
+    is_thinking: bool,
     /// Consecutive failures.
     failures: u32,
 }
@@ -160,6 +162,8 @@ struct Worker<'a, W> {
     clients: Vec<ConnectedClient>,
     /// Idle clients, in an open loop.
     free: VecDeque<usize>,
+    /// Clients that are pausing between two requests, in the order of their due times.
+    thinking: VecDeque<(Instant, usize)>,
     /// `None` in a closed loop.
     schedule: Option<Schedule>,
     measure: Measure,
@@ -178,6 +182,7 @@ impl<'a, W: Workload> Worker<'a, W> {
             operation: None,
             deadline: shared.start,
             resume: None,
+            is_thinking: false,
             failures: 0,
         };
         let fraction = clients as f64 / shared.plan.clients as f64;
@@ -185,7 +190,8 @@ impl<'a, W: Workload> Worker<'a, W> {
         let measure = Measure::new(shared.window, work.kinds().iter().map(|kind| kind.name));
         let clients = (0..clients).map(client).collect();
         let free = VecDeque::new();
-        Ok(Worker { shared, work, poll, timer, clients, free, armed: None, schedule, measure, ending: false })
+        let thinking = VecDeque::new();
+        Ok(Worker { shared, work, poll, timer, clients, free, thinking, armed: None, schedule, measure, ending: false })
     }
 
     fn run(mut self) -> io::Result<ThreadResult<W>> {
@@ -212,6 +218,10 @@ impl<'a, W: Workload> Worker<'a, W> {
             if self.ending && self.clients.iter().all(|client| client.operation.is_none()) {
                 break;
             }
+            while let Some((_, client)) = self.thinking.pop_front_if(|(due, _)| *due <= now) {
+                self.clients[client].is_thinking = false;
+                self.attempt(client, now);
+            }
             self.send_due(now);
             if now.saturating_duration_since(checked) >= POLL_INTERVAL {
                 checked = now;
@@ -231,12 +241,11 @@ impl<'a, W: Workload> Worker<'a, W> {
         Ok(ThreadResult { work: self.work, measure: self.measure, end })
     }
 
-    /// Arms the timer for the next open-loop request, if a client is idle.
+    /// Arms the timer for the end of a client's pause, or for the next open-loop request if a client is idle.
     fn arm(&mut self, now: Instant) -> io::Result<()> {
-        let Some(schedule) = self.schedule.as_ref().filter(|_| !self.ending && !self.free.is_empty()) else {
-            return Ok(());
-        };
-        let due = schedule.next_due();
+        let schedule = self.schedule.as_ref().filter(|_| !self.ending && !self.free.is_empty());
+        let pause_end = self.thinking.front().map(|(due, _)| *due);
+        let Some(due) = schedule.map(Schedule::next_due).into_iter().chain(pause_end).min() else { return Ok(()) };
         if self.armed == Some(due) {
             return Ok(());
         }
@@ -311,7 +320,7 @@ impl<'a, W: Workload> Worker<'a, W> {
     fn on_event(&mut self, client: usize) {
         let now = Instant::now();
         let it = &mut self.clients[client];
-        if it.operation.is_none() || it.resume.is_some() {
+        if it.operation.is_none() || it.resume.is_some() || it.is_thinking {
             // No request is in flight, so the server closed the connection or sent something unexpected.
             if !matches!(it.connection.receive(now), Ok(false)) || !it.connection.incoming.is_empty() {
                 it.connection.close();
@@ -339,6 +348,16 @@ impl<'a, W: Workload> Worker<'a, W> {
                 if self.work.kinds()[kind].writes {
                     self.shared.gap.record(now);
                 }
+                self.next(client, now);
+            }
+            ResponseVerdict::Continue(Duration::ZERO) => self.attempt(client, now),
+            ResponseVerdict::Continue(pause) => {
+                it.is_thinking = true;
+                self.thinking.push_back((now + pause, client));
+            }
+            ResponseVerdict::Conflict => {
+                it.failures = 0;
+                self.measure.conflict(now);
                 self.next(client, now);
             }
             ResponseVerdict::Refused => {
@@ -402,7 +421,7 @@ impl<'a, W: Workload> Worker<'a, W> {
                     if it.operation.is_some() { self.attempt(client, now) } else { self.next(client, now) }
                 }
                 Some(_) => {}
-                None if it.operation.is_some() && it.deadline <= now => {
+                None if it.operation.is_some() && !it.is_thinking && it.deadline <= now => {
                     let timeout = self.shared.plan.timeout;
                     let timed_out = io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}"));
                     self.on_connection_error(client, &timed_out, now);

@@ -81,7 +81,8 @@ pub struct KindOutcome {
     pub latency: Latency,
 }
 
-/// The results of a run. `errors`, `examples`, `refused`, `unknown` and `reconnects` include the warm-up.
+/// The results of a run. `conflicts` covers the measurement window. `errors`, `examples`,
+/// `refused`, `unknown` and `reconnects` include the warm-up.
 #[derive(Debug, Default)]
 pub struct LoadOutcome {
     /// The length of the measurement window.
@@ -91,6 +92,8 @@ pub struct LoadOutcome {
     pub timeline: Vec<TimelinePoint>,
     /// The longest interval without an acknowledged write, or `None` for a read-only workload.
     pub gap: Option<Duration>,
+    /// Transactions that were rolled back because of another one.
+    pub conflicts: u64,
     /// Operations with an unexpected response.
     pub errors: u64,
     /// The first few error messages.
@@ -230,6 +233,10 @@ impl Measure {
         }
     }
 
+    pub(super) fn conflict(&mut self, now: Instant) {
+        self.outcome.conflicts += u64::from(self.window.contains(now));
+    }
+
     /// Records a request that was due but never sent. Its age is a lower bound on its latency.
     pub(super) fn unsent(&mut self, kind: usize, due: Instant, now: Instant) {
         self.outcome.unsent += 1;
@@ -258,6 +265,7 @@ pub(super) fn collect(
             kind.rows += other.rows;
             kind.latency.add(&other.latency);
         }
+        all.conflicts += part.conflicts;
         all.errors += part.errors;
         all.refused += part.refused;
         all.unknown += part.unknown;

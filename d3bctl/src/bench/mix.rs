@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::work::WorkKind;
-use OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
+use OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Tpcb, Update};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationKind {
@@ -22,10 +22,12 @@ pub enum OperationKind {
     StaleRead,
     MediaPut,
     MediaGet,
+    /// An interactive transaction, see [`super::tpcb`].
+    Tpcb,
 }
 
 impl OperationKind {
-    pub const ALL: [OperationKind; 8] = [Insert, KeyedInsert, Batch, Update, Read, StaleRead, MediaPut, MediaGet];
+    pub const ALL: [OperationKind; 9] = [Insert, KeyedInsert, Batch, Update, Read, StaleRead, MediaPut, MediaGet, Tpcb];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -37,12 +39,13 @@ impl OperationKind {
             StaleRead => "stale-read",
             MediaPut => "media-put",
             MediaGet => "media-get",
+            Tpcb => "tpcb",
         }
     }
 
     pub fn writes(self) -> bool {
         match self {
-            Insert | KeyedInsert | Batch | Update | MediaPut => true,
+            Insert | KeyedInsert | Batch | Update | MediaPut | Tpcb => true,
             Read | StaleRead | MediaGet => false,
         }
     }

@@ -18,6 +18,7 @@ pub mod ledger;
 pub mod load;
 pub mod measure;
 pub mod mix;
+pub mod tpcb;
 pub mod verify;
 pub mod work;
 

@@ -1,6 +1,11 @@
 //! The interface between the event loop and a workload.
 
+use std::time::Duration;
+
 use super::response::HttpResponse;
+
+/// Maximum bytes of an unexpected response quoted in an error message.
+const QUOTED_BYTES_MAX: usize = 300;
 
 /// A kind of operation, reported on its own line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +20,10 @@ pub struct WorkKind {
 pub enum ResponseVerdict {
     /// The operation succeeded, and wrote or read this many rows or files.
     Done(u64),
+    /// The operation has another request, to be sent after this pause. Pauses other than zero must all be equal.
+    Continue(Duration),
+    /// The transaction was rolled back because of another one. It is not retried.
+    Conflict,
     /// The server is temporarily unavailable. The operation is retried.
     Refused,
     /// The outcome is unknown. The operation is not retried.
@@ -23,6 +32,14 @@ pub enum ResponseVerdict {
     Repeat,
     /// The response is unexpected. The operation is not retried, and the message appears in the report.
     Wrong(String),
+}
+
+impl ResponseVerdict {
+    /// Quotes an unexpected response to an operation of this `kind`.
+    pub(super) fn unexpected(kind: &str, response: &HttpResponse<'_>) -> ResponseVerdict {
+        let shown = String::from_utf8_lossy(&response.body[..response.body.len().min(QUOTED_BYTES_MAX)]);
+        ResponseVerdict::Wrong(format!("{kind}: {} {}", response.status, shown.escape_debug()))
+    }
 }
 
 /// What to do with an operation that was sent but received no response.
@@ -43,7 +60,7 @@ pub trait Workload: Send {
     /// Picks the client's next operation and returns the index of its kind.
     fn begin(&mut self, client: usize) -> usize;
 
-    /// Appends the HTTP request for the client's operation to `out`. Called once per attempt.
+    /// Appends the HTTP request for the client's operation to `out`. Called once per attempt and request.
     fn request(&mut self, client: usize, host: &str, out: &mut Vec<u8>);
 
     /// Checks the response to the client's operation.

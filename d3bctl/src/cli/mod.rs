@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 
 use crate::bench::mix::Mix;
+use crate::bench::tpcb::BeginMode;
 
 mod diagnosis;
 pub mod examples;
@@ -519,8 +520,8 @@ pub struct TokenCreate {
 
 #[derive(Debug, Args)]
 pub struct Bench {
-    /// Operation to run: insert, keyed-insert, batch, update, read, stale-read, media-put or media-get; or a weighted
-    /// mix such as insert=1,read=9
+    /// Operation to run: insert, keyed-insert, batch, update, read, stale-read, media-put, media-get or tpcb; or a
+    /// weighted mix such as insert=1,read=9
     #[arg(long, value_name = "MIX", default_value = "insert")]
     pub work: Mix,
     /// Number of clients; each has its own connection and one request in flight
@@ -551,6 +552,15 @@ pub struct Bench {
     /// Size of each media file
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = clap::value_parser!(u32).range(0..=64 << 20))]
     pub media_size: u32,
+    /// Number of branches for tpcb; each has 10 tellers and 100,000 accounts
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub scale: u32,
+    /// Statement that starts a tpcb transaction
+    #[arg(long, value_name = "MODE", default_value = "plain")]
+    pub begin: BeginMode,
+    /// Pause between the statements of a tpcb transaction
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_duration_or_none)]
+    pub think: Duration,
     /// Endpoint that clients connect to first; they fail over to the next one
     #[arg(long, default_value = "all")]
     pub target: BenchTarget,

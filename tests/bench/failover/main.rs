@@ -16,6 +16,7 @@ use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, TestReplica};
 use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::ledger::Number;
+use d3bctl::bench::tpcb::TpcbOptions;
 use d3bctl::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
 use d3bctl::bench::{
     HttpResponse, Ledger, LoadOutcome, LoadPlan, Lost, ResponseVerdict, Tally, WorkKind, Workload, run,
@@ -136,6 +137,7 @@ fn inserts(turn: usize, event: LeaderLoss) -> D3b {
         media_size: 0,
         rows: ROWS,
         files: 0,
+        tpcb: TpcbOptions::default(),
         run: format!("{turn}-{event:?}"),
         parameters: String::new(),
         headers: String::new(),

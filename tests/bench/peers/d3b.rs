@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use d3b_tests::Cluster;
 use d3b_tests::measure::{prepare, targets};
 use d3bctl::bench::d3b::{D3b, Spec};
+use d3bctl::bench::tpcb::TpcbOptions;
 use d3bctl::bench::{LoadTarget, Workload};
 
 use super::system::{OperationKind, ROWS, RunningSystem, SIZE, System};
@@ -64,6 +65,7 @@ impl RunningSystem for D3bCluster {
             media_size: 0,
             rows: ROWS,
             files: 0,
+            tpcb: TpcbOptions::default(),
             run: DB.to_owned(),
             parameters: String::new(),
             headers: String::new(),

@@ -1,7 +1,8 @@
 //! `d3bctl bench`: measurement, verification and cleanup.
 
-use d3b_tests::{Cluster, wait_until};
-use serde_json::Value;
+use d3b_tests::process::ChildProcess;
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_for, wait_until};
+use serde_json::{Value, json};
 
 /// Runs the benchmark with JSON output. Returns the exit code and the report.
 #[track_caller]
@@ -44,6 +45,7 @@ fn measures_verifies_and_cleans_up_every_workload() {
     assert!(report["longest_gap_ms"].is_null(), "a read-only workload has no write gap");
     let report = check(&cluster, &["--work", "media-put,media-get", "--media-size", "3000", "--threads", "2"]);
     assert!(report["verification"]["files"].as_u64() > Some(0), "{report:#}");
+    check(&cluster, &["--work", "tpcb=2,insert=1", "--scale", "2", "--threads", "2"]);
     let report = check(&cluster, &["--rate", "50", "--clients", "4"]);
     assert!(report["open_loop"]["backlog_max"].is_number(), "{report:#}");
 
@@ -80,4 +82,57 @@ fn survives_leader_failure_without_losing_writes() {
     assert!(report["reconnects"].as_u64() > Some(0), "{report:#}");
     // Writes with an idempotency key always end with a known outcome.
     assert_eq!(report["verification"]["problems"], Value::Array(vec![]), "{report:#}");
+}
+
+/// Runs the TPC-B workload on one replica until `disturb` returns. Returns the exit code and the report.
+fn disturbed_tpcb(options: &str, disturb: impl FnOnce(&TestReplica, &str)) -> (Option<i32>, Value) {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    let mut command = cluster.d3bctl();
+    command.args(["-o", "json", "bench", "--work", "tpcb", "--warm-up", "0", "--duration", "10m", "--clients", "4"]);
+    let mut bench = ChildProcess::spawn(command.args(options.split(' ')).stdout(std::process::Stdio::piped()));
+    let db = wait_for("the database exists", || replica.databases().pop()).name;
+    wait_until("transactions commit", || {
+        replica.try_sql(&db, "SELECT 1 FROM history LIMIT 1 OFFSET 5", json!([])).json::<Value>()["rows"][0][0] == 1
+    });
+    disturb(replica, &db);
+    bench.signal(libc::SIGINT);
+    let report =
+        serde_json::from_reader(bench.child().stdout.take().expect("missing pipe")).expect("expected a report");
+    (bench.wait_for_exit().code(), report)
+}
+
+#[test]
+fn tpcb_reports_conflicts_and_verifies_balances() {
+    let (code, report) = disturbed_tpcb("--begin concurrent --think 20ms", |replica, db| {
+        // The balance that a transaction reads now depends on all earlier commits. Its last statement corrects it.
+        for trigger in [
+            "correct AFTER INSERT ON history BEGIN UPDATE accounts SET filler = filler || 'x', \
+             abalance = (SELECT sum(delta) FROM history WHERE aid = new.aid) WHERE aid = new.aid; END",
+            "distort AFTER UPDATE ON accounts WHEN new.filler = old.filler BEGIN \
+             UPDATE accounts SET abalance = (SELECT count(*) FROM history) WHERE aid = new.aid; END",
+        ] {
+            replica.run(db, &format!("CREATE TRIGGER {trigger}"));
+        }
+        let commits = || replica.value(db, "SELECT count(*) FROM history").as_u64().expect("expected a number");
+        let before = commits();
+        wait_until("more transactions commit", || commits() > before + 4);
+    });
+    assert_eq!((code, &report["verification"]["problems"]), (Some(0), &json!([])), "{report:#}");
+    assert!(report["verification"]["transactions"].as_u64() > Some(5), "{report:#}");
+    assert!(report["tpcb"]["conflicts"].as_u64() > Some(0), "{report:#}");
+    assert!(report["latency_us"]["p50"].as_u64() >= Some(6 * 20_000), "a transaction has six pauses: {report:#}");
+}
+
+#[test]
+fn tpcb_fails_if_balances_differ() {
+    let (code, report) = disturbed_tpcb("--begin immediate", |replica, db| {
+        // The totals still agree after this.
+        replica.run(db, "UPDATE tellers SET tbalance = tbalance + 3 - 2 * tid WHERE tid <= 2");
+        replica.run(db, "INSERT INTO history VALUES(1, 1, 1, 0, NULL, NULL)");
+    });
+    let problems = report["verification"]["problems"].to_string();
+    assert_eq!(code, Some(9), "{report:#}");
+    assert!(problems.contains("in 2 of the tellers") && problems.contains("commits were acknowledged"), "{problems}");
+    assert!(!problems.contains("accounts") && !problems.contains("branches"), "{problems}");
 }

@@ -21,6 +21,7 @@ use super::database::put_file;
 use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
 use crate::bench::load::{LoadPlan, clients_per_thread, run as load};
 use crate::bench::mix::{Mix, OperationKind};
+use crate::bench::tpcb::{self, TpcbOptions};
 use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
 use crate::cli::{Bench, BenchTarget};
 use crate::error::{CliError, Exit, Result, rejected, usage};
@@ -112,6 +113,7 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
         media_size: arguments.media_size as usize,
         rows: if needs_rows { arguments.rows.into() } else { 0 },
         files: if mix.has(OperationKind::MediaGet) { FILES } else { 0 },
+        tpcb: TpcbOptions { scale: arguments.scale.into(), begin: arguments.begin, think: arguments.think },
         mix,
         run: run.clone(),
         parameters,
@@ -160,6 +162,11 @@ fn change(request: Request, db: &str, session: &Session) -> Result<()> {
     session.write(&request).map(|_| ())
 }
 
+fn run_batch(statements: &[impl AsRef<str>], db: &str, session: &Session) -> Result<()> {
+    let statements: Vec<_> = statements.iter().map(|sql| json!({ "sql": sql.as_ref() })).collect();
+    change(Request::post(&["v1", "db", db, "batch"]).json(&json!({ "statements": statements })), db, session)
+}
+
 /// Creates the databases and preloads their rows and files. Increments `created` for each database.
 fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
     let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
@@ -167,9 +174,11 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
     for db in &spec.databases {
         change(put_file(db, Body::default(), false).parameter("owner", "d3bctl bench"), CATALOGUE, session)?;
         *created += 1;
-        let statements: Vec<_> = TABLES.iter().map(|sql| json!({ "sql": sql })).collect();
-        let batch = Request::post(&["v1", "db", db, "batch"]);
-        change(batch.json(&json!({ "statements": statements })), db, session)?;
+        run_batch(&TABLES, db, session)?;
+        if spec.mix.has(OperationKind::Tpcb) {
+            run_batch(&tpcb::TABLES, db, session)?;
+            (1..=spec.tpcb.scale).try_for_each(|branch| run_batch(&tpcb::fill(branch), db, session))?;
+        }
         let step = (FILL_BYTES_MAX / (spec.size as u64 + 16)).clamp(1, FILL_ROWS_MAX);
         for first in (1..=spec.rows).step_by(usize::try_from(step).expect("step fits in usize")) {
             let last = spec.rows.min(first + step - 1);

@@ -9,6 +9,8 @@ use super::charts;
 use super::verify::Verification;
 use crate::bench::d3b::Spec;
 use crate::bench::measure::{Latency, LoadOutcome, TimelinePoint};
+use crate::bench::mix::OperationKind;
+use crate::bench::tpcb::BeginMode;
 use crate::cli::{Bench, BenchTarget, Format};
 use crate::error::Result;
 use crate::output::{Column, Output, columns, json, text};
@@ -66,6 +68,30 @@ struct OpenLoop {
 }
 
 #[derive(Debug, Serialize)]
+struct TpcbReport {
+    scale: u64,
+    begin: BeginMode,
+    think_ms: f64,
+    conflicts: u64,
+    /// Conflicts as a percentage of the transactions that committed or conflicted.
+    conflict_percent: f64,
+}
+
+impl TpcbReport {
+    fn new(spec: &Spec, outcome: &LoadOutcome) -> Option<TpcbReport> {
+        let commits = outcome.kinds.iter().find(|kind| kind.name == OperationKind::Tpcb.name())?.done;
+        let conflicts = outcome.conflicts;
+        Some(TpcbReport {
+            scale: spec.tpcb.scale,
+            begin: spec.tpcb.begin,
+            think_ms: rounded(spec.tpcb.think.as_secs_f64() * 1000.0),
+            conflicts,
+            conflict_percent: rounded(100.0 * conflicts as f64 / (commits + conflicts).max(1) as f64),
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
 pub(super) struct Report<'a> {
     work: String,
     endpoints: Vec<String>,
@@ -85,6 +111,7 @@ pub(super) struct Report<'a> {
     kinds: Vec<KindReport>,
     longest_gap_ms: Option<f64>,
     open_loop: Option<OpenLoop>,
+    tpcb: Option<TpcbReport>,
     errors: u64,
     refused: u64,
     unknown: u64,
@@ -140,6 +167,7 @@ impl<'a> Report<'a> {
             kinds: kinds.collect(),
             longest_gap_ms: outcome.gap.map(|gap| rounded(gap.as_secs_f64() * 1000.0)),
             open_loop,
+            tpcb: TpcbReport::new(spec, outcome),
             errors: outcome.errors,
             refused: outcome.refused,
             unknown: outcome.unknown,
@@ -212,8 +240,11 @@ impl<'a> Report<'a> {
             None => "closed loop".to_owned(),
         };
         let ended = if self.interrupted { ", stopped early" } else { "" };
+        let tpcb = self.tpcb.as_ref().map_or_else(String::new, |TpcbReport { scale, begin, think_ms, .. }| {
+            format!(", scale {scale}, {}, {think_ms} ms between statements", begin.sql())
+        });
         vec![
-            ("work", text(format!("{}{databases}", self.work))),
+            ("work", text(format!("{}{databases}{tpcb}", self.work))),
             ("load", text(format!("{loops}, {clients} on {target}"))),
             ("measured", text(format!("{} s after {} s of warm-up{ended}", self.seconds, self.warm_up_seconds))),
         ]
@@ -228,6 +259,9 @@ impl<'a> Report<'a> {
             let backlog =
                 format!("at most {} requests waited for a client; {} were never sent", open.backlog_max, open.unsent);
             fields.push(("backlog", text(backlog)));
+        }
+        if let Some(TpcbReport { conflicts, conflict_percent, .. }) = &self.tpcb {
+            fields.push(("conflicts", text(format!("{conflicts}, {conflict_percent} % of transactions"))));
         }
         let failures = [
             (self.errors, "failed"),
@@ -254,7 +288,12 @@ fn counted(count: u64, what: &str) -> String {
 
 /// Summarizes the verification in one line.
 fn verified(verification: &Verification) -> String {
-    let written = [(verification.rows, "row"), (verification.changes, "change"), (verification.files, "file")];
+    let written = [
+        (verification.rows, "row"),
+        (verification.changes, "change"),
+        (verification.files, "file"),
+        (verification.transactions, "transaction"),
+    ];
     let written: Vec<String> =
         written.iter().filter(|(count, _)| *count > 0).map(|(count, what)| counted(*count, what)).collect();
     let written = if written.is_empty() { "nothing was written".to_owned() } else { written.join(", ") };

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 use super::STEP_WAIT;
 use crate::bench::d3b::{Spec, content};
 use crate::bench::ledger::Number;
+use crate::bench::mix::OperationKind;
 use crate::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
-use crate::bench::{Ledger, Tally};
+use crate::bench::{Ledger, Tally, tpcb};
 use crate::error::Result;
 use crate::output::progress::Indicator;
 use crate::session::Session;
@@ -45,6 +46,8 @@ pub(super) struct Verification {
     pub changes: u64,
     /// The number of acknowledged media files.
     pub files: u64,
+    /// The number of acknowledged TPC-B transactions.
+    pub transactions: u64,
     pub replicas: Vec<ReplicaReport>,
     /// Differences between replicas, or from the acknowledged writes. Normally empty.
     pub problems: Vec<String>,
@@ -85,7 +88,8 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
     let rows = ledgers.iter().flat_map(|ledger| ledger.inserted.values()).map(|tally| tally.count).sum();
     let changes = ledgers.iter().map(|ledger| ledger.updated.count).sum();
     let files = ledgers.iter().map(|ledger| ledger.media.acknowledged.len() as u64).sum();
-    Ok(Verification { slot, rows, changes, files, replicas, problems })
+    let transactions = ledgers.iter().map(|ledger| ledger.committed.count).sum();
+    Ok(Verification { slot, rows, changes, files, transactions, replicas, problems })
 }
 
 /// Reports each database whose fingerprint differs between replicas.
@@ -139,6 +143,11 @@ impl ReplicaAt<'_> {
             let found = self.found(db, ledger)?;
             problems.extend(compare(given, ledger, &found).into_iter().map(|mismatch| format!("{db}: {mismatch}")));
             problems.extend(self.compare_contents(db, &found.media, spec.media_size)?);
+            if spec.mix.has(OperationKind::Tpcb) {
+                let mismatches =
+                    self.rows(db, &tpcb::audit_query())?.into_iter().flat_map(|row| tpcb::audit(ledger, row));
+                problems.extend(mismatches.map(|mismatch| format!("{db}: {mismatch}")));
+            }
             let info: DatabaseInfo = self.send(Request::get(&["v1", "db", db]))?.json()?;
             fingerprints.push(info.fingerprint);
         }
