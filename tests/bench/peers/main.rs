@@ -3,10 +3,14 @@
 //! `cargo run --release --bin peers` runs three replicas of each system on loopback, one system at a time. Each round
 //! uses new data and a different order. It prints medians, ranges and ratios across rounds, plus the disk's fdatasync
 //! latency. `tests/bench/peers/install` installs the other systems; any that are missing are skipped.
+//!
+//! PostgreSQL has its own scenarios and load generator; see [`relational`].
 
 mod d3b;
 mod etcd;
 mod hiqlite;
+mod postgres;
+mod relational;
 mod rqlite;
 mod system;
 mod table;
@@ -22,6 +26,7 @@ use d3b_tests::wait_until;
 use d3bctl::bench::LoadPlan;
 use d3bctl::bench::load::run;
 
+use relational::Comparison;
 use system::{Benchmark, OperationKind, RunningSystem, SCENARIOS, System};
 use table::{Sample, print};
 
@@ -41,10 +46,16 @@ struct PeersCli {
     /// Directory where the other systems are installed
     #[arg(long, value_name = "DIR", default_value_os_t = default_peers())]
     peers: PathBuf,
+    /// Directory of PostgreSQL's programs [default: postgresql/bin in the --peers directory]
+    #[arg(long, value_name = "DIR")]
+    postgres: Option<PathBuf>,
+    /// Directory with the d3bd and d3bctl to measure [default: build them]
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
     /// Data directory [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Run only systems with these name prefixes: d3b, etcd, rqlite, hiqlite, hiqlite-default
+    /// Run only systems with these name prefixes: d3b, etcd, rqlite, hiqlite, hiqlite-default, postgresql
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
     /// Run only scenarios with these name prefixes
@@ -64,15 +75,20 @@ fn default_peers() -> PathBuf {
 
 fn main() -> ExitCode {
     let cli = PeersCli::parse();
-    if !is_release("peers") {
+    let scenarios: Vec<&Benchmark> = SCENARIOS.iter().filter(|it| is_wanted(&cli.scenarios, it.name)).collect();
+    // The comparison with PostgreSQL generates its load in other processes.
+    let measures_this_build = !scenarios.is_empty() || cli.programs.is_none();
+    if measures_this_build && !is_release("peers") {
         return ExitCode::from(2);
+    }
+    if let Some(programs) = &cli.programs {
+        d3b_tests::build::use_programs_in(programs);
     }
     if let Some(dir) = &cli.dir {
         // All servers keep their data in temporary directories.
         tempfile::env::override_temp_dir(dir).expect("temp directory was already set");
     }
-    let systems = systems(&cli);
-    let scenarios: Vec<&Benchmark> = SCENARIOS.iter().filter(|it| is_wanted(&cli.scenarios, it.name)).collect();
+    let systems = if scenarios.is_empty() { Vec::new() } else { systems(&cli) };
     let mut samples = Vec::new();
     let mut probe = Probe::default();
     for round in 0..cli.rounds {
@@ -90,13 +106,35 @@ fn main() -> ExitCode {
             }
         }
     }
+    let pairs = compare_with_postgres(&cli);
     if let Some(path) = &cli.json {
-        let json = serde_json::to_vec_pretty(&samples).expect("failed to serialize samples");
+        let json = serde_json::to_vec_pretty(&serde_json::json!({ "samples": samples, "postgresql": pairs }))
+            .expect("failed to serialize samples");
         std::fs::write(path, json).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     }
-    print(&systems, &scenarios, &samples, &probe);
+    if !samples.is_empty() {
+        print(&systems, &scenarios, &samples, &probe);
+        println!();
+    }
+    if !pairs.is_empty() {
+        relational::print(&pairs);
+    }
     let failed = samples.iter().any(|sample| sample.errors > 0);
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+fn compare_with_postgres(cli: &PeersCli) -> Vec<relational::Pair> {
+    if !is_wanted(&cli.only, "postgresql") {
+        return Vec::new();
+    }
+    let programs = cli.postgres.clone().unwrap_or_else(|| cli.peers.join("postgresql/bin"));
+    if !programs.join("pgbench").exists() {
+        eprintln!("skipping {}: not installed", programs.join("pgbench").display());
+        return Vec::new();
+    }
+    let comparison =
+        Comparison { programs: &programs, scenarios: &cli.scenarios, seconds: cli.seconds, warm_up: cli.warm_up };
+    (0..cli.rounds).flat_map(|round| comparison.round(round)).collect()
 }
 
 /// d3b and the installed systems.
