@@ -223,7 +223,7 @@ export function byKey({ key }, row, bind) {
   return key.map((sql, index) => `${sql} = ${bind(row.key[index])}`).join(" AND ");
 }
 
-// Maximum total size of long values compared in a condition. Statements are limited to 1 MiB.
+// Maximum total size of long values compared in a condition.
 const COMPARED_BYTES_MAX = 500_000;
 // SQLite limits patterns to 50,000 bytes.
 const PATTERN_LETTERS_MAX = 10_000;

@@ -7,7 +7,7 @@ import { blobOf, bytesOf, hexOf, isBlob, same, textOf, valueOf } from "./values.
 
 // Maximum number of characters of text to show or edit.
 export const TEXT_MAX = 200_000;
-// Maximum size of a BLOB edited as hex, and of a file stored as a BLOB. Statements are limited to 1 MiB.
+// Maximum size of a BLOB edited as hex, and of a file stored as a BLOB.
 const HEX_BYTES_MAX = 256;
 const FILE_BYTES_MAX = 1_000_000;
 const IMAGES = { "89504e47": "image/png", ffd8ff: "image/jpeg", 47494638: "image/gif" };
@@ -71,7 +71,7 @@ function valueField(table, column, old) {
     if (isNull.checked) return null;
     const [chosen] = file ? file.files : [];
     if (chosen?.size > FILE_BYTES_MAX) {
-      const detail = `${chosen.name} is ${size(chosen.size)}, but statements are limited to 1 MiB.`;
+      const detail = `${chosen.name} is ${size(chosen.size)}, but the console stores at most 1 MB in a BLOB.`;
       throw userError("File too large for a BLOB", detail, "Upload it under Media and store its name in the row.");
     }
     if (chosen) return blobOf(new Uint8Array(await chosen.arrayBuffer()));

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use d3b::entry::WriteLimits;
 use d3b::{DatabaseName, ReplicaId};
 use d3b_backup::cipher::Cipher;
 use d3b_backup::store::{Bucket, StoreSettings};
@@ -26,8 +27,8 @@ pub(crate) mod paths;
 
 use parse::{
     list, parse_address, parse_advertise, parse_connections, parse_domain, parse_duration, parse_duration_or_none,
-    parse_grace, parse_join, parse_origins, parse_rate, parse_replicas, parse_retention, parse_size,
-    parse_snapshot_rate, read_key,
+    parse_grace, parse_join, parse_origins, parse_rate, parse_replicas, parse_request_timeout, parse_retention,
+    parse_size, parse_size_within, parse_snapshot_rate, parse_steps, read_key,
 };
 
 /// Prefix of d3bd's environment variables.
@@ -153,11 +154,21 @@ settings! {
     "paxos.election_timeout", "election-timeout", "DURATION", "300ms",
         "Time without a leader before a replica starts an election; randomized between this value and twice \
          this value.";
+    "limits.request_timeout", "request-timeout", "DURATION", "10s",
+        "Timeout of requests without a timeout parameter, and the default busy timeout; a chosen write may take longer.";
+    "limits.request_max", "request-max", "SIZE", "96MiB",
+        "Maximum size of a request or WebSocket message with SQL statements and their encoded arguments.";
+    "limits.write_max", "write-max", "SIZE", "2GiB",
+        "Maximum size of the rows that one write changes, and of its temporary files, for writes sent to this replica.";
+    "limits.steps_max", "steps-max", "N", "500000000",
+        "Maximum number of SQLite virtual machine steps per write, for writes sent to this replica.";
     "limits.upload_max", "upload-max", "SIZE", "64GiB", "Maximum size of an uploaded database or media file.";
     "limits.database_memory", "database-memory", "SIZE", "200MiB",
         "Approximate total memory for open databases; also limits how many are open at once.";
     "transactions.lock_idle_timeout", "lock-idle-timeout", "DURATION", "5s",
         "How long a transaction may hold a database's write lock without sending a statement.";
+    "transactions.memory", "transaction-memory", "SIZE", "512MiB",
+        "Memory for the changed pages of open transactions, and again for their statements; one may use half.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";
     "repair.auto", "repair-auto", "true|false", "false",
         "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
@@ -362,6 +373,10 @@ impl Merged {
         if replicas.is_empty() {
             replicas.insert(id, advertise.clone().unwrap_or_else(|| peer_listen.to_string()));
         }
+        let write_limits = WriteLimits {
+            steps: self.parse("limits.steps_max", parse_steps)?,
+            bytes: self.parse("limits.write_max", |text| parse_size_within(text, 1, 1 << 20))?,
+        };
         let replica = d3b_replica::ReplicaSettings {
             id,
             configured_id: self.is_given("replica.id").then_some(id),
@@ -386,6 +401,8 @@ impl Merged {
             snapshot_bytes_per_second: self.parse("snapshot.bytes_per_second", parse_snapshot_rate)?,
             database_memory: self.parse("limits.database_memory", parse_size)?,
             lock_idle_timeout: self.parse("transactions.lock_idle_timeout", parse_duration)?,
+            transaction_memory: self.parse("transactions.memory", |text| parse_size_within(text, 8, 1 << 20))?,
+            write_limits,
             slow: self.parse("log.slow", parse_duration_or_none)?,
             backup: self.backup()?,
             media: self.media()?,
@@ -404,6 +421,9 @@ impl Merged {
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
             connections_max: self.parse("http.connections_max", parse_connections)?,
+            request_timeout: self.parse("limits.request_timeout", parse_request_timeout)?,
+            write_time_max: write_limits.time_max(),
+            request_max: self.parse("limits.request_max", |text| parse_size_within(text, 1, 512))?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
             settings: self.describe(),
         };

@@ -6,6 +6,7 @@
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
+use crate::entry::WriteLimits;
 use crate::{Author, Counters, DatabaseName, Digest, IdempotencyKey, KeyedOperation, Operation, ReplicaId};
 
 /// The version byte at the start of every encoded command.
@@ -28,6 +29,8 @@ pub struct Command {
     pub serial: Option<Serial>,
     /// The client connection's counters before this operation.
     pub counters: Counters,
+    /// The operation's limits, or `None` for the defaults.
+    pub limits: Option<WriteLimits>,
     /// The operation with its idempotency key.
     pub keyed: KeyedOperation,
 }
@@ -103,19 +106,17 @@ enum Deduplication {
 }
 
 /// The fields that precede the operation in an encoded command. The first is [`earliest_ms`].
-type CommandHead = (u64, Deduplication, Counters, Option<Author>, Origin);
+type CommandHead = (u64, Option<WriteLimits>, Deduplication, Counters, Option<Author>, Origin);
 
 /// Encodes a command for the log.
 pub fn encode(command: &Command) -> Vec<u8> {
-    let Command { origin, author, serial, counters, keyed: KeyedOperation { key, request, operation } } = command;
-    let earliest_ms = match operation {
-        Operation::Transaction(transaction) => transaction.steps.iter().map(|step| step.time_ms).max().unwrap_or(0),
-        _ => 0,
-    };
+    let Command { origin, author, serial, counters, limits, keyed: KeyedOperation { key, request, operation } } =
+        command;
+    let earliest_ms = operation.earliest_ms();
     let deduplication = serial.map_or_else(|| Deduplication::Key(key.clone(), *request), Deduplication::Serial);
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
-    postcard::to_io(&(earliest_ms, deduplication, counters, author, origin, operation), bytes)
+    postcard::to_io(&(earliest_ms, limits, deduplication, counters, author, origin, operation), bytes)
         .expect("command is serializable")
 }
 
@@ -129,7 +130,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
     if version != VERSION {
         return Err(DecodeError::Version(version));
     }
-    let (((_, deduplication, counters, author, origin), operation), rest): ((CommandHead, Operation), _) =
+    let (((_, limits, deduplication, counters, author, origin), operation), rest): ((CommandHead, Operation), _) =
         postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
     if !rest.is_empty() {
         return Err(DecodeError::Trailing(rest.len()));
@@ -141,7 +142,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         }
         Deduplication::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
     };
-    Ok(Command { origin, author, serial, counters, keyed: KeyedOperation { key, request, operation } })
+    Ok(Command { origin, author, serial, counters, limits, keyed: KeyedOperation { key, request, operation } })
 }
 
 /// The variant index of [`Operation::Script`].
@@ -158,7 +159,7 @@ pub fn is_script(bytes: &[u8]) -> bool {
 pub fn first_sql(bytes: &[u8]) -> Option<&str> {
     // Operation variant, database name, statement count, first statement.
     match postcard::take_from_bytes::<(CommandHead, (u32, &str, usize, &str))>(bytes.get(1..)?).ok()? {
-        (((_, Deduplication::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
+        (((_, _, Deduplication::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
         _ => None,
     }
 }
@@ -167,9 +168,9 @@ pub fn first_sql(bytes: &[u8]) -> Option<&str> {
 /// `None` for catalogue changes, account changes and invalid input.
 pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
     /// The [`Operation`] variants whose first field is a database name.
-    const WITH_DATABASE: [u32; 5] = [0, 2, 4, SCRIPT, 8];
+    const WITH_DATABASE: [u32; 6] = [0, 2, 4, SCRIPT, 8, 10];
     let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
-    let (((_, deduplication, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
+    let (((_, _, deduplication, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
     if !WITH_DATABASE.contains(&variant) {
         return None;
     }
@@ -183,12 +184,17 @@ pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
 /// Returns true if the encoded command may add or drop a file reference. Writes with a [`Serial`] are plain SQL and
 /// never do, so most commands need no full decode.
 pub fn may_concern_files(bytes: &[u8]) -> bool {
-    let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Deduplication)>);
-    !matches!(head, Some(Ok(((_, Deduplication::Serial(_)), _))))
+    let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Option<WriteLimits>, Deduplication)>);
+    !matches!(head, Some(Ok(((_, _, Deduplication::Serial(_)), _))))
 }
 
-/// Returns the minimum log time for the command's entry, in milliseconds since the Unix epoch. For a transaction this
-/// is the latest time its client observed; otherwise it is 0.
+/// Returns the limits of an encoded command. Decodes only a prefix.
+pub fn limits(bytes: &[u8]) -> WriteLimits {
+    let head = postcard::take_from_bytes::<(u64, Option<WriteLimits>)>(bytes.get(1..).unwrap_or_default());
+    head.ok().and_then(|((_, limits), _)| limits).unwrap_or(WriteLimits::DEFAULT)
+}
+
+/// Returns the [`Operation::earliest_ms`] of an encoded command. Decodes only a prefix.
 pub fn earliest_ms(bytes: &[u8]) -> u64 {
     match bytes.split_first() {
         Some((&VERSION, body)) => postcard::take_from_bytes(body).map_or(0, |(time, _)| time),
@@ -211,6 +217,7 @@ mod tests {
             author: None,
             serial: None,
             counters: Counters::default(),
+            limits: None,
             keyed: KeyedOperation {
                 key: IdempotencyKey::new("k1").unwrap(),
                 request: Digest::of(b"request"),
@@ -231,6 +238,10 @@ mod tests {
     #[test]
     fn round_trip() {
         assert_eq!(decode(&encode(&command())), Ok(command()));
+        let raised = WriteLimits { steps: 1 << 40, bytes: 1 << 36 };
+        let stamped = Command { limits: raised.stamp(), ..command() };
+        assert_eq!((limits(&encode(&command())), limits(&encode(&stamped))), (WriteLimits::DEFAULT, raised));
+        assert_eq!(decode(&encode(&stamped)), Ok(stamped));
         let identity = Identity::Account(AccountName::new("ada").unwrap());
         let proof = Proof::Token { id: "a1".to_owned(), expires_ms: None };
         let author = Some(Author { identity, address: Some([10, 0, 0, 7].into()), proof, checked_at: Slot(300) });
@@ -261,7 +272,9 @@ mod tests {
         let steps = Vec::new();
         let transaction =
             Transaction { db: db.clone(), began: Slot(7), foreign_keys: true, counters: Counters::default(), steps };
+        let blob = crate::BlobReference { digest: Digest::of(b"large"), size: 5 };
         let operations = [
+            (Operation::Large { db: db.clone(), blob, earliest_ms: 7 }, true),
             (sql(None), true),
             (sql(Some(MediaChange::Delete { file_id: FileId::new("cat").unwrap() })), true),
             (Operation::Transaction(transaction), true),

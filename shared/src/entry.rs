@@ -1,5 +1,7 @@
 //! The engine's input and output for each log entry.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{DatabaseId, Origin, Outcome, Slot};
@@ -12,6 +14,40 @@ pub struct WriteBudget {
     pub bytes: u64,
     /// The size of the largest database in bytes, which bounds the pages an operation can modify.
     pub database: u64,
+}
+
+/// Limits on one operation. The replica that receives a write stamps its settings into the command, so that all replicas
+/// reject the same operations whatever their own settings are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteLimits {
+    /// Maximum number of VDBE steps.
+    pub steps: u64,
+    /// Maximum size of the changed rows in bytes, counting both old and new versions. Also limits each temporary file.
+    pub bytes: u64,
+}
+
+impl WriteLimits {
+    /// The limits of a command without a stamp. Part of the execution version.
+    pub const DEFAULT: WriteLimits = WriteLimits { steps: 500_000_000, bytes: 2 << 30 };
+
+    /// Returns the stamp for a command.
+    #[must_use]
+    pub fn stamp(self) -> Option<WriteLimits> {
+        (self != WriteLimits::DEFAULT).then_some(self)
+    }
+
+    /// Returns the factor by which the limits exceed the defaults, rounded up.
+    #[must_use]
+    pub fn scale(self) -> u64 {
+        let default = WriteLimits::DEFAULT;
+        self.steps.div_ceil(default.steps).max(self.bytes.div_ceil(default.bytes)).clamp(1, 1 << 10)
+    }
+
+    /// Returns how long an operation may run before it is considered to hang.
+    #[must_use]
+    pub fn time_max(self) -> Duration {
+        Duration::from_secs(600 * self.scale())
+    }
 }
 
 /// A chosen entry, with everything that the engine needs to apply it.

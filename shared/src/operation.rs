@@ -56,6 +56,16 @@ impl Statement {
                 Arguments::Named(values) => values.iter().map(|(name, value)| name.len() + size(value)).sum(),
             }
     }
+
+    /// Returns the approximate memory size of the statement in a batch or transaction, in bytes.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let overhead = match &self.arguments {
+            Arguments::Positional(values) => size_of_val(&values[..]),
+            Arguments::Named(values) => size_of_val(&values[..]),
+        };
+        self.size() + overhead + size_of::<TransactionStep>()
+    }
 }
 
 /// A reference to a file in the replicas' blob stores. File contents are never stored in the log.
@@ -308,16 +318,46 @@ pub enum Operation {
         /// The new value.
         concurrent: bool,
     },
+    /// An [`Operation::Sql`] or [`Operation::Transaction`] that is too large for the log. It travels as a blob, so it delays
+    /// neither heartbeats nor other databases.
+    Large {
+        /// The database name, resolved at this operation's slot.
+        db: DatabaseName,
+        /// The operation, encoded with postcard.
+        blob: BlobReference,
+        /// The operation's [`Operation::earliest_ms`].
+        earliest_ms: u64,
+    },
 }
 
 impl Operation {
+    /// SQL that is larger than this many bytes when encoded becomes an [`Operation::Large`].
+    pub const INLINE_BYTES_MAX: usize = 8 << 20;
+
+    /// Maximum size of the blob of an [`Operation::Large`], in bytes.
+    pub const LARGE_BYTES_MAX: u64 = 1 << 30;
+
+    /// Returns the minimum log time for the operation's entry, in milliseconds since the Unix epoch. For a transaction this is
+    /// the latest time that its client observed; otherwise it is 0.
+    #[must_use]
+    pub fn earliest_ms(&self) -> u64 {
+        match self {
+            Operation::Transaction(transaction) => transaction.steps.iter().map(|step| step.time_ms).max().unwrap_or(0),
+            Operation::Large { earliest_ms, .. } => *earliest_ms,
+            _ => 0,
+        }
+    }
+
     /// Returns false if the operation is proposed even while a transaction holds the write lock.
     #[must_use]
     pub fn waits_for_lock(&self) -> bool {
         match self {
             Operation::Transaction(transaction) => !transaction.steps.is_empty(),
             Operation::ReserveRowids { gap, .. } => *gap == 0,
-            Operation::Sql { .. } | Operation::KeepChanges { .. } | Operation::Script { .. } => true,
+            Operation::Sql { .. }
+            | Operation::KeepChanges { .. }
+            | Operation::Script { .. }
+            | Operation::Large { .. } => true,
             Operation::Catalogue(_)
             | Operation::Access(_)
             | Operation::Sink(_)
@@ -335,6 +375,7 @@ impl Operation {
             | Operation::Compare { db }
             | Operation::ReserveRowids { db, .. }
             | Operation::SetTransactionMode { db, .. }
+            | Operation::Large { db, .. }
             | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
             Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
@@ -368,6 +409,7 @@ impl Operation {
             Operation::Sql { .. }
             | Operation::Transaction(_)
             | Operation::Script { .. }
+            | Operation::Large { .. }
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
             | Operation::ReserveRowids { .. }
@@ -385,7 +427,10 @@ impl Operation {
     /// Returns true if [`Operation::blob`] must be on the local disk before applying. Media files may arrive later.
     #[must_use]
     pub fn needs_blob_to_apply(&self) -> bool {
-        matches!(self, Operation::Catalogue(_) | Operation::Script { text: ScriptText::Blob(_), .. })
+        matches!(
+            self,
+            Operation::Catalogue(_) | Operation::Script { text: ScriptText::Blob(_), .. } | Operation::Large { .. }
+        )
     }
 
     /// Returns true if the operation may leave a blob unreferenced.
@@ -403,6 +448,7 @@ impl Operation {
             | Operation::Catalogue(_)
             | Operation::Access(_)
             | Operation::Script { .. }
+            | Operation::Large { .. }
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
             | Operation::ReserveRowids { .. }
@@ -428,7 +474,7 @@ impl Operation {
             | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
             | Operation::Sink(_) => None,
-            Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
+            Operation::Script { text: ScriptText::Blob(blob), .. } | Operation::Large { blob, .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,
             Operation::Catalogue(
                 CatalogueChange::RawUpload { blob, .. } | CatalogueChange::RestoreDatabase { blob, .. },

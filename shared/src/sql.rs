@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 /// SQLite's highest parameter number.
-const PARAMETERS_MAX: usize = 32_766;
+pub const PARAMETERS_MAX: usize = 250_000;
 
 /// The kind of a [`SqlToken`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -46,6 +46,7 @@ mod limits {
     pub mod isolation;
     pub mod large_files;
     pub mod lists;
+    pub mod sizes;
     pub mod slow_queries;
 }
 

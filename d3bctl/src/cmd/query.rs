@@ -19,7 +19,7 @@ use crate::sql::location::Text;
 use crate::sql::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
 use crate::transfer::InputFile;
 
-/// The server's limit on statements per batch.
+/// More statements are sent as a script.
 const BATCH_STATEMENTS_MAX: usize = 10_000;
 
 pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<()> {

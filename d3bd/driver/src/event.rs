@@ -134,6 +134,8 @@ pub struct WriteRequest {
     pub busy_until: Option<Ticks>,
     /// When the request times out. It is extended while the write waits for the lock.
     pub deadline: Ticks,
+    /// How much longer the request waits for its outcome if its entry is chosen by the deadline.
+    pub extension: Ticks,
 }
 
 #[derive(Debug)]

@@ -416,7 +416,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     fn tick(&mut self) -> Result<(), StorageError> {
         let now = self.local.now;
         self.local.try_with_active(|active, _| active.core.tick(now))?;
-        self.local.with_active(Active::expire_requests);
+        let is_repairing = self.repairs.corrupt().next().is_some();
+        self.local.with_active(|active, ctx| active.expire_requests(ctx, is_repairing));
         self.membership().expire_member_requests();
         self.snapshots().expire_catch_up();
         if now.ticks >= self.members.next_check_at {

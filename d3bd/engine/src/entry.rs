@@ -1,6 +1,6 @@
 //! Decoded entries, and the result of [`crate::Engine::publish`].
 
-use d3b::entry::{Applied, WriteBudget};
+use d3b::entry::{Applied, WriteBudget, WriteLimits};
 use d3b::{Author, BlobReference, Counters, KeyedOperation, Slot};
 use d3b_sqlite::vfs::{self, EntryClock};
 
@@ -16,6 +16,8 @@ pub(crate) struct Entry<'a> {
     pub execution: u32,
     /// The operation's write budget; `None` if only the default limits apply.
     pub budget: Option<WriteBudget>,
+    /// The operation's limits; `None` for the defaults.
+    pub limits: Option<WriteLimits>,
     /// The operation's author, if recorded in the log.
     pub author: Option<&'a Author>,
     /// Whether duplicates are detected by a [`d3b::Serial`], in which case nothing is stored under the key.

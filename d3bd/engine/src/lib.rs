@@ -30,7 +30,7 @@ use d3b::{Digest, ReplicaId};
 pub use catalogue::check::{CheckError, check_upload};
 pub use catalogue::install::{check_restorable, delete_file};
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
-pub use d3b_sqlite::limits::WRITTEN_BYTES_MAX;
+pub use d3b_sqlite::limits::SQL_BYTES_MAX;
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
 pub use d3b_sqlite::time_slice::ThreadPriority;
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};

@@ -30,7 +30,7 @@ pub use d3b_engine::overlay::StepResult;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
-pub use d3b_engine::{STACK_BYTES, ensure_patched_sqlite};
+pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 
 pub use api::fair_share::{Permit, PermitPool};
 pub use api::log::describe::EntryForm;
@@ -50,4 +50,4 @@ pub use net::{handshakes, http_client, tls};
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
-pub use tasks::blocking::{BlockingTask, NoResult, blocking};
+pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};

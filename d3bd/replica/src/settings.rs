@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::ReplicaId;
+use d3b::entry::WriteLimits;
 use d3b_backup::cipher::Cipher;
 use d3b_backup::repository::Repository;
 use d3b_backup::store::Bucket;
@@ -61,6 +62,10 @@ pub struct ReplicaSettings {
     pub slow: Option<Duration>,
     /// A transaction that is idle for this long loses its write lock.
     pub lock_idle_timeout: Duration,
+    /// Memory for the changed pages of open transactions, and again for their statements, in bytes.
+    pub transaction_memory: u64,
+    /// The limits of the writes that this replica receives.
+    pub write_limits: WriteLimits,
     pub backup: Option<BackupSettings>,
     pub media: Option<MediaSettings>,
 }

@@ -251,7 +251,13 @@ impl OpenReplica {
         let http_address = http_url(host, &peer_address);
         // All snapshot work shares this rate limit.
         let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
-        let transactions = Transactions::new(settings.id, settings.lock_idle_timeout);
+        d3b_engine::overlay::set_page_memory(settings.transaction_memory);
+        let transactions = Transactions::new(
+            settings.id,
+            settings.lock_idle_timeout,
+            settings.transaction_memory,
+            settings.write_limits,
+        );
         let copier = Copier {
             data_dir: settings.data_dir.clone(),
             readers: engine.readers(),
@@ -411,6 +417,7 @@ impl OpenReplica {
             execution: execution(),
             applier_requests: applier_requests.clone(),
             slow: settings.slow,
+            write_limits: settings.write_limits,
             removal,
             backup,
             history,

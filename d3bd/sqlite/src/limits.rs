@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use d3b::Client;
-use d3b::entry::WriteBudget;
+use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::fair_share::may_take;
 use rusqlite::{Connection, ffi};
 
@@ -44,9 +44,15 @@ pub fn result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
-/// Maximum number of VDBE steps per operation, equivalent to several seconds.
+/// The limits of this thread's current write.
+fn write_limits() -> WriteLimits {
+    const LOW: WriteLimits = WriteLimits { steps: 20_000_000, bytes: 2 << 20 };
+    STAMP.get().unwrap_or(if has_low_limits() { LOW } else { WriteLimits::DEFAULT })
+}
+
+/// Maximum number of VDBE steps per operation. The default is equivalent to several seconds.
 pub fn steps_max() -> u64 {
-    USAGE.get().scale * if has_low_limits() { 20_000_000 } else { 500_000_000 }
+    USAGE.get().scale.saturating_mul(write_limits().steps)
 }
 
 /// Maximum memory held in large allocations by one operation or read, in bytes. Part of the execution version.
@@ -59,18 +65,10 @@ fn reads_bytes_max() -> u64 {
     2 * memory_bytes_max()
 }
 
-/// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. Part of the
-/// execution version.
-pub const WRITTEN_BYTES_MAX: u64 = 512 << 20;
-
-/// [`WRITTEN_BYTES_MAX`], or less in tests.
+/// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. It also limits each
+/// temporary file for sorting or subquery results.
 pub fn written_bytes_max() -> u64 {
-    USAGE.get().scale * if has_low_limits() { 2 << 20 } else { WRITTEN_BYTES_MAX }
-}
-
-/// Maximum size of a temporary file for sorting or subquery results, in bytes. Part of the execution version.
-pub fn temporary_bytes_max() -> u64 {
-    USAGE.get().scale * if has_low_limits() { 2 << 20 } else { 1 << 30 }
+    USAGE.get().scale.saturating_mul(write_limits().bytes)
 }
 
 /// A script's limits on steps, changed rows and temporary files grow by their base value for every this many bytes of
@@ -271,6 +269,28 @@ const UNLIMITED: Usage = Usage {
 thread_local! {
     static USAGE: Cell<Usage> = const { Cell::new(UNLIMITED) };
     static FAILURE: Cell<Option<Failure>> = const { Cell::new(None) };
+    static STAMP: Cell<Option<WriteLimits>> = const { Cell::new(None) };
+}
+
+/// A guard that replaces the default limits of writes on this thread with a command's.
+#[derive(Debug)]
+#[must_use]
+pub struct Stamped {
+    previous: Option<WriteLimits>,
+    /// The guard is tied to this thread.
+    not_send: PhantomData<*const ()>,
+}
+
+impl Stamped {
+    pub fn enter(limits: Option<WriteLimits>) -> Stamped {
+        Stamped { previous: STAMP.replace(limits), not_send: PhantomData }
+    }
+}
+
+impl Drop for Stamped {
+    fn drop(&mut self) {
+        STAMP.set(self.previous);
+    }
 }
 
 /// A guard that counts SQLite's work on this thread from 0 and enforces the limits.
@@ -295,7 +315,7 @@ impl Limited {
         let connection = unsafe { connection.handle() };
         let end = slice.map(|slice| OperationEnd::Write { slice, connection });
         let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
-        Limited::enter(Usage { owner, work_max: steps_max * BYTES_PER_STEP, end, ..UNLIMITED })
+        Limited::enter(Usage { owner, work_max: steps_max.saturating_mul(BYTES_PER_STEP), end, ..UNLIMITED })
     }
 
     /// Sets the write budget for the current write.
@@ -424,7 +444,7 @@ pub fn has_written_much() -> bool {
 pub fn temporary_max() -> (u64, bool) {
     let Usage { owner, budget, .. } = USAGE.get();
     let disk_bytes = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
-    let default_max = if owner == UNOWNED { u64::MAX } else { temporary_bytes_max() };
+    let default_max = if owner == UNOWNED { u64::MAX } else { written_bytes_max() };
     (disk_bytes.min(default_max), disk_bytes < default_max)
 }
 

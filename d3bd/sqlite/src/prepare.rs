@@ -25,6 +25,13 @@ const SEEN_MAX: usize = 1024;
 /// Maximum length of a cached statement, in bytes.
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
 
+/// Maximum number of parameters of a cached statement. Each takes memory, and `?250000` declares that many.
+const CACHED_PARAMETERS_MAX: usize = CACHED_SQL_BYTES_MAX / 2;
+
+/// SQLite looks up parameter names in a list, so they take quadratic time, and it cannot be interrupted. The number of names
+/// times the number of parameters is therefore limited to the square of this.
+const NAMED_PARAMETERS_MAX: usize = 32_766;
+
 /// Admission policy for a connection's prepared statement cache: a statement is cached the second time it is seen.
 /// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
@@ -63,7 +70,7 @@ impl Admission {
         let statement = prepare_single(connection, guard, sql)??;
         // SQLite evaluates `datetime('now')` to choose an index. A process that reused an earlier entry's plan could
         // visit rows in a different order than one that did not.
-        if cacheable && !vfs::take_time_asked() {
+        if cacheable && !vfs::take_time_asked() && statement.parameter_count() <= CACHED_PARAMETERS_MAX {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
@@ -122,6 +129,20 @@ fn unmet_pragma(connection: &Connection, pragma: &Pragma) -> rusqlite::Result<Op
     })
 }
 
+/// Rejects a statement with too many named or numbered parameters.
+fn excess_names(sql: &str) -> Option<Rejection> {
+    if sql.len() <= CACHED_SQL_BYTES_MAX {
+        return None;
+    }
+    let parameters = d3b::sql::parameters(sql);
+    let names = parameters.iter().flatten().count();
+    (names * parameters.len() > NAMED_PARAMETERS_MAX.pow(2)).then(|| {
+        let detail = format!("too many named or numbered parameters: {names} of {}", parameters.len());
+        let hint = format!("write each parameter as ? if a statement has more than {NAMED_PARAMETERS_MAX}");
+        Rejection::new(Code::TooLarge, detail).with_hint(hint)
+    })
+}
+
 /// Prepares exactly one statement with the guard's current permissions.
 ///
 /// # Errors
@@ -136,6 +157,9 @@ pub fn prepare_single<'c>(
     if let Some(at) = sql.find('\0') {
         let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
         return Ok(Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }));
+    }
+    if let Some(excess) = excess_names(sql) {
+        return Ok(Err(excess));
     }
     let pragma = Pragma::parse(sql);
     match pragma.as_ref().map_or(Ok(None), |pragma| unmet_pragma(connection, pragma)) {

@@ -73,7 +73,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         (Some(denial), _) if denied => (denial.detail, denial.hint),
         (_, ErrorCode::OperationInterrupted) => (
             format!("the operation exceeded the limit of {} million steps", guard.steps_max() / 1_000_000),
-            Some("split it into smaller operations".to_owned()),
+            Some("split it into smaller operations, or raise limits.steps_max".to_owned()),
         ),
         (_, ErrorCode::TooBig) => {
             let bound = if guard.is_read_only() { READ_VALUE_BYTES_MAX } else { value_bytes_max() };
@@ -90,7 +90,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ),
         (_, ErrorCode::DiskFull) if temporary_full => (
             format!("the operation needs a temporary file of more than {} MiB", temporary_max >> 20),
-            Some("split it into smaller operations, or add an index that matches its sort order".to_owned()),
+            Some("add an index that matches its sort order, or raise limits.write_max".to_owned()),
         ),
         (_, ErrorCode::DiskFull) => ("the table has exhausted its AUTOINCREMENT values".to_owned(), None),
         _ if message.as_deref() == Some("local time unavailable") => (
@@ -115,21 +115,21 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
 ///
 /// Returns `too-large` if it changed too many bytes of rows, or `disk-full` if it exceeded its write budget.
 pub fn check_written() -> Result<(), Rejection> {
-    let (code, detail) = match limits::excess() {
+    let (code, detail, remedy) = match limits::excess() {
         None => return Ok(()),
         Some(Excess::Limit) => {
             let bound = limits::written_bytes_max() >> 20;
-            (Code::TooLarge, format!("the operation changes more than {bound} MiB of rows"))
+            (Code::TooLarge, format!("the operation changes more than {bound} MiB of rows"), "raise limits.write_max")
         }
         Some(Excess::Budget(WriteBudget { bytes, .. })) => {
             let detail = format!(
                 "not enough disk space: the operation needs more than the {} available on the replicas",
                 ByteSize(bytes)
             );
-            (Code::DiskFull, detail)
+            (Code::DiskFull, detail, "free some disk space")
         }
     };
-    Err(Rejection::new(code, detail).with_hint("split it into smaller operations"))
+    Err(Rejection::new(code, detail).with_hint(format!("split it into smaller operations, or {remedy}")))
 }
 
 /// The rejection for the maximum rowid, after which SQLite would choose rowids at random.

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use super::parameters::{ConsistencyQuery, Options, QuerySpec};
+use super::parameters::{ConsistencyQuery, Options, QuerySpec, Timeout};
 use super::statement;
 use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
@@ -36,6 +36,10 @@ pub(crate) struct Shared {
     pub(crate) authenticator: Arc<Authenticator>,
     /// Maximum upload size, in bytes.
     pub(crate) upload_max: u64,
+    /// Maximum size of a body or WebSocket message with SQL, in bytes.
+    pub(crate) request_max: u64,
+    /// The timeout of a request that does not set one.
+    pub(crate) timeout: Timeout,
     /// The effective settings, for bug reports.
     pub(crate) settings: String,
     /// Becomes true at the start of shutdown, no later than `drain`. Requests are still served, but `/readyz` fails and
@@ -80,6 +84,11 @@ pub(crate) struct Head {
 }
 
 impl Head {
+    /// Whether the body is so large that handling it would stall an async thread.
+    pub(crate) fn is_large(&self) -> bool {
+        self.json.get().is_some_and(|body| body.len() as u64 > JSON_BYTES_MAX)
+    }
+
     /// Whether the request has `level=stale`.
     pub(crate) fn is_stale(&self) -> bool {
         let level = QuerySpec::default().parse(self.uri.query().unwrap_or_default()).and_then(ConsistencyQuery::level);
@@ -121,15 +130,8 @@ impl RequestContext {
     ) -> RequestContext {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
         let json_bytes_max = if permission == Permission::Nothing { UNAUTHENTICATED_BYTES_MAX } else { JSON_BYTES_MAX };
-        RequestContext {
-            shared,
-            head,
-            caller,
-            options: Options::default(),
-            body: Some(body),
-            json_bytes_max,
-            body_memory,
-        }
+        let options = Options { timeout: shared.timeout, ..Options::default() };
+        RequestContext { shared, head, caller, options, body: Some(body), json_bytes_max, body_memory }
     }
 
     /// Returns an empty reservation against the result memory budget.
@@ -151,6 +153,22 @@ impl RequestContext {
         let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
         // Keep the first body; later calls read an empty one.
         let _ = self.head.json.set(body.clone());
+        Ok(body)
+    }
+
+    /// Like [`Self::json_body`], with the higher limit for statements and their arguments.
+    pub(crate) async fn sql_body(&mut self) -> Result<Bytes> {
+        self.json_bytes_max = self.shared.request_max;
+        let body = self.json_body().await.map_err(|error| match error.code {
+            Code::TooLarge => {
+                error.with_hint("store large values as media files, send fewer statements, or raise limits.request_max")
+            }
+            _ => error,
+        })?;
+        if self.is_large() {
+            // Lets the service move the request to a blocking thread.
+            tokio::task::yield_now().await;
+        }
         Ok(body)
     }
 
@@ -205,9 +223,18 @@ impl RequestContext {
         let key = self.idempotency_key()?;
         let author = self.caller.author_for(db);
         let deadline = self.options.timeout.deadline();
+        let extension = self.options.timeout.extension();
         Ok(move || {
             let request = if key.is_some() { request() } else { Digest([0; 32]) };
-            WriteOptions { key, request, author, busy_timeout: None, deadline, counters: d3b::Counters::default() }
+            WriteOptions {
+                key,
+                request,
+                author,
+                busy_timeout: None,
+                deadline,
+                extension,
+                counters: d3b::Counters::default(),
+            }
         })
     }
 

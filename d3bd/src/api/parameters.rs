@@ -23,7 +23,6 @@ use crate::Result;
 use crate::encode::Rows;
 use crate::server::error::bad_request;
 
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum total size of the values in a buffered result.
 pub(crate) const RESULT_BYTES_MAX: u64 = 64 << 20;
@@ -237,7 +236,7 @@ impl TimeoutQuery {
         if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
             return Err(bad_request(format!("timeout must be positive and at most {}s", TIMEOUT_MAX.as_secs())));
         }
-        Ok(Timeout(timeout))
+        Ok(Timeout { given: timeout, ..Timeout::default() })
     }
 }
 
@@ -370,21 +369,41 @@ pub(crate) fn page_size(limit: Option<u32>, max: u32) -> Result<Option<u32>> {
 
 /// A request's timeout. It starts once the body has been read.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Timeout(Option<Duration>);
+pub(crate) struct Timeout {
+    /// The `timeout` parameter.
+    given: Option<Duration>,
+    default: Duration,
+    default_extension: Duration,
+}
 
 impl Timeout {
+    /// Returns the timeout of a request without the `timeout` parameter.
+    pub(crate) fn configured(default: Duration, default_extension: Duration) -> Timeout {
+        Timeout { given: None, default, default_extension }
+    }
+
+    /// Combines a request's parameter with the configured defaults.
+    pub(crate) fn or(self, configured: Timeout) -> Timeout {
+        Timeout { given: self.given, ..configured }
+    }
+
+    /// Returns how long a running write is awaited after the deadline. A client's own timeout is never extended.
+    pub(crate) fn extension(self) -> Duration {
+        if self.given.is_some() { Duration::ZERO } else { self.default_extension }
+    }
+
     /// Returns the deadline for work that starts now.
     pub(crate) fn deadline(self) -> Instant {
         Instant::now() + self.duration()
     }
 
     pub(crate) fn duration(self) -> Duration {
-        self.0.unwrap_or(TIMEOUT_DEFAULT)
+        self.given.unwrap_or(self.default)
     }
 
-    /// Like [`Timeout::deadline`], with a different default timeout.
+    /// Like [`Timeout::deadline`], with a longer default timeout.
     pub(crate) fn deadline_or(self, default: Duration) -> Instant {
-        Instant::now() + self.0.unwrap_or(default)
+        Instant::now() + self.given.unwrap_or(default.max(self.default))
     }
 }
 

@@ -66,7 +66,7 @@ struct PostQuery {
 
 async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response> {
     let form = ctx.form();
-    let body = ctx.json_body().await?;
+    let body = ctx.sql_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;
     if let Some(id) = query.transaction {
         return Box::pin(transactions::query(db, &id, statement, form, ctx)).await;
@@ -85,7 +85,7 @@ struct BatchQuery {
 }
 
 async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let body = ctx.json_body().await?;
+    let body = ctx.sql_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
     if query.read_only.0 {
         if statements.iter().any(|statement| statement.expect.is_some()) {

@@ -11,10 +11,12 @@ use serde_json::value::RawValue;
 use crate::Result;
 use crate::server::error::bad_request;
 
-/// Maximum size of a statement, including its arguments.
-const STATEMENT_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of statements in a batch.
-const STATEMENTS_MAX: usize = 10_000;
+/// Maximum size of a statement's text.
+const SQL_BYTES_MAX: usize = d3b_replica::SQL_BYTES_MAX.unsigned_abs() as usize;
+/// Maximum number of statements in a batch, or of requests in a Hrana pipeline.
+pub(crate) const STATEMENTS_MAX: usize = 200_000;
+/// Maximum number of values and fields in a body. Each takes many times its encoded size in memory.
+const ITEMS_MAX: usize = 4_000_000;
 
 /// The body of `POST /v1/db/{db}/query`: a statement with positional (array) or named (object) arguments.
 #[derive(Deserialize, JsonSchema)]
@@ -85,8 +87,39 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     }
 }
 
+/// Rejects a body that has `count` values and fields, if that is too many.
+pub(crate) fn check_items(count: usize) -> Result<()> {
+    if count <= ITEMS_MAX {
+        return Ok(());
+    }
+    let detail = format!("the request has more than {ITEMS_MAX} values and fields");
+    Err(ApiError::new(Code::TooLarge, detail).with_hint("split it into several requests in one transaction"))
+}
+
+/// Applies [`check_items`] to JSON before it is parsed, by counting the commas outside strings.
+pub(crate) fn check_json_items(text: &str) -> Result<()> {
+    if text.len() <= 2 * ITEMS_MAX {
+        return Ok(());
+    }
+    let mut count = 0;
+    let mut rest = text;
+    while let Some((outside, string)) = rest.split_once('"') {
+        count += outside.bytes().filter(|byte| *byte == b',').count();
+        rest = string;
+        // The string ends at a quote that follows an even number of backslashes.
+        while let Some((inside, after)) = rest.split_once('"') {
+            rest = after;
+            if (inside.len() - inside.trim_end_matches('\\').len()).is_multiple_of(2) {
+                break;
+            }
+        }
+    }
+    check_items(count + rest.bytes().filter(|byte| *byte == b',').count())
+}
+
 /// Parses a JSON object.
 pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    check_json_items(text)?;
     match serde_json::from_str(text) {
         Ok(Object(body)) => Ok(body),
         Err(error) => Err(bad_request(format!("invalid request body: {error}"))),
@@ -106,15 +139,15 @@ pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statemen
     Ok(statement)
 }
 
-/// Rejects a statement that is too large for the log.
+/// Rejects a statement whose text is too long for SQLite's parser.
 pub(crate) fn check_size(statement: &Statement) -> Result<()> {
-    let size = statement.size();
-    if size <= STATEMENT_BYTES_MAX {
+    let size = statement.sql.len();
+    if size <= SQL_BYTES_MAX {
         return Ok(());
     }
-    let detail = format!("statement too large: {size} bytes including arguments, limit {STATEMENT_BYTES_MAX}");
+    let detail = format!("statement too large: {size} bytes of SQL, limit {SQL_BYTES_MAX}");
     Err(ApiError::new(Code::TooLarge, detail)
-        .with_hint("store large values as media files and reference them by ID, or split a large insert into a batch"))
+        .with_hint("pass large values as arguments, or send the statement as a script"))
 }
 
 /// Parses a query request body.
@@ -190,8 +223,8 @@ mod tests {
         check_rejected(read_query(r#"{"sql":7}"#), Code::BadRequest, "expected a string");
         check_rejected(read_query(r#"["SELECT 1"]"#), Code::BadRequest, "expected an object");
         check_rejected(read_query_string("x".into(), Some("[1")), Code::BadRequest, "args must be");
-        let long = format!(r#"{{"sql":"{}"}}"#, "x".repeat(STATEMENT_BYTES_MAX + 1));
-        check_rejected(read_query(&long), Code::TooLarge, "1048577 bytes");
+        let long = format!(r#"{{"sql":"{}"}}"#, "x".repeat(SQL_BYTES_MAX + 1));
+        check_rejected(read_query(&long), Code::TooLarge, "4194305 bytes");
     }
 
     #[test]
@@ -211,7 +244,7 @@ mod tests {
         let listed = r#"{"statements":[{"sql":"a","expect":[1,null]}]}"#;
         check_rejected(read_batch(listed), Code::BadRequest, "expected an object");
         let many = format!(r#"{{"statements":[{}]}}"#, vec![r#"{"sql":"a"}"#; STATEMENTS_MAX + 1].join(","));
-        check_rejected(read_batch(&many), Code::TooLarge, "10001 statements");
+        check_rejected(read_batch(&many), Code::TooLarge, "200001 statements");
         let error = read_batch(r#"{"statements":[{"sql":"a"},{"sql":"b","args":{"n":1}}]}"#).unwrap_err();
         assert_eq!(error.statement, Some(1));
     }

@@ -69,7 +69,9 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     };
     let deadline = ctx.deadline();
     let foreign_keys = foreign_keys.unwrap_or(true);
-    let options = BeginOptions { mode, foreign_keys, counters, author, client, busy_timeout: None, deadline };
+    let extension = ctx.options.timeout.extension();
+    let options =
+        BeginOptions { mode, foreign_keys, counters, author, client, busy_timeout: None, deadline, extension };
     let id = ctx.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
     let mut response =
@@ -85,7 +87,9 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author_for(&db);
-    let slot = ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, None, ctx.deadline()).await?;
+    let extension = ctx.options.timeout.extension();
+    let slot =
+        ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, None, ctx.deadline(), extension).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
@@ -103,7 +107,8 @@ pub(crate) async fn query(
             .with_hint("committing a transaction is already idempotent"));
     }
     let deadline = ctx.deadline();
-    let request = StatementRequest { statement, shown: form.shown(), after: None, busy_timeout: None };
+    let extension = ctx.options.timeout.extension();
+    let request = StatementRequest { statement, shown: form.shown(), after: None, busy_timeout: None, extension };
     let StepResult { result, open } =
         ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?;
     let result = result.map_err(|rejection| {

@@ -53,6 +53,7 @@ impl InitialAdmin {
         let change = AccessChange::CreateAccount { name: self.name.clone(), password, rights: Rights::ADMIN };
         let options = WriteOptions {
             busy_timeout: None,
+            extension: Duration::ZERO,
             key: None,
             request: Digest::of(b"initial admin"),
             author: Ok(Author::anyone(None)),

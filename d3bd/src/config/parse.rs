@@ -7,6 +7,8 @@ use std::time::Duration;
 use d3b::ReplicaId;
 use d3b_replica::{ClusterKey, is_address, is_wildcard};
 
+use crate::api::parameters::TIMEOUT_MAX;
+
 /// Upper limit for durations, to avoid overflow in time arithmetic.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// A file must survive from the time its upload is acknowledged until the log references it.
@@ -118,6 +120,22 @@ pub(super) fn parse_duration_or_none(text: &str) -> Result<Option<Duration>, Str
 
 pub(super) fn parse_connections(text: &str) -> Result<u64, String> {
     text.parse().ok().filter(|count| *count >= 16).ok_or_else(|| "must be an integer of at least 16".to_owned())
+}
+
+pub(super) fn parse_steps(text: &str) -> Result<u64, &'static str> {
+    let steps = text.parse().ok().filter(|steps| (1_000_000..=500_000_000_000).contains(steps));
+    steps.ok_or("must be an integer from 1000000 to 500000000000")
+}
+
+pub(super) fn parse_request_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    if timeout > TIMEOUT_MAX { Err(format!("must be at most {TIMEOUT_MAX:?}")) } else { Ok(timeout) }
+}
+
+pub(super) fn parse_size_within(text: &str, min_mib: u64, max_mib: u64) -> Result<u64, String> {
+    let size = parse_size(text)?;
+    let is_valid = (min_mib << 20..=max_mib << 20).contains(&size);
+    if is_valid { Ok(size) } else { Err(format!("must be from {min_mib}MiB to {max_mib}MiB")) }
 }
 
 pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {

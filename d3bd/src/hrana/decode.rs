@@ -1,5 +1,7 @@
 //! Request decoding from JSON and protobuf. The numeric literals are field numbers from the Hrana 3 specification.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use d3b::Value;
 use serde::Deserialize;
@@ -11,6 +13,7 @@ use super::protocol::{
 };
 use crate::Result;
 use crate::api::context::RequestContext;
+use crate::api::statement::{check_items, check_json_items};
 use crate::encode::dialect::Dialect;
 use crate::encode::protobuf::{WireMessage, WireValue};
 use crate::server::body::utf8;
@@ -24,7 +27,7 @@ pub(super) async fn body<T: DeserializeOwned>(
     ctx: &mut RequestContext,
     protobuf: fn(&[u8]) -> Result<T>,
 ) -> Result<(T, Dialect)> {
-    let body: Bytes = ctx.json_body().await?;
+    let body: Bytes = ctx.sql_body().await?;
     if ctx.uri.path().split('/').nth(4) == Some("v3-protobuf") {
         return Ok((protobuf(&body)?, Dialect::Protobuf));
     }
@@ -32,28 +35,45 @@ pub(super) async fn body<T: DeserializeOwned>(
 }
 
 pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    check_json_items(text)?;
     serde_json::from_str(text).map_err(|error| bad_request(format!("invalid Hrana request: {error}")))
+}
+
+/// Counts the steps, arguments and conditions of one protobuf message.
+#[derive(Default)]
+pub(super) struct ItemCount(Cell<usize>);
+
+impl ItemCount {
+    fn add(&self, count: usize) -> Result<()> {
+        self.0.set(self.0.get() + count);
+        check_items(self.0.get())
+    }
 }
 
 pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline> {
     let message = WireMessage::new(bytes)?;
     check_count("requests", message.repeated(2).count())?;
-    Ok(Pipeline { baton: message.text(1)?, requests: message.repeated(2).map(request).collect::<Result<_, _>>()? })
+    let items = ItemCount::default();
+    let requests = message.repeated(2).map(|bytes| request(bytes, &items)).collect::<Result<_>>()?;
+    Ok(Pipeline { baton: message.text(1)?, requests })
 }
 
 pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     let message = WireMessage::new(bytes)?;
-    Ok(CursorBody { baton: message.text(1)?, batch: batch(message.bytes(2).unwrap_or_default())? })
+    Ok(CursorBody {
+        baton: message.text(1)?,
+        batch: batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?,
+    })
 }
 
-pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest> {
+pub(super) fn request(bytes: &[u8], items: &ItemCount) -> Result<HranaRequest> {
     let message = WireMessage::new(bytes)?;
     let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, message.bytes(tag)?))).unwrap_or_default();
     let message = WireMessage::new(bytes)?;
     let mut request = HranaRequest { r#type: name.to_owned(), ..HranaRequest::default() };
     match name {
-        "execute" => request.stmt = message.bytes(1).map(stmt).transpose()?,
-        "batch" => request.batch = message.bytes(1).map(batch).transpose()?,
+        "execute" => request.stmt = message.bytes(1).map(|bytes| stmt(bytes, items)).transpose()?,
+        "batch" => request.batch = message.bytes(1).map(|bytes| batch(bytes, items)).transpose()?,
         "sequence" | "describe" => (request.sql, request.sql_id) = (message.text(1)?, message.int32(2)),
         "store_sql" | "close_sql" => {
             request.sql_id = Some(message.int32(1).unwrap_or_default());
@@ -64,30 +84,32 @@ pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest> {
     Ok(request)
 }
 
-pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch> {
+pub(super) fn batch(bytes: &[u8], items: &ItemCount) -> Result<HranaBatch> {
     let message = WireMessage::new(bytes)?;
     check_count("steps", message.repeated(1).count())?;
+    items.add(message.repeated(1).count())?;
     let steps = message.repeated(1).map(|bytes| {
         let step = WireMessage::new(bytes)?;
-        let condition = step.bytes(1).map(|bytes| condition(bytes, 0)).transpose()?;
+        let condition = step.bytes(1).map(|bytes| condition(bytes, 0, items)).transpose()?;
         let bytes = step.bytes(2).filter(|bytes| !bytes.is_empty()).ok_or_else(|| missing("a step", "stmt"))?;
-        Ok(BatchStep { condition, stmt: stmt(bytes)? })
+        Ok(BatchStep { condition, stmt: stmt(bytes, items)? })
     });
     Ok(HranaBatch { steps: steps.collect::<Result<_>>()? })
 }
 
-fn condition(bytes: &[u8], depth: usize) -> Result<Condition> {
+fn condition(bytes: &[u8], depth: usize, items: &ItemCount) -> Result<Condition> {
+    items.add(1)?;
     if depth > DEPTH_MAX {
         return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} levels deep")));
     }
     let step = |number| usize::try_from(number).unwrap_or(usize::MAX);
     let list = |bytes| -> Result<Vec<Condition>> {
-        WireMessage::new(bytes)?.repeated(1).map(|bytes| condition(bytes, depth + 1)).collect()
+        WireMessage::new(bytes)?.repeated(1).map(|bytes| condition(bytes, depth + 1, items)).collect()
     };
     Ok(match WireMessage::new(bytes)?.one_of(1..=6) {
         Some((1, WireValue::Number(number))) => Condition::Ok(step(number)),
         Some((2, WireValue::Number(number))) => Condition::Error(step(number)),
-        Some((3, WireValue::Bytes(bytes))) => Condition::Not(Box::new(condition(bytes, depth + 1)?)),
+        Some((3, WireValue::Bytes(bytes))) => Condition::Not(Box::new(condition(bytes, depth + 1, items)?)),
         Some((4, WireValue::Bytes(bytes))) => Condition::And(list(bytes)?),
         Some((5, WireValue::Bytes(bytes))) => Condition::Or(list(bytes)?),
         Some((6, _)) => Condition::IsAutocommit,
@@ -95,8 +117,9 @@ fn condition(bytes: &[u8], depth: usize) -> Result<Condition> {
     })
 }
 
-fn stmt(bytes: &[u8]) -> Result<Stmt> {
+fn stmt(bytes: &[u8], items: &ItemCount) -> Result<Stmt> {
     let message = WireMessage::new(bytes)?;
+    items.add(message.fields().count())?;
     let named = message.repeated(4).map(|bytes| {
         let named = WireMessage::new(bytes)?;
         Ok(NamedArgument {
@@ -142,11 +165,11 @@ mod tests {
             out
         };
         let nested = |depth| std::iter::repeat_n(3, depth).fold(wrap(Vec::new(), 6), wrap);
-        assert!(condition(&nested(DEPTH_MAX), 0).is_ok());
-        assert!(condition(&nested(DEPTH_MAX + 1), 0).unwrap_err().detail.contains("nested"));
+        assert!(condition(&nested(DEPTH_MAX), 0, &ItemCount::default()).is_ok());
+        assert!(condition(&nested(DEPTH_MAX + 1), 0, &ItemCount::default()).unwrap_err().detail.contains("nested"));
         let whole = [1, 1, 2, 2].into_iter().fold(b"SELECT 1".to_vec(), wrap);
         assert_eq!(pipeline(&whole).unwrap().requests[0].stmt.as_ref().unwrap().sql.as_deref(), Some("SELECT 1"));
         assert!((1..whole.len()).all(|length| pipeline(&whole[..length]).is_err()));
-        assert_eq!(pipeline(&whole.repeat(10_001)).unwrap_err().code, d3b::Code::TooLarge);
+        assert_eq!(pipeline(&whole.repeat(200_001)).unwrap_err().code, d3b::Code::TooLarge);
     }
 }

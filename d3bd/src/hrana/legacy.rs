@@ -25,7 +25,7 @@ use crate::server::streams;
 
 /// `POST /v1/db/{db}/v1/execute`.
 pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let ExecuteBody { stmt } = decode::json(&utf8(&ctx.json_body().await?)?)?;
+    let ExecuteBody { stmt } = decode::json(&utf8(&ctx.sql_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
     let steps = [steps::from_stmt(&mut stream, None, stmt)];
     let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
@@ -40,7 +40,7 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
 
 /// `POST /v1/db/{db}/v1/batch`.
 pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let CursorBody { batch, .. } = decode::json(&utf8(&ctx.json_body().await?)?)?;
+    let CursorBody { batch, .. } = decode::json(&utf8(&ctx.sql_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
     let steps = steps::from_batch(&mut stream, batch)?;
     let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
@@ -87,7 +87,7 @@ pub(crate) fn is_plain(body: &str) -> bool {
 
 /// `POST /v1/db/{db}`.
 pub(crate) async fn plain(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let body = ctx.json_body().await?;
+    let body = ctx.sql_body().await?;
     run_plain(db, &utf8(&body)?, ctx).await
 }
 

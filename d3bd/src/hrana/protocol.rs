@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::Result;
 
 /// Maximum number of steps in a batch, or of requests in a pipeline.
-pub(super) const STEPS_MAX: usize = 10_000;
+pub(super) const STEPS_MAX: usize = crate::api::statement::STATEMENTS_MAX;
 
 /// Pipeline request and response types, with their protobuf field numbers.
 pub(super) fn request_types() -> impl Iterator<Item = (u32, &'static str)> {

@@ -18,7 +18,7 @@ use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
 use crate::api::context::{RequestContext, Shared, request_digest};
-use crate::api::parameters::{Options, RESULT_BYTES_MAX, TIMEOUT_MAX};
+use crate::api::parameters::{Options, TIMEOUT_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
 use crate::encode::dialect::Dialect;
@@ -28,6 +28,9 @@ use crate::server::memory::Memory;
 
 /// The stream only holds this PRAGMA until its next transaction starts.
 const DEFER: &str = "defer_foreign_keys";
+
+/// Maximum size of a request's encoded results. The largest BLOB must fit as base64.
+const ENCODED_BYTES_MAX: usize = 96 << 20;
 
 /// The result encoding.
 #[derive(Debug, Clone, Copy)]
@@ -99,6 +102,10 @@ impl Stream {
 
     fn deadline(&self) -> Instant {
         self.options.timeout.deadline()
+    }
+
+    fn extension(&self) -> Duration {
+        self.options.timeout.extension()
     }
 
     fn busy_timeout(&self) -> Option<Duration> {
@@ -276,13 +283,12 @@ impl Stream {
 
     /// Fails if earlier results have used up the request's size limit.
     fn check_results(&self) -> Result<()> {
-        if self.result_bytes as u64 >= RESULT_BYTES_MAX { Err(too_large()) } else { Ok(()) }
+        if self.result_bytes >= ENCODED_BYTES_MAX { Err(too_large()) } else { Ok(()) }
     }
 
     /// Runs a statement in autocommit mode.
     async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>> {
-        let bytes_max =
-            usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize").saturating_sub(self.result_bytes);
+        let bytes_max = ENCODED_BYTES_MAX.saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
         let read = self.options.read();
@@ -324,6 +330,7 @@ impl Stream {
             author,
             busy_timeout: self.busy_timeout(),
             deadline: self.deadline(),
+            extension: self.extension(),
             counters: self.state.counters,
         }
     }
@@ -390,6 +397,7 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             client: self.client.clone(),
             deadline: self.deadline(),
+            extension: self.extension(),
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
         self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, savepoints });
@@ -412,11 +420,16 @@ impl Stream {
         let author = self.author.clone();
         let deadline = self.deadline();
         let busy_timeout = self.busy_timeout();
+        let extension = self.extension();
         let Some(transaction) = &mut self.state.transaction else {
             return Err(state_error("cannot commit - no transaction is active"));
         };
-        let result =
-            self.shared.handle.transactions().commit(db, &transaction.id, author, busy_timeout, deadline).await;
+        let result = self
+            .shared
+            .handle
+            .transactions()
+            .commit(db, &transaction.id, author, busy_timeout, deadline, extension)
+            .await;
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
             Ok(_) => self.state.transaction = None,
@@ -439,7 +452,7 @@ impl Stream {
             match self
                 .handle()
                 .transactions()
-                .commit(self.db.clone(), &id, self.author.clone(), None, self.deadline())
+                .commit(self.db.clone(), &id, self.author.clone(), None, self.deadline(), self.extension())
                 .await
             {
                 Ok(_) => {
@@ -464,7 +477,13 @@ impl Stream {
             return Err(state_error("the outcome of COMMIT is unknown").with_hint("repeat COMMIT, or send ROLLBACK"));
         }
         let db = self.db.clone();
-        let request = StatementRequest { statement, shown, after: Some(statements), busy_timeout: self.busy_timeout() };
+        let request = StatementRequest {
+            statement,
+            shown,
+            after: Some(statements),
+            busy_timeout: self.busy_timeout(),
+            extension: self.extension(),
+        };
         let reply = self.handle().transactions().run(db, &id, request, self.deadline()).await?;
         match &mut self.state.transaction {
             Some(transaction) if reply.open => transaction.statements += 1,
@@ -533,7 +552,7 @@ fn state_error(detail: &str) -> ApiError {
 }
 
 fn too_large() -> ApiError {
-    let detail = format!("the results of this request exceed {} MiB", RESULT_BYTES_MAX >> 20);
+    let detail = format!("the results of this request exceed {} MiB", ENCODED_BYTES_MAX >> 20);
     ApiError::new(Code::TooLarge, detail).with_hint("use LIMIT to return fewer rows")
 }
 

@@ -22,7 +22,7 @@ use super::memory::Memory;
 use crate::Result;
 use d3b_replica::{BlobUpload, Handle};
 
-/// Maximum JSON body size.
+/// Maximum JSON body size, except on the routes that execute SQL.
 pub(crate) const JSON_BYTES_MAX: u64 = 8 << 20;
 /// Maximum JSON body size for unauthenticated clients. Small enough not to be charged to the body memory budget.
 pub(crate) const UNAUTHENTICATED_BYTES_MAX: u64 = 16 << 10;

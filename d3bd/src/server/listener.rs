@@ -32,6 +32,7 @@ use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService};
 use super::tls::{Negotiated, TlsAcceptor};
 use super::upgrade::Upgrade;
 use crate::api::context::{Shared, draining};
+use crate::api::parameters::Timeout;
 use crate::api::routes::API;
 use crate::auth::access::{Authenticator, Sender};
 use crate::auth::initial_admin::InitialAdmin;
@@ -59,6 +60,12 @@ type ClientStream = Either<PeerStream, UnixStream>;
 pub struct HttpOptions {
     /// Maximum upload size, in bytes.
     pub upload_max: u64,
+    /// Maximum size of a body or WebSocket message with SQL, in bytes.
+    pub request_max: u64,
+    /// The timeout of a request that does not set one.
+    pub request_timeout: Duration,
+    /// How much longer such a request waits for a running write.
+    pub write_time_max: Duration,
     pub cors: CorsPolicy,
     pub addressing: Addressing,
     pub proxies: Proxies,
@@ -96,18 +103,22 @@ pub async fn serve(
 ) {
     let mut relayed = handle.relay().take_relayed();
     let connections_max = options.connection_limit(&handle);
+    // A client gets half, which must hold the largest request.
+    let body_kib = ((options.request_max >> 10) * 5 / 2).max(256 << 10);
     let shared = Shared {
         sinks,
         authenticator: Arc::new(Authenticator::new(handle.clone(), options.insecure, options.initial_admin.is_some())),
         handle,
         upload_max: options.upload_max,
+        request_max: options.request_max,
+        timeout: Timeout::configured(options.request_timeout, options.write_time_max),
         settings: options.settings,
         lame_duck,
         drain: drain.clone(),
         connections: PermitPool::new("connections", connections_max),
-        body_memory: PermitPool::new("KiB of request body memory", 256 << 10),
+        body_memory: PermitPool::new("KiB of request body memory", body_kib),
         result_memory: PermitPool::new("KiB of result memory", 1 << 20),
-        socket_memory: PermitPool::new("KiB of WebSocket memory", 512 << 10),
+        socket_memory: PermitPool::new("KiB of WebSocket memory", 2 * body_kib),
         subscribers: PermitPool::new("change and log subscriptions", 1_024),
         shapes: Feeds::default(),
         requests: RequestCounters::new(API.routes.iter().map(|route| (route.method.as_str(), route.path.as_str()))),

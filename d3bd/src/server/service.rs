@@ -1,12 +1,16 @@
 //! The entry points for requests: assigns a request ID, runs the warp filter, formats errors, and records metrics.
 
+use std::future::poll_fn;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b_replica::blocking_future;
 use d3b_replica::client::ClientLink;
+use futures_util::FutureExt as _;
 use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue, LOCATION, WWW_AUTHENTICATE};
@@ -174,7 +178,14 @@ impl HttpService {
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
         request.extensions_mut().insert(Arc::clone(&inbound));
-        let Ok(response) = warp::service(self.filter.clone()).call(request).await;
+        let mut call = warp::service(self.filter.clone()).call(request);
+        let poll_small =
+            |cx: &mut Context<'_>| if head.is_large() { Poll::Ready(None) } else { call.poll_unpin(cx).map(Some) };
+        let Ok(response) = match poll_fn(poll_small).await {
+            Some(response) => response,
+            // Parsing and copying a large body would delay heartbeats and other clients.
+            None => Box::pin(blocking_future(call)).await.unwrap_or_else(|lost| Ok(error::response(lost.into()))),
+        };
         (response, inbound.route.get().copied())
     }
 }

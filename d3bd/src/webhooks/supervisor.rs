@@ -143,6 +143,7 @@ impl SinkSupervisor {
         }
         let options = WriteOptions {
             busy_timeout: None,
+            extension: std::time::Duration::ZERO,
             key: None,
             request: Digest([0; 32]),
             author: Ok(Author { identity: Identity::Operator, ..Author::anyone(None) }),

@@ -62,7 +62,7 @@ impl TestSocket {
         panic!("no response");
     }
 
-    fn call(&mut self, request: Value) -> Value {
+    pub(crate) fn call(&mut self, request: Value) -> Value {
         self.send(request);
         self.next().unwrap()
     }
@@ -86,7 +86,7 @@ fn code(response: &Value) -> String {
 }
 
 fn with_shop() -> Cluster {
-    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--request-max", "8MiB"));
     cluster.create_with("shop", "t(n)");
     cluster
 }

@@ -271,7 +271,14 @@ impl DriverCluster {
         let deadline = Ticks(self.ticks + 5_000);
         self.event(
             at,
-            Event::Write(WriteRequest { ticket, command, blob: None, busy_until: Some(deadline), deadline }),
+            Event::Write(WriteRequest {
+                ticket,
+                command,
+                blob: None,
+                busy_until: Some(deadline),
+                deadline,
+                extension: Ticks(0),
+            }),
         );
     }
 

@@ -535,6 +535,7 @@ impl FakeData {
             | Operation::Compare { .. }
             | Operation::SetTransactionMode { .. }
             | Operation::Sink(_)
+            | Operation::Large { .. }
             | Operation::Script { .. }
             | Operation::Catalogue(
                 CatalogueChange::RawUpload { .. }
@@ -618,6 +619,7 @@ fn bytes_of(operation: &Operation) -> u64 {
         | Operation::Compare { .. }
         | Operation::ReserveRowids { .. }
         | Operation::SetTransactionMode { .. }
+        | Operation::Large { .. }
         | Operation::Script { .. }
         | Operation::Catalogue(_)
         | Operation::Sink(_) => 0,

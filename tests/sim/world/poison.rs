@@ -77,11 +77,15 @@ impl<M: Machine> World<M> {
             author: None,
             serial,
             counters: d3b::Counters::default(),
+            limits: None,
             keyed,
         }));
         let deadline = Ticks(now.ticks.0 + 1_000);
         // No client waits for the result.
-        self.event(through, Event::Write(WriteRequest { ticket, command, blob: None, busy_until: None, deadline }))?;
+        self.event(
+            through,
+            Event::Write(WriteRequest { ticket, command, blob: None, busy_until: None, deadline, extension: Ticks(0) }),
+        )?;
         Ok(true)
     }
 

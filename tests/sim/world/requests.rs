@@ -143,9 +143,10 @@ impl<M: Machine> World<M> {
                     author: None,
                     serial,
                     counters: d3b::Counters::default(),
+                    limits: None,
                     keyed,
                 }));
-                Event::Write(WriteRequest { ticket, command, blob, busy_until, deadline })
+                Event::Write(WriteRequest { ticket, command, blob, busy_until, deadline, extension: Ticks(0) })
             }
         };
         self.note(700 + request.token, |_| {

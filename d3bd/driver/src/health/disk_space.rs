@@ -10,7 +10,7 @@
 //!
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
-use d3b::entry::WriteBudget;
+use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
@@ -22,9 +22,9 @@ const COPIES: u64 = 2;
 /// In-flight writes share the free space. Each gets a smaller share the more writes are ahead of it, but at least
 /// 1/`SHARES_MAX`.
 const SHARES_MAX: u64 = 16;
-/// No budget is needed above this many free bytes plus twice the largest database, because an operation reaches its
-/// default limits first.
-const AMPLE_SPACE: u64 = 4 << 30;
+/// No budget is needed if the free space exceeds this multiple of [`WriteLimits::bytes`] plus twice the largest database,
+/// because an operation reaches its limits first. Rows and their indexes are written to both the WAL and the database.
+const AMPLE_FACTOR: u64 = 4;
 
 /// A replica's self-reported disk space. All sizes are in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,8 +104,8 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| removes(&it.sql)) => Need::Removal,
         Operation::KeepChanges { keep: false, .. } => Need::Removal,
         Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { keep: true, .. } => Need::Write,
-        // A script's rows are written to the WAL, and then to the database file.
-        Operation::Script { .. } => {
+        // The rows in a blob are written to the WAL, and then to the database file.
+        Operation::Script { .. } | Operation::Large { .. } => {
             operation.blob().map_or(Need::Write, |blob| Need::Blob { here: blob.size, elsewhere: 2 * blob.size })
         }
         Operation::Catalogue(change) => match change {
@@ -137,10 +137,11 @@ pub(crate) fn least(
     Some((*id, DiskReport { database, ..*disk }))
 }
 
-/// Returns one operation's share of the free space, or `None` if its default limits are lower.
-fn budget(free: u64, database: u64, in_flight: u64) -> Option<WriteBudget> {
+/// Returns one operation's share of the free space, or `None` if its limits are lower.
+fn budget(free: u64, database: u64, in_flight: u64, limits: WriteLimits) -> Option<WriteBudget> {
+    let ample = limits.bytes.saturating_mul(AMPLE_FACTOR);
     let bytes = free / (1 + in_flight.min(SHARES_MAX - 1));
-    (bytes < AMPLE_SPACE.saturating_add(database.saturating_mul(2))).then_some(WriteBudget { bytes, database })
+    (bytes < ample.saturating_add(database.saturating_mul(2))).then_some(WriteBudget { bytes, database })
 }
 
 /// The disk state of this replica, and the cluster-wide limit on writes.
@@ -173,16 +174,17 @@ impl Disks {
         {
             return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
         }
-        budget(disk.writes, disk.database, in_flight)?;
+        let limits = d3b::command::limits(command);
+        budget(disk.writes, disk.database, in_flight, limits)?;
         let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
         let operation = decoded.map(|command| command.keyed.operation);
         let need = operation.as_ref().map_or(Need::Write, need);
         if let Some(Operation::Catalogue(_)) = operation {
             // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
             let free = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
-            return budget(free, disk.database, 0);
+            return budget(free, disk.database, 0, WriteLimits::DEFAULT);
         }
-        budget(disk.left_for(need, command.len())?, disk.database, in_flight)
+        budget(disk.left_for(need, command.len())?, disk.database, in_flight, limits)
     }
 }
 
@@ -206,7 +208,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let has_shrunk =
             reported.is_some_and(|reported| disk.writes < reported.writes / 8 * 7 || disk.waits != reported.waits);
         if has_shrunk
-            && reported.is_some_and(|reported| budget(reported.writes.min(disk.writes), disk.database, 0).is_some())
+            && reported.is_some_and(|reported| {
+                budget(reported.writes.min(disk.writes), disk.database, 0, WriteLimits::DEFAULT).is_some()
+            })
         {
             self.broadcast_about();
         }
@@ -272,6 +276,9 @@ mod tests {
 
     #[test]
     fn in_flight_writes_share_free_space() {
+        let raised = WriteLimits { bytes: 1 << 39, ..WriteLimits::DEFAULT };
+        assert_eq!(budget(1 << 40, 0, 0, raised), Some(WriteBudget { bytes: 1 << 40, database: 0 }));
+        let budget = |free, database, in_flight| budget(free, database, in_flight, WriteLimits::DEFAULT);
         assert_eq!(budget(1 << 40, 1 << 38, 0), None);
         assert_eq!(budget(80 * MIB, 10 * MIB, 0), Some(WriteBudget { bytes: 80 * MIB, database: 10 * MIB }));
         assert_eq!(budget(80 * MIB, 0, 9).unwrap().bytes, 8 * MIB);

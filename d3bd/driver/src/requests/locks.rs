@@ -375,7 +375,8 @@ mod tests {
             let operation = Operation::KeepChanges { db: DatabaseName::new(db).unwrap(), keep: true };
             let keyed = KeyedOperation { key: owner(0, id).key, request: Digest([0; 32]), operation };
             let origin = Origin { replica: ME, incarnation: 1, ticket: Ticket(id) };
-            let command = Command { origin, author: None, serial: None, counters: Counters::default(), keyed };
+            let command =
+                Command { origin, author: None, serial: None, counters: Counters::default(), limits: None, keyed };
             let write =
                 PendingCommand { source: Source::Client(Ticket(id)), command: command::encode(&command).into() };
             match self.locks.admit(write, Some(LATE), self.now) {

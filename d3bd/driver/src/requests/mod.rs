@@ -215,7 +215,7 @@ impl<S: Storage> Active<S> {
         result: ForwardResult,
     ) {
         let failure = match result {
-            ForwardResult::Proposed { .. } => return self.writes.proposed(ticket, by),
+            ForwardResult::Proposed { slot } => return self.writes.proposed(ticket, by, slot),
             ForwardResult::NotLeader { .. } => return self.writes.not_proposed(ticket, by),
             ForwardResult::Overloaded => self.writes.overloaded(ticket, by),
             ForwardResult::Locked => self.writes.locked(ticket, by, ctx.now.ticks),
@@ -369,8 +369,12 @@ impl<S: Storage> Active<S> {
 
     // Timeouts.
 
-    /// Fails the requests that have timed out.
-    pub(crate) fn expire_requests<D>(&mut self, ctx: &mut Context<'_, D>) {
+    /// Fails the requests that have timed out. `is_repairing` says whether a database is waiting for a repair.
+    pub(crate) fn expire_requests<D>(&mut self, ctx: &mut Context<'_, D>, is_repairing: bool) {
+        // A chosen write that cannot be applied here should be retried on another replica.
+        if !is_repairing && ctx.failed.is_empty() && !ctx.disks.is_disk_full {
+            self.writes.extend_chosen(self.core.commit(), ctx.now.ticks);
+        }
         for (ticket, failure) in self.writes.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{BlobReference, Digest, ReplicaId, Ticket, mutant};
+use d3b::{BlobReference, Digest, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::Ticks;
 
 use crate::event::{WriteFailure, WriteRequest};
@@ -31,6 +31,9 @@ pub(crate) const HOLD_MAX: Ticks = Ticks(500);
 /// A write that is waiting for the lock has at least this much time left to be chosen.
 const LOCK_GRACE: Ticks = Ticks(3_000);
 
+/// The deadline of a chosen write is extended in steps of this length, for as long as the engine is working.
+const EXTENSION_STEP: Ticks = Ticks(1_000);
+
 /// The stage of an in-flight write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteStage {
@@ -42,8 +45,8 @@ enum WriteStage {
     Sent {
         to: ReplicaId,
         at: Ticks,
-        /// Whether the leader has confirmed that it proposed the write.
-        proposed: bool,
+        /// The slot, once the leader has confirmed that it proposed the write.
+        proposed: Option<Slot>,
     },
 }
 
@@ -55,6 +58,10 @@ struct PendingWrite {
     held_at: Ticks,
     busy_until: Option<Ticks>,
     deadline: Ticks,
+    /// The unused part of [`WriteRequest::extension`].
+    extension: Ticks,
+    /// Whether its slot was chosen at an earlier deadline. A later leader change does not undo that.
+    is_chosen: bool,
     stage: WriteStage,
     /// Whether an earlier leader may have proposed it.
     in_doubt: bool,
@@ -114,7 +121,7 @@ impl Writes {
         if self.pending.len() >= WRITES_MAX || self.bytes + request.command.len() > BYTES_MAX {
             return Err(WriteFailure::Overloaded);
         }
-        let WriteRequest { ticket, command, blob, busy_until, deadline } = request;
+        let WriteRequest { ticket, command, blob, busy_until, deadline, extension } = request;
         self.bytes += command.len();
         self.by_deadline.insert((deadline, ticket));
         let stage = match &blob {
@@ -128,8 +135,20 @@ impl Writes {
             }
         };
         let held_at = Ticks(0);
-        self.pending
-            .insert(ticket, PendingWrite { command, blob, held_at, busy_until, deadline, stage, in_doubt: false });
+        self.pending.insert(
+            ticket,
+            PendingWrite {
+                command,
+                blob,
+                held_at,
+                busy_until,
+                deadline,
+                extension,
+                is_chosen: false,
+                stage,
+                in_doubt: false,
+            },
+        );
         Ok(())
     }
 
@@ -184,7 +203,7 @@ impl Writes {
                     }
                 }
                 Some(_) | None => {
-                    pending.stage = WriteStage::Sent { to: leader, at: now, proposed: false };
+                    pending.stage = WriteStage::Sent { to: leader, at: now, proposed: None };
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
                     let hold_max = HOLD_MAX.0.min(pending.deadline.0.saturating_sub(now.0) / 2);
                     let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
@@ -205,11 +224,11 @@ impl Writes {
     }
 
     /// Records that the replica to which a write was sent has proposed it.
-    pub(crate) fn proposed(&mut self, ticket: Ticket, by: ReplicaId) {
+    pub(crate) fn proposed(&mut self, ticket: Ticket, by: ReplicaId, slot: Slot) {
         if let Some(PendingWrite { stage: WriteStage::Sent { to, proposed, .. }, .. }) = self.pending.get_mut(&ticket)
             && *to == by
         {
-            *proposed = true;
+            *proposed = Some(slot);
         }
     }
 
@@ -217,7 +236,7 @@ impl Writes {
     /// replicas belong to an earlier attempt and are ignored.
     pub(crate) fn not_proposed(&mut self, ticket: Ticket, by: ReplicaId) {
         let Some(pending) = self.pending.get_mut(&ticket) else { return };
-        if let WriteStage::Sent { to, proposed: false, .. } = pending.stage
+        if let WriteStage::Sent { to, proposed: None, .. } = pending.stage
             && to == by
         {
             pending.stage = WriteStage::Routing;
@@ -235,7 +254,7 @@ impl Writes {
     pub(crate) fn overloaded(&mut self, ticket: Ticket, by: ReplicaId) -> Option<WriteFailure> {
         let pending = self.pending.get(&ticket)?;
         match pending.stage {
-            WriteStage::Sent { to, proposed: false, .. } if to == by && !pending.in_doubt => {
+            WriteStage::Sent { to, proposed: None, .. } if to == by && !pending.in_doubt => {
                 self.remove(ticket);
                 Some(WriteFailure::Overloaded)
             }
@@ -247,7 +266,7 @@ impl Writes {
     /// timeout ends. It then fails, unless an earlier attempt may have been proposed.
     pub(crate) fn locked(&mut self, ticket: Ticket, by: ReplicaId, now: Ticks) -> Option<WriteFailure> {
         let pending = self.pending.get_mut(&ticket)?;
-        if !matches!(pending.stage, WriteStage::Sent { to, proposed: false, .. } if to == by) {
+        if !matches!(pending.stage, WriteStage::Sent { to, proposed: None, .. } if to == by) {
             return None;
         }
         if pending.busy_until.is_some_and(|until| now < until) {
@@ -279,7 +298,7 @@ impl Writes {
     /// Requeues writes that the leader has not acknowledged in time.
     pub(crate) fn retry_unacknowledged(&mut self, now: Ticks) {
         for (ticket, pending) in &mut self.pending {
-            let WriteStage::Sent { at, proposed: false, .. } = pending.stage else { continue };
+            let WriteStage::Sent { at, proposed: None, .. } = pending.stage else { continue };
             if now.0 >= at.0 + FORWARD_TIMEOUT.0 {
                 pending.send_again();
                 self.routing.insert(*ticket);
@@ -303,6 +322,23 @@ impl Writes {
             }
         }
         true
+    }
+
+    /// Extends the deadlines that are due for writes whose slot is at most `chosen`. Only the engine has yet to finish them.
+    pub(crate) fn extend_chosen(&mut self, chosen: Slot, now: Ticks) {
+        let due: Vec<_> = self.by_deadline.range(..=(now, Ticket(u64::MAX))).copied().collect();
+        for (deadline, ticket) in due {
+            let pending = self.pending.get_mut(&ticket).expect("every deadline belongs to a pending write");
+            pending.is_chosen |=
+                matches!(pending.stage, WriteStage::Sent { proposed: Some(slot), .. } if slot <= chosen);
+            if pending.is_chosen {
+                let step = pending.extension.0.min(EXTENSION_STEP.0);
+                pending.extension.0 -= step;
+                pending.deadline = Ticks(now.0 + step);
+                self.by_deadline.remove(&(deadline, ticket));
+                self.by_deadline.insert((pending.deadline, ticket));
+            }
+        }
     }
 
     /// Removes and returns the writes that have timed out, with their errors.
@@ -363,6 +399,7 @@ mod tests {
             blob: None,
             busy_until: Some(Ticks(deadline)),
             deadline: Ticks(deadline),
+            extension: Ticks(1_500),
         }
     }
 
@@ -383,12 +420,30 @@ mod tests {
     }
 
     #[test]
+    fn only_chosen_write_outlives_its_deadline() {
+        let mut writes = Writes::default();
+        for number in [1, 2] {
+            writes.add(request(number, 10)).unwrap();
+            writes.take_routable(LEADER, Ticks(1));
+            writes.proposed(Ticket(number), LEADER, Slot(number));
+        }
+        let mut expire = |now| {
+            writes.extend_chosen(Slot(1), Ticks(now));
+            writes.leader_changed();
+            writes.take_expired(Ticks(now))
+        };
+        assert_eq!(expire(10), [(Ticket(2), WriteFailure::OutcomeUnknown)]);
+        assert_eq!(expire(1_010), []);
+        assert_eq!(expire(1_510), [(Ticket(1), WriteFailure::OutcomeUnknown)]);
+    }
+
+    #[test]
     fn resends_writes_after_leader_change() {
         let mut writes = Writes::default();
         writes.add(request(1, 10)).unwrap();
         writes.add(request(2, 10)).unwrap();
         assert_eq!(tickets(&writes.take_routable(LEADER, Ticks(0))), [1, 2]);
-        writes.proposed(Ticket(1), LEADER);
+        writes.proposed(Ticket(1), LEADER, Slot(1));
         writes.leader_changed();
         assert_eq!(tickets(&writes.take_routable(LEADER, Ticks(1))), [1, 2]);
     }

@@ -7,6 +7,7 @@
 //! `sqlite_sequence`. The caller then re-executes the earlier operations and stores the rejection after them (see
 //! [`Execution::Ended`]).
 
+use std::io::Read as _;
 use std::sync::Arc;
 
 use d3b::script::ScriptText;
@@ -14,9 +15,9 @@ use d3b::{
     BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
     Statement, StatementResult, Transaction, mutant,
 };
-use d3b_sqlite::error::{OperationError, sqlite_error};
+use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::{self, Limited, result_bytes_max};
+use d3b_sqlite::limits::{self, Limited, Stamped, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::rowids::with_chooser;
 use d3b_sqlite::txid::TxidScope;
@@ -55,7 +56,7 @@ pub(crate) struct Conclusion {
     pub fingerprint: Fingerprint,
 }
 
-/// Executes an SQL operation in the open transaction. `file` is the script's blob, if any.
+/// Executes an SQL operation in the open transaction. `file` is the operation's blob, if it needs one.
 pub(crate) fn execute(
     database: &mut Database,
     entry: Entry<'_>,
@@ -87,7 +88,37 @@ fn execute_operation(
     if let Some(conclusion) = conclude_by_key(database, entry)? {
         return Ok(Execution::Done(conclusion));
     }
-    let (statements, deferred_foreign_keys, media) = match &entry.keyed.operation {
+    execute_fresh(database, entry, &entry.keyed.operation, file)
+}
+
+/// Reads the SQL of an [`Operation::Large`].
+fn read_large(file: Option<script::ScriptFile>, blob: &BlobReference) -> Result<Operation, OperationError> {
+    // The catalogue's job opens no blob.
+    let Some(file) = file.filter(|_| blob.size <= Operation::LARGE_BYTES_MAX) else {
+        let detail = format!("the operation is too large for this database: {} bytes", blob.size);
+        return Err(Rejection::new(Code::TooLarge, detail).into());
+    };
+    let mut bytes = Vec::with_capacity(blob.size as usize);
+    let read = file.take(blob.size).read_to_end(&mut bytes);
+    read.map_err(|error| sqlite_failure(rusqlite::ffi::SQLITE_IOERR_READ, Some(error.to_string())))?;
+    let operation = postcard::from_bytes::<Operation>(&bytes).ok().filter(|it| it.only_statements().is_some());
+    operation.ok_or_else(|| Rejection::new(Code::BadRequest, "the operation's blob does not contain SQL").into())
+}
+
+/// Executes an entry that is not a duplicate. `operation` is the entry's, or the contents of its blob.
+fn execute_fresh(
+    database: &mut Database,
+    entry: Entry<'_>,
+    operation: &Operation,
+    file: Option<script::ScriptFile>,
+) -> rusqlite::Result<Execution> {
+    let (statements, deferred_foreign_keys, media) = match operation {
+        Operation::Large { blob, .. } => {
+            return match read_large(file, blob) {
+                Ok(operation) => execute_fresh(database, entry, &operation, None),
+                Err(error) => conclude_sql(database, entry, Err(error), ""),
+            };
+        }
         Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
         Operation::Transaction(transaction) => {
             let replayed = execute_transaction(database, entry, transaction);
@@ -359,6 +390,7 @@ pub(crate) fn atomically<T>(
     database.begin_operation()?;
     let slice = database.guard.slice();
     let result = {
+        let _stamped = Stamped::enter(entry.limits);
         let steps_max = database.guard.steps_max();
         let limited = Limited::write(database.parts().0, slice.as_deref(), steps_max);
         let _limited = limited.within(entry.budget);

@@ -52,7 +52,7 @@ pub struct Job {
     pub(super) committed_bytes: usize,
     /// Whether the next checkpoint must sync the database.
     pub(crate) is_dirty: bool,
-    /// The next entry's script, if this replica does not have it.
+    /// The next entry's blob, if this replica does not have it.
     pub(super) missing_file: Option<BlobReference>,
     /// Whether the file task has keys for the engine to store.
     pub(super) has_keys: bool,

@@ -274,10 +274,10 @@ impl QueuedEntry {
 
     pub fn entry(&self) -> Entry<'_> {
         let QueuedEntry { slot, time_ms, seed, execution, budget, .. } = *self;
-        let Command { ref author, serial, counters, ref keyed, .. } = self.command;
+        let Command { ref author, serial, counters, limits, ref keyed, .. } = self.command;
         let author = author.as_ref();
         let has_serial = serial.is_some();
-        Entry { slot, time_ms, seed, execution, budget, author, has_serial, counters, keyed }
+        Entry { slot, time_ms, seed, execution, budget, limits, author, has_serial, counters, keyed }
     }
 
     /// Returns a result for this entry that has no outcome.

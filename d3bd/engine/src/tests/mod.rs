@@ -221,6 +221,7 @@ impl Lab {
             author: None,
             serial: None,
             counters: d3b::Counters::default(),
+            limits: None,
             keyed,
         })));
     }
@@ -235,6 +236,7 @@ impl Lab {
             author: None,
             serial,
             counters: d3b::Counters::default(),
+            limits: None,
             keyed,
         })));
     }
@@ -488,6 +490,7 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         | Operation::ReserveRowids { .. }
         | Operation::SetTransactionMode { .. }
         | Operation::Sink(_)
+        | Operation::Large { .. }
         | Operation::Script { .. } => operation,
     }
 }

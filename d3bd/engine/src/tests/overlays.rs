@@ -26,7 +26,7 @@ fn predecessor(lab: &mut Lab, earlier: &[(Slot, Bytes)], statements: &[&str]) ->
     let key = IdempotencyKey::new(format!("commit {slot}")).unwrap();
     let keyed = KeyedOperation { key, request: Digest([0; 32]), operation };
     let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(slot.0) };
-    let command = Command { origin, author: None, serial: None, counters: Counters::default(), keyed };
+    let command = Command { origin, author: None, serial: None, counters: Counters::default(), limits: None, keyed };
     (slot, command::encode(&command).into())
 }
 

@@ -341,6 +341,7 @@ fn aborted_transaction_cannot_be_committed_later() {
             author: None,
             serial: None,
             counters: d3b::Counters::default(),
+            limits: None,
             keyed,
         })));
         lab.catch_up(1).pop().unwrap()

@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::ByteSize;
 use d3b::command::{Command, GENERATED_KEY_PREFIX, Origin};
+use d3b::entry::WriteLimits;
 use d3b::operation::KeyedOperation;
 use d3b::{
     ApiError, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation, OperationResult,
@@ -117,6 +118,8 @@ pub struct WriteOptions {
     pub busy_timeout: Option<Duration>,
     /// When the request times out.
     pub deadline: Instant,
+    /// How much longer to wait for the outcome of a write that is chosen by the deadline.
+    pub extension: Duration,
     /// Connection state carried over from earlier operations.
     pub counters: Counters,
 }
@@ -180,6 +183,7 @@ pub(crate) struct Parts {
     pub(crate) applier_requests: crate::apply::ApplierRequests,
     /// Threshold for logging slow statements, or `None` to disable.
     pub(crate) slow: Option<Duration>,
+    pub(crate) write_limits: WriteLimits,
     pub(crate) removal: Arc<crate::storage::removal::Removal>,
     pub(crate) backup: Arc<crate::backup::BackupState>,
     pub(crate) history: Arc<crate::tasks::history::SampleRing>,
@@ -327,7 +331,7 @@ impl Handle {
     ///
     /// Fails if the replicated outcome is a rejection or if no outcome arrives. An `outcome-unknown` error carries the
     /// key that the client can use to look up the outcome later.
-    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteResponse, ApiError> {
+    pub async fn write(&self, mut operation: Operation, mut options: WriteOptions) -> Result<WriteResponse, ApiError> {
         self.check_quarantine()?;
         client::check(client::current().as_deref())?;
         let author = Some(options.author.map_err(|error| *error)?);
@@ -337,6 +341,12 @@ impl Handle {
             && matches!(&statements[..], [only] if d3b::sql::is_erasure(&only.sql))
         {
             Box::pin(self.databases().check_may_erase(&db, author, options.deadline)).await?;
+        }
+        if upload::is_large(&operation) {
+            // Like receiving the request body, this does not count against the deadline.
+            let started_at = Instant::now();
+            operation = Box::pin(upload::store_large(self, operation)).await?;
+            options.deadline += started_at.elapsed();
         }
         let _pin = match operation.blob() {
             Some(_) => Box::pin(self.media().send_to_bucket(&operation, &mut options.deadline)).await?,
@@ -361,7 +371,8 @@ impl Handle {
         };
         let stored = (!has_serial).then(|| key.clone());
         let keyed = KeyedOperation { key, request: options.request, operation };
-        let command = Command { origin, author, serial, counters: options.counters, keyed };
+        let limits = parts.write_limits.stamp();
+        let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         let permit = self.admit_write(&db, command.len(), options.deadline).await?;
         let running = self.inner.running.begin(&db, StatementKind::Write(command.clone()));
@@ -374,6 +385,7 @@ impl Handle {
             blob,
             busy_until,
             deadline: parts.ticks(options.deadline),
+            extension: Ticks(options.extension.as_secs().saturating_mul(1_000)),
         }))?;
         unsent.sent();
         let started_at = Instant::now();

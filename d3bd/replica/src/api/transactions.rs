@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::{
-    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, Slot, Transaction,
-    Value,
+    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId, Slot,
+    Transaction, Value,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::StepResult;
-use d3b_engine::reader::{Inspection, Readers, timed_out};
+use d3b_engine::reader::{Demand, Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::api::open_transactions::{
     BeginOptions, Finished, HeldLock, StatementRequest, TransactionAction, TransactionHost, TransactionId,
-    TransactionReply,
+    TransactionReply, unreachable_host,
 };
 use crate::metrics;
 use crate::tasks::blocking::blocking;
@@ -76,9 +76,32 @@ impl TransactionApi<'_> {
         checked.map(|_| ()).map_err(|rejection| about(db, rejection))
     }
 
-    async fn wait_until_newest(self, db: &DatabaseName, deadline: Instant) -> Result<(), Rejection> {
-        let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        self.handle.wait_until_fresh(options, Some(db)).await.map(|_| ()).map_err(Rejection::from)
+    async fn wait_until_newest(
+        self,
+        db: &DatabaseName,
+        deadline: Instant,
+        extension: Duration,
+    ) -> Result<(), Rejection> {
+        self.handle.check_quarantine()?;
+        let slot = self.handle.read_index(deadline).await?;
+        Ok(self.wait_for_slot(db, slot, deadline, extension).await?)
+    }
+
+    /// Waits until `db` has applied `slot`. The slot must be chosen by the deadline, but long writes get `extension` to finish.
+    async fn wait_for_slot(
+        self,
+        db: &DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+        extension: Duration,
+    ) -> Result<(), ApiError> {
+        self.handle.check_served(db, deadline).await?;
+        if self.handle.parts().readers.progress().ask(Demand::All(Some(db)), slot) {
+            return Ok(());
+        }
+        self.handle.wait(Demand::Accounts, slot, deadline).await?;
+        let deadline = if self.handle.has_full_disk() { deadline } else { deadline + extension };
+        self.handle.wait(Demand::All(Some(db)), slot, deadline).await
     }
 
     /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the
@@ -121,13 +144,20 @@ impl TransactionApi<'_> {
         }
     }
 
-    async fn wait_for_granted(self, db: &DatabaseName, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
-        let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
+    async fn wait_for_granted(
+        self,
+        db: &DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+        extension: Duration,
+    ) -> Result<(), ApiError> {
+        self.handle.check_quarantine()?;
+        self.handle.note_local_read();
         let mut status = self.handle.parts().status.clone();
         let ballot = status.borrow().ballot;
         tokio::select! {
             biased;
-            applied = self.handle.wait_until_fresh(options, Some(db)) => applied.map(drop),
+            applied = self.wait_for_slot(db, slot, deadline, extension) => applied,
             // The lock is lost, and the slot may stay empty. Validation decides about the commit.
             _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
         }
@@ -147,6 +177,7 @@ impl TransactionApi<'_> {
             author: Ok(author),
             busy_timeout: Some(RESERVE_BUSY_TIMEOUT),
             deadline,
+            extension: Duration::ZERO,
             counters: Counters::default(),
         };
         let reserve = |gap| {
@@ -231,6 +262,7 @@ impl TransactionApi<'_> {
         author: Result<Author, Box<ApiError>>,
         busy_timeout: Option<Duration>,
         deadline: Instant,
+        extension: Duration,
     ) -> Result<Slot, ApiError> {
         let transaction = match self.act(&db, id, TransactionAction::Finish, deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => {
@@ -250,7 +282,8 @@ impl TransactionApi<'_> {
         };
         let request = Digest::of(id.to_string().as_bytes());
         let key = Some(id.key());
-        let options = WriteOptions { key, request, author, busy_timeout, deadline, counters: Counters::default() };
+        let options =
+            WriteOptions { key, request, author, busy_timeout, deadline, extension, counters: Counters::default() };
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
         let action = match &committed {
             Ok(_) => TransactionAction::Committed,
@@ -313,7 +346,15 @@ impl TransactionApi<'_> {
             reply = parts.remote_transactions.act(id, db, time_max, action) => reply,
             // The remote replica still runs the statement until it finishes or times out.
             () = cancelled => Err(timed_out()),
+            () = self.lose(id.replica(), deadline) => Err(unreachable_host(id, &"it has stopped responding")),
         }
+    }
+
+    /// Completes when `deadline` has passed and `replica` is unreachable. A statement may outlast its deadline.
+    async fn lose(self, replica: ReplicaId, deadline: Instant) {
+        tokio::time::sleep_until(deadline.into()).await;
+        let mut status = self.handle.parts().status.clone();
+        let _ = status.wait_for(|status| !status.members.iter().any(|it| it.id == replica && it.reachable)).await;
     }
 }
 
@@ -327,9 +368,15 @@ impl WeakHandle {
 }
 
 impl TransactionHost for WeakHandle {
-    fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>> {
+    fn wait_until_newest<'a>(
+        &self,
+        db: &'a DatabaseName,
+        deadline: Instant,
+        extension: Duration,
+    ) -> BoxFuture<'a, Result<(), Rejection>> {
         let handle = self.upgrade();
-        async move { handle.ok_or_else(stopping)?.transactions().wait_until_newest(db, deadline).await }.boxed()
+        async move { handle.ok_or_else(stopping)?.transactions().wait_until_newest(db, deadline, extension).await }
+            .boxed()
     }
 
     fn acquire_lock(
@@ -348,9 +395,10 @@ impl TransactionHost for WeakHandle {
         db: &'a DatabaseName,
         slot: Slot,
         deadline: Instant,
+        extension: Duration,
     ) -> BoxFuture<'a, Result<(), Rejection>> {
         let handle = self.upgrade();
-        async move { Ok(handle.ok_or_else(stopping)?.transactions().wait_for_granted(db, slot, deadline).await?) }
+        async move { Ok(handle.ok_or_else(stopping)?.transactions().wait_for_granted(db, slot, deadline, extension).await?) }
             .boxed()
     }
 

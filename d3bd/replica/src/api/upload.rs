@@ -1,7 +1,7 @@
 //! File uploads into the blob store.
 
 use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, BlobReference, Code};
+use d3b::{ApiError, BlobReference, Code, Operation, Statement};
 
 use super::{Handle, acquire_permit};
 use crate::api::fair_share::Permit;
@@ -27,6 +27,31 @@ impl Handle {
         let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
         Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
     }
+}
+
+/// Whether an operation has so much SQL that encoding it is slow.
+pub(super) fn is_large(operation: &Operation) -> bool {
+    let size = operation.only_statements().map_or(0, |all| all.map(Statement::memory_size).sum());
+    size > Operation::INLINE_BYTES_MAX
+}
+
+/// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
+pub(super) async fn store_large(handle: &Handle, operation: Operation) -> Result<Operation, ApiError> {
+    let db = operation.database();
+    let earliest_ms = operation.earliest_ms();
+    let encoded = blocking(move || {
+        let bytes = postcard::to_io(&operation, Vec::new()).expect("every operation is serializable");
+        (bytes.len() > Operation::INLINE_BYTES_MAX).then_some(bytes).ok_or_else(|| Box::new(operation))
+    });
+    let mut bytes = match encoded.await? {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(operation) => return Ok(*operation),
+    };
+    let mut upload = handle.begin_blob(Operation::LARGE_BYTES_MAX).await?;
+    while !bytes.is_empty() {
+        upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
+    }
+    Ok(Operation::Large { db, blob: upload.finish().await?, earliest_ms })
 }
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.

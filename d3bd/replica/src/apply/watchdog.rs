@@ -6,16 +6,15 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use d3b::Slot;
+use d3b::entry::WriteLimits;
+use d3b::{Slot, command};
 use d3b_paxos::Storage as _;
-use d3b_paxos::types::Ticks;
+use d3b_paxos::types::{Payload, Ticks};
 
 use crate::apply::crash_marker::CrashMarker;
 use crate::storage::log::LogReader;
 use d3b_driver::entries::{Needed, blob_of};
 
-/// Time limit for a batch of entries. A single operation hits its own limits within seconds.
-const LIMIT: Ticks = Ticks(600_000);
 /// Minimum assumed throughput for copying uploaded databases and running scripts, in bytes per tick. Such entries get
 /// proportionally more time.
 const FILE_BYTES: u64 = d3b::script::BYTES_PER_SECOND_MIN / 1_000;
@@ -44,22 +43,27 @@ impl Watchdog {
             Some(_) | None => (*mark.start(), now),
         });
         let took = now.0.saturating_sub(since.0);
-        if took >= self.limit.0 && took >= self.limit.0 + self.file_bytes(&mark) / FILE_BYTES {
+        if took >= self.limit.0 && took >= self.limit_of(&mark) {
             tracing::error!(first = %mark.start(), last = %mark.end(), "timed out applying entries; aborting the process");
             std::process::abort();
         }
     }
 
-    /// Returns the total size in bytes of the files that the engine must validate and copy for these entries.
-    fn file_bytes(&self, mark: &RangeInclusive<Slot>) -> u64 {
+    /// Returns the time limit for these entries, in ticks. It grows with their write limits and with the size of their files.
+    fn limit_of(&self, mark: &RangeInclusive<Slot>) -> u64 {
         let records = self.log.read(*mark.start(), *mark.end(), usize::MAX).unwrap_or_default();
         let files = records.iter().filter_map(blob_of).filter(|(needed, _)| *needed == Needed::ToApply);
-        files.map(|(_, file)| file.size).fold(0, u64::saturating_add)
+        let file_bytes = files.map(|(_, file)| file.size).fold(0, u64::saturating_add);
+        let scales = records.iter().map(|record| match &record.entry.payload {
+            Payload::Command(bytes) => command::limits(bytes).scale(),
+            Payload::Noop | Payload::Configuration(_) => 1,
+        });
+        self.limit.0 * scales.max().unwrap_or(1) + file_bytes / FILE_BYTES
     }
 }
 
-/// Returns [`LIMIT`]. In builds with debug assertions, tests can override it (in milliseconds) with an environment
-/// variable.
+/// Returns the time limit for a batch of entries with the default limits. In builds with debug assertions, tests can override it
+/// (in milliseconds) with an environment variable.
 fn limit() -> Ticks {
-    d3b::test_override("D3B_TEST_APPLY_MAX").map_or(LIMIT, Ticks)
+    Ticks(d3b::test_override("D3B_TEST_APPLY_MAX").unwrap_or(WriteLimits::DEFAULT.time_max().as_secs() * 1_000))
 }

@@ -424,7 +424,14 @@ impl BackupApi<'_> {
         let parts = self.handle.parts();
         let reply = parts.replies.expect_write(ticket, (Some(pin), None));
         let deadline = self.handle.parts().ticks(deadline);
-        let request = WriteRequest { ticket, command: Bytes::new(), blob: Some(blob), busy_until: None, deadline };
+        let request = WriteRequest {
+            ticket,
+            command: Bytes::new(),
+            blob: Some(blob),
+            busy_until: None,
+            deadline,
+            extension: d3b_paxos::types::Ticks(0),
+        };
         let unsent = UnsentWrite { replies: &parts.replies, ticket };
         parts.send(d3b_driver::Event::Write(request))?;
         unsent.sent();

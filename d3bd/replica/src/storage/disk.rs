@@ -15,11 +15,8 @@ use d3b_engine::Sizes;
 
 /// Bounds of the reserve, in bytes. The reserve is the space that files must leave free: 5% of the disk, clamped to
 /// these bounds.
-///
-/// Half of the maximum exceeds what one operation can consume: it changes at most [`d3b_engine::WRITTEN_BYTES_MAX`] of
-/// rows, which are written with their indexes to both the WAL and the database.
 const RESERVE_MIN: u64 = 8 << 20;
-const RESERVE_MAX: u64 = 8 * d3b_engine::WRITTEN_BYTES_MAX;
+const RESERVE_MAX: u64 = 4 << 30;
 /// Minimum free space for applying entries, in bytes. The engine must be able to write to the catalogue.
 const ENTRIES: u64 = 512 << 10;
 /// Initial and maximum backoff after the engine hits a full disk.

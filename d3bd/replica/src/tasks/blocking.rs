@@ -15,6 +15,38 @@ pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
     BlockingTask(result)
 }
 
+/// Like [`blocking`] if `is_slow` is set. Otherwise runs `work` on the current thread.
+///
+/// # Errors
+///
+/// Fails if slow work panics.
+pub async fn blocking_if<T: Send + 'static>(
+    is_slow: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, NoResult> {
+    if is_slow { blocking(work).await } else { Ok(work()) }
+}
+
+/// Polls a CPU-intensive future on the blocking pool. It is dropped when the returned future is.
+///
+/// # Errors
+///
+/// Fails if the future panics.
+pub async fn blocking_future<T: Send + 'static>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, NoResult> {
+    let (_waiting, dropped) = oneshot::channel::<()>();
+    let runtime = tokio::runtime::Handle::current();
+    let cancellable = async {
+        tokio::select! {
+            biased;
+            _ = dropped => Err(NoResult),
+            output = future => Ok(output),
+        }
+    };
+    blocking(move || runtime.block_on(cancellable)).await?
+}
+
 /// Like [`blocking`], but on a dedicated thread, for object store requests. A hung store then neither starves the pool
 /// nor delays process exit. The caller must limit concurrency.
 pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {

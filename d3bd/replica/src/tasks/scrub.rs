@@ -342,6 +342,7 @@ impl ScrubRound {
         let Scrubber { handle, runtime, readers, stop, .. } = &self.scrubber;
         let author = Author { identity: Identity::Operator, address: None, proof: Proof::None, checked_at: Slot::ZERO };
         let options = WriteOptions {
+            extension: Duration::ZERO,
             busy_timeout: None,
             key: None,
             request: Digest([0; 32]),

@@ -143,8 +143,8 @@ impl SocketRequest {
     pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest> {
         let from_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
         match (dialect.is_protobuf(), self.opens_cursor()) {
-            (true, true) => decode::batch(&self.content).map(from_batch),
-            (true, false) => decode::request(&self.content),
+            (true, true) => decode::batch(&self.content, &decode::ItemCount::default()).map(from_batch),
+            (true, false) => decode::request(&self.content, &decode::ItemCount::default()),
             (false, true) => decode::json(&String::from_utf8_lossy(&self.content)).map(from_batch),
             (false, false) => decode::json(&String::from_utf8_lossy(&self.content)),
         }

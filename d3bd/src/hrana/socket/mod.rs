@@ -33,7 +33,6 @@ use self::link::{SocketLink, SocketOutput};
 use self::meter::{MessageMeter, MeteredReader};
 use self::session::{REQUESTS_MAX, SocketSession};
 use crate::api::context::draining;
-use crate::server::body::JSON_BYTES_MAX;
 use crate::server::idle::Connection;
 use crate::server::memory::SMALL;
 use crate::server::service::HttpService;
@@ -65,7 +64,7 @@ pub(crate) async fn serve(
     let inner = std::io::Cursor::new(early).chain(reader);
     let pool = shared.socket_memory.clone();
     let stream = tokio::io::join(MeteredReader { inner, meter: &meter, pool, memory: None }, writer);
-    let bytes_max = usize::try_from(JSON_BYTES_MAX).ok();
+    let bytes_max = usize::try_from(shared.request_max).ok();
     let config = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);
     let config = config.read_buffer_size(SMALL).write_buffer_size(0).max_write_buffer_size(2 * FRAME_BYTES);
     let (sink, mut source) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{ApiError, Client, Code};
-use d3b_replica::Permit;
+use d3b_replica::{Permit, blocking_if};
 use hyper::header::AUTHORIZATION;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
@@ -15,6 +15,7 @@ use super::link::{Hello, SocketLink};
 use super::message::{SocketMessage, SocketRequest, hello_response};
 use super::worker::{self, StoredSql, StreamJob};
 use crate::Result;
+use crate::server::body::JSON_BYTES_MAX;
 use crate::server::error::bad_request;
 
 /// Maximum number of in-flight requests. Reading pauses until a response has been sent.
@@ -59,7 +60,9 @@ impl SocketSession {
     /// Any error is fatal, and the caller must close the WebSocket.
     pub async fn receive(&mut self, bytes: Bytes, permit: OwnedSemaphorePermit) -> Result<()> {
         let dialect = self.link.upgrade.dialect;
-        let request = match SocketMessage::read(&bytes, dialect)? {
+        let length = bytes.len() as u64;
+        let is_large = length > JSON_BYTES_MAX;
+        let request = match blocking_if(is_large, move || SocketMessage::read(&bytes, dialect)).await?? {
             SocketMessage::Request(request) => request,
             SocketMessage::Hello(token) => {
                 let result = self.handle_hello(&token).await;
@@ -68,9 +71,10 @@ impl SocketSession {
             }
         };
         let hello = self.hello.clone().ok_or_else(|| bad_request("the first message must be a hello"))?;
-        let permit = (permit, Some(self.memory(&hello, REQUEST_KIB + (bytes.len() as u64 >> 10))?));
+        let permit = (permit, Some(self.memory(&hello, REQUEST_KIB + (length >> 10))?));
+        let (decoded, request) = blocking_if(is_large, move || (request.decode(dialect), request)).await?;
         let mut job = Box::new(StreamJob { request, texts: Default::default(), hello, permit });
-        match self.route(&mut job) {
+        match self.route(&mut job, decoded) {
             // The queue has capacity for every in-flight request.
             Ok(Some(jobs)) => {
                 jobs.try_send(job).map_err(|_| ApiError::new(Code::Internal, "the stream worker has stopped"))?
@@ -110,9 +114,12 @@ impl SocketSession {
     }
 
     /// Returns the queue of the stream that should run the request, or `None` if the request is already handled.
-    fn route(&mut self, job: &mut StreamJob) -> Result<Option<mpsc::Sender<Box<StreamJob>>>> {
+    fn route(
+        &mut self,
+        job: &mut StreamJob,
+        decoded: Result<HranaRequest>,
+    ) -> Result<Option<mpsc::Sender<Box<StreamJob>>>> {
         let SocketRequest { stream_id, cursor_id, .. } = job.request;
-        let decode = || job.request.decode(self.link.upgrade.dialect);
         match job.request.r#type.as_str() {
             "open_stream" => self.open_stream(stream_id, &job.hello).map(|()| None),
             // Clients also close streams that they failed to open.
@@ -124,17 +131,14 @@ impl SocketSession {
             "fetch_cursor" => {
                 Ok(Some(self.stream_of(cursor_id).ok_or_else(|| not_open("cursor", cursor_id))?.jobs.clone()))
             }
-            "store_sql" => {
-                let request = decode()?;
-                self.store(request, &job.hello).map(|()| None)
-            }
+            "store_sql" => self.store(decoded?, &job.hello).map(|()| None),
             "close_sql" => {
-                self.texts.remove(&decode()?.sql_id.ok_or_else(|| missing("close_sql", "sql_id"))?);
+                self.texts.remove(&decoded?.sql_id.ok_or_else(|| missing("close_sql", "sql_id"))?);
                 Ok(None)
             }
             "execute" | "batch" | "sequence" | "describe" | "get_autocommit" | "open_cursor" => {
                 // Decoding errors are reported by the HTTP route.
-                let HranaRequest { stmt, batch, sql_id, .. } = decode().unwrap_or_default();
+                let HranaRequest { stmt, batch, sql_id, .. } = decoded.unwrap_or_default();
                 let stmts = batch.into_iter().flat_map(|batch| batch.steps).map(|step| step.stmt).chain(stmt);
                 let ids = stmts.filter_map(|stmt| stmt.sql_id).chain(sql_id);
                 job.texts = ids.filter_map(|id| Some((id, Arc::clone(self.texts.get(&id)?)))).collect();

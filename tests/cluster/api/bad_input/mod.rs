@@ -99,7 +99,9 @@ fn blobs(replica: &TestReplica) -> Vec<String> {
 
 #[test]
 fn bad_input_changes_nothing() {
-    let cluster = Cluster::with(ClusterOptions::default().flag("--upload-max", "4MiB").flag("--blob-grace", "1s"));
+    let cluster = Cluster::with(
+        ClusterOptions::default().flag("--request-max", "8MiB").flag("--upload-max", "4MiB").flag("--blob-grace", "1s"),
+    );
     cluster.replica(1).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
     cluster.replica(2).put("/v1/db/shop/media/cat.jpg", b"a cat").expect(201);
     cluster.create("empty");

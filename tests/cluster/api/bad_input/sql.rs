@@ -103,7 +103,7 @@ pub fn cases() -> Vec<Case> {
         ]
         .map(|text| sql(text, Constraint)),
     );
-    cases.push(sql(&format!("SELECT '{}'", "x".repeat(1 << 20)), TooLarge));
+    cases.push(sql(&format!("SELECT '{}'", "x".repeat(4 << 20)), TooLarge));
     cases.extend([
         arguments("SELECT ?", "[]", BadRequest),
         arguments("SELECT ?, ?", "[1]", BadRequest),
@@ -184,7 +184,7 @@ pub fn cases() -> Vec<Case> {
         ),
         batch("wrong arguments", json!([{"sql": "DELETE FROM orders"}, {"sql": "SELECT ?", "args": []}]), BadRequest),
         batch("two statements in one string", json!([{"sql": "DELETE FROM orders; DELETE FROM users"}]), BadRequest),
-        batch("10,001 statements", json!(vec![json!({"sql": "DELETE FROM orders"}); 10_001]), TooLarge),
+        batch("200,001 statements", json!(vec![json!({"sql": ""}); 200_001]), TooLarge),
         Case::new("batch: statements is not an array", "POST", "/v1/db/shop/batch", BadRequest)
             .json(&json!({"statements": {}})),
         Case::new("batch in a database that does not exist", "POST", "/v1/db/nowhere/batch", DatabaseNotFound)

@@ -1,4 +1,4 @@
-//! Reads a large script from its blob. The digest is verified up front. A script can run for minutes, so each chunk is
+//! Reads a large script or operation from its blob. The digest is verified up front. A script can run for minutes, so each chunk is
 //! verified again just before it is parsed.
 
 use std::fs::File;

@@ -6,7 +6,7 @@ use d3b::{Arguments, Code, Rejection, Statement, Value};
 use d3b_sqlite::limits::SQL_BYTES_MAX;
 use d3b_sqlite::text::Kind;
 
-/// Slightly below SQLite's parameter limit.
+/// Maximum number of literals to extract.
 const ARGUMENTS_MAX: usize = 32_000;
 
 /// Builds a statement from SQL text, extracting large literals if it is too long.

@@ -13,13 +13,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b::entry::WriteLimits;
 use d3b::pragma::Pragma;
 use d3b::{
     Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
     StatementResult, Transaction, TransactionStep, command, mutant,
 };
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::Limited;
+use d3b_sqlite::limits::{Limited, Stamped};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::rowids::{NewRowid, with_chooser};
@@ -34,6 +35,7 @@ use crate::database::{apply, transaction};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
+pub use pages::set_page_memory;
 pub(super) use pool::OverlayPool;
 use pool::Pooled;
 
@@ -46,12 +48,6 @@ const INLINE_BYTES_MAX: usize = 4 << 10;
 /// A transaction that has run for longer uses only threads that may block. This bounds the cost of a restart.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// Maximum number of statements per transaction.
-const STEPS_MAX: usize = 10_000;
-
-/// Maximum total size of a transaction's statements and arguments, in bytes.
-const STATEMENT_BYTES_MAX: usize = 16 << 20;
-
 /// An interactive transaction and its private view of the database.
 pub struct Overlay {
     database: Pooled,
@@ -60,7 +56,7 @@ pub struct Overlay {
     slice: Arc<TimeSlice>,
     /// The statements to replay at commit.
     transaction: Transaction,
-    statement_bytes: usize,
+    limits: Option<WriteLimits>,
     /// Commits that the snapshot does not have yet, and that were applied before the first statement.
     predecessors: Vec<(Slot, Bytes)>,
     /// Set in a concurrent transaction.
@@ -171,7 +167,7 @@ impl Overlay {
             execution,
             slice,
             transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
-            statement_bytes: 0,
+            limits: None,
             predecessors: Vec::new(),
             rowids: None,
             took: Duration::ZERO,
@@ -224,6 +220,7 @@ impl Overlay {
                 seed: 0,
                 execution: self.execution,
                 budget: None,
+                limits: command.limits,
                 author: None,
                 has_serial: false,
                 counters: transaction.counters,
@@ -249,6 +246,11 @@ impl Overlay {
     #[must_use]
     pub fn is_concurrent_by_default(&self) -> bool {
         self.database.is_concurrent
+    }
+
+    /// Replaces the default limits of the transaction's statements.
+    pub fn set_limits(&mut self, limits: WriteLimits) {
+        self.limits = limits.stamp();
     }
 
     /// Makes the transaction concurrent: its new rows take their rowids from `source`.
@@ -316,10 +318,6 @@ impl Overlay {
         time_max: Duration,
         may_block: bool,
     ) -> StepResult {
-        let bytes = statement.size();
-        if self.transaction.steps.len() >= STEPS_MAX || self.statement_bytes + bytes > STATEMENT_BYTES_MAX {
-            return StepResult { result: Err(too_long()), open: true };
-        }
         let mut step = TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
@@ -348,6 +346,7 @@ impl Overlay {
         };
         self.slice.begin(Some(time_max));
         let outcome = with_chooser(&mut choose, || {
+            let _stamped = Stamped::enter(self.limits);
             let steps_max = self.database.guard.steps_max();
             let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
             let first = self.transaction.steps.first().unwrap_or(&step);
@@ -369,7 +368,6 @@ impl Overlay {
                 step.rowids = recorder.rules;
                 step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
-                self.statement_bytes += bytes;
                 StepResult { result, open: true }
             }
             Err(error) => StepResult { result: Err(self.fail(&error)), open: false },
@@ -397,6 +395,7 @@ impl Overlay {
         let started_at = Instant::now();
         self.slice.begin(Some(time_max));
         let repeated = {
+            let _stamped = Stamped::enter(self.limits);
             let steps_max = self.database.guard.steps_max();
             let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
             let _txid = steps.first().map(|first| TxidScope::enter(first.seed, self.database.id.offset()));
@@ -407,7 +406,6 @@ impl Overlay {
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
         self.took += started_at.elapsed();
-        self.statement_bytes = steps.iter().map(|step| step.statement.size()).sum();
         self.transaction.steps = steps;
         match d3b_sqlite::checksum::check(self.database.parts().0).and(repeated) {
             _ if vfs::take_full() => Err(too_large()),
@@ -493,18 +491,10 @@ pub fn may_write(sql: &str) -> bool {
     !text::only_reads(sql) && !text::is_savepoint(sql)
 }
 
-fn too_long() -> Rejection {
-    let detail = format!(
-        "transaction too large: the limits are {STEPS_MAX} statements and {} MiB of SQL and arguments",
-        STATEMENT_BYTES_MAX >> 20
-    );
-    Rejection::new(Code::TooLarge, detail).with_hint("commit it and start a new transaction")
-}
-
 fn too_large() -> Rejection {
     let detail = format!(
-        "the transaction modified more than {} MiB of pages and was rolled back",
-        pages::OVERLAY_BYTES_MAX >> 20
+        "the transaction was rolled back: it may modify {} MiB of pages, or less if other transactions use memory",
+        pages::overlay_bytes_max() >> 20
     );
-    Rejection::new(Code::TooLarge, detail).with_hint("split it into smaller transactions, or send it as a batch")
+    Rejection::new(Code::TooLarge, detail).with_hint("send it as one batch or script, or raise transactions.memory")
 }

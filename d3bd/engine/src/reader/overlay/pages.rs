@@ -7,11 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use d3b_sqlite::connection::WAL_MARKS;
 use rusqlite::Connection;
 
-/// Maximum size of one overlay's dirty pages, in bytes. The first 2 MB stay in SQLite's page cache and are not counted.
-pub(super) const OVERLAY_BYTES_MAX: usize = 64 << 20;
-
 /// Maximum size of the dirty pages of all overlays together, in bytes.
-const BYTES_MAX: usize = 256 << 20;
+static BYTES_MAX: AtomicUsize = AtomicUsize::new(128 << 20);
 
 /// Current size of the dirty pages of all overlays, in bytes.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -21,6 +18,16 @@ const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 
 /// Offsets of the file change counter in the database header, and of the copy that validates the header's page count.
 const CHANGE_COUNTERS: [Range<usize>; 2] = [24..28, 92..96];
+
+/// Sets the process-wide limit on the dirty pages of all overlays, in bytes.
+pub fn set_page_memory(bytes: u64) {
+    BYTES_MAX.store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
+}
+
+/// Maximum size of one overlay's dirty pages, in bytes. The first 2 MB stay in SQLite's page cache and are not counted.
+pub(super) fn overlay_bytes_max() -> usize {
+    BYTES_MAX.load(Ordering::Relaxed) / 2
+}
 
 pub(super) struct Pages {
     /// Holds a read transaction open between [`Pages::begin`] and [`Pages::end`].
@@ -135,7 +142,7 @@ impl Pages {
             return Ok(());
         }
         let all = BYTES.fetch_add(from.len(), Ordering::Relaxed) + from.len();
-        if all > BYTES_MAX || (self.written.len() + 1) * self.page_size > OVERLAY_BYTES_MAX {
+        if all > BYTES_MAX.load(Ordering::Relaxed) || (self.written.len() + 1) * self.page_size > overlay_bytes_max() {
             BYTES.fetch_sub(from.len(), Ordering::Relaxed);
             return Err(Full);
         }

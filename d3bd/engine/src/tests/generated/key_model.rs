@@ -135,6 +135,7 @@ fn follow(
             | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
             | Operation::Sink(_)
+            | Operation::Large { .. }
             | Operation::Script { .. },
             _,
         ) => return,

@@ -60,7 +60,11 @@ impl Oracle {
                 | Operation::Compare { .. }
                 | Operation::ReserveRowids { .. }
                 | Operation::SetTransactionMode { .. } => Ok(()),
-                Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } | Operation::Sink(_) => {
+                Operation::Transaction(_)
+                | Operation::Access(_)
+                | Operation::Large { .. }
+                | Operation::Script { .. }
+                | Operation::Sink(_) => {
                     unreachable!("logs for the oracle contain no such operations")
                 }
                 Operation::Catalogue(change) => {

@@ -46,6 +46,7 @@ fn describe(operation: &Operation) -> String {
         | Operation::Compare { .. }
         | Operation::ReserveRowids { .. }
         | Operation::SetTransactionMode { .. }
+        | Operation::Large { .. }
         | Operation::Script { .. }
         | Operation::Sink(_) => {
             format!("{operation:?}")

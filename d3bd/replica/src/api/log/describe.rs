@@ -226,6 +226,11 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
         Operation::Script { text: ScriptText::Blob(blob), .. } => {
             ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)), Vec::new())
         }
+        Operation::Large { blob, .. } => (
+            "sql",
+            Some(format!("run {} bytes of statements and arguments with SHA-256 {}", blob.size, blob.digest)),
+            Vec::new(),
+        ),
         Operation::KeepChanges { keep, .. } => {
             let description = if keep { "enable change data capture" } else { "disable change data capture" };
             ("changes", Some(description.to_owned()), Vec::new())

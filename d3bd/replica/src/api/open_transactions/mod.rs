@@ -17,9 +17,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b::entry::WriteLimits;
 use d3b::{
-    ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, ResultParts, Slot,
-    Statement, Transaction, lock,
+    ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Operation, Rejection, ReplicaId,
+    ResultParts, Slot, Statement, Transaction, lock,
 };
 use d3b_driver::{Event, LOCK_LEASE, LockGrant, LockOwner, LockUpdate};
 use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write};
@@ -29,10 +30,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::api::fair_share::{Permit, PermitPool};
-use crate::tasks::blocking::blocking;
+use crate::tasks::blocking::{blocking, blocking_if};
 use crate::tasks::event_loop::events::Events;
 use monitor::WalResets;
-pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, handle_request};
+pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, handle_request, unreachable_host};
 use sequences::{Sequences, TransactionRowids};
 
 /// A transaction that is idle for this long is rolled back.
@@ -115,6 +116,8 @@ pub struct StatementRequest {
     pub after: Option<u64>,
     /// How long to wait for the write lock. Defaults to the request timeout.
     pub busy_timeout: Option<Duration>,
+    /// How long the statement may run, or wait for a long write, beyond the request timeout.
+    pub extension: Duration,
 }
 
 /// How a transaction coordinates with other writers.
@@ -145,6 +148,8 @@ pub struct BeginOptions {
     pub busy_timeout: Option<Duration>,
     /// When the request times out.
     pub deadline: Instant,
+    /// How much longer to wait for a long write to finish.
+    pub extension: Duration,
 }
 
 type HostFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
@@ -152,7 +157,8 @@ type HostFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
 /// The replica services that transactions depend on.
 pub(crate) trait TransactionHost: Send + Sync {
     /// Waits until the replica has applied every previously acknowledged write to `db`.
-    fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> HostFuture<'a, ()>;
+    fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant, extension: Duration)
+    -> HostFuture<'a, ()>;
 
     /// Waits for a write lock.
     fn acquire_lock(
@@ -163,7 +169,13 @@ pub(crate) trait TransactionHost: Send + Sync {
     ) -> HostFuture<'static, (HeldLock, LockGrant)>;
 
     /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
-    fn wait_for_granted<'a>(&self, db: &'a DatabaseName, slot: Slot, deadline: Instant) -> HostFuture<'a, ()>;
+    fn wait_for_granted<'a>(
+        &self,
+        db: &'a DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+        extension: Duration,
+    ) -> HostFuture<'a, ()>;
 
     /// Reserves `count` rowids, and returns the first.
     fn reserve_rowids(
@@ -189,6 +201,11 @@ pub(crate) struct Transactions {
     lock_idle_timeout: Duration,
     registry: Mutex<Registry>,
     permits: PermitPool,
+    /// Memory for statements, in MiB. Each transaction's first MiB is not charged.
+    statement_memory: PermitPool,
+    /// Maximum size of one transaction's statements, in bytes.
+    statement_bytes_max: u64,
+    limits: WriteLimits,
     /// Set when the replica has started.
     host: OnceLock<Arc<dyn TransactionHost>>,
     sequences: Arc<Sequences>,
@@ -227,6 +244,9 @@ struct State {
     has_locked: bool,
     /// Number of statements run so far.
     statements: u64,
+    /// Their memory size in bytes, and the permits for it.
+    statement_bytes: u64,
+    statement_memory: Option<Permit>,
     /// Number of commit requests that may take effect.
     commits: u32,
 }
@@ -282,12 +302,15 @@ impl Drop for Unstarted<'_> {
 }
 
 impl Transactions {
-    pub fn new(replica: ReplicaId, lock_idle_timeout: Duration) -> Arc<Transactions> {
+    pub fn new(replica: ReplicaId, lock_idle_timeout: Duration, memory: u64, limits: WriteLimits) -> Arc<Transactions> {
         Arc::new(Transactions {
             replica,
             lock_idle_timeout,
             registry: Mutex::default(),
             permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
+            statement_memory: PermitPool::new("MiB of transaction memory", memory >> 20),
+            statement_bytes_max: memory.min(Operation::LARGE_BYTES_MAX) / 2,
+            limits,
             host: OnceLock::new(),
             sequences: Arc::default(),
             wal_resets: WalResets::default(),
@@ -311,11 +334,19 @@ impl Transactions {
     ///
     /// Returns `overloaded` or `busy`, or fails if this replica is unavailable.
     pub async fn begin(self: &Arc<Self>, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
-        let BeginOptions { mode, busy_timeout, deadline, .. } = options;
+        let BeginOptions { mode, busy_timeout, deadline, extension, .. } = options;
         let permit = self.permits.wait(&options.client, 1, deadline).await?;
         let id = TransactionId::new(self.replica)?;
         let is_concurrent = (mode != TransactionMode::Deferred).then_some(mode == TransactionMode::Concurrent);
-        let state = State { stage: Stage::New, is_concurrent, has_locked: false, statements: 0, commits: 0 };
+        let state = State {
+            stage: Stage::New,
+            is_concurrent,
+            has_locked: false,
+            statements: 0,
+            statement_bytes: 0,
+            statement_memory: None,
+            commits: 0,
+        };
         let now = Instant::now();
         let open = Arc::new(Open {
             id,
@@ -337,7 +368,7 @@ impl Transactions {
         if mode == TransactionMode::Immediate && open.options.author.is_some() {
             let unstarted = Unstarted(self, id);
             let mut state = open.lock_state(deadline).await?;
-            self.prepare(&open, &mut state, true, busy_timeout, deadline).await?;
+            self.prepare(&open, &mut state, true, busy_timeout, deadline, extension).await?;
             open.touch();
             std::mem::forget(unstarted);
         }
@@ -369,7 +400,7 @@ impl Transactions {
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<StepResult, Rejection> {
-        let StatementRequest { statement, shown, after, busy_timeout } = request;
+        let StatementRequest { statement, shown, after, busy_timeout, extension } = request;
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
         let mut state = open.lock_state(deadline).await?;
@@ -388,7 +419,7 @@ impl Transactions {
         if state.needs_lock(writes) || !matches!(state.stage, Stage::Attached(_)) {
             let prepared = tokio::select! {
                 biased;
-                prepared = Box::pin(self.prepare(&open, &mut state, writes, busy_timeout, deadline)) => prepared,
+                prepared = Box::pin(self.prepare(&open, &mut state, writes, busy_timeout, deadline, extension)) => prepared,
                 () = &mut cancelled => Err(timed_out()),
             };
             open.touch();
@@ -401,6 +432,7 @@ impl Transactions {
             }
         }
         let stamp = StepStamp { time_ms: self.host()?.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        self.charge(&open, &mut state, &statement)?;
         state.statements += 1;
         // Most statements finish faster than another thread could be woken.
         let outcome = match state.overlay()?.run_now(&statement, shown, stamp) {
@@ -415,7 +447,7 @@ impl Transactions {
                 let running = Arc::clone(&open);
                 // If the client disconnects, the statement still finishes and leaves the overlay consistent.
                 let mut outcome = blocking(move || {
-                    let outcome = state.overlay()?.run(statement, shown, stamp, time_max);
+                    let outcome = state.overlay()?.run(statement, shown, stamp, time_max + extension);
                     *lock(&running.cancel) = None;
                     if !outcome.open {
                         state.abort();
@@ -444,6 +476,25 @@ impl Transactions {
         Ok(outcome)
     }
 
+    /// Accounts for the memory of a statement, which the transaction retains until it commits.
+    fn charge(&self, open: &Open, state: &mut State, statement: &Statement) -> Result<(), Rejection> {
+        let bytes = state.statement_bytes + statement.memory_size() as u64;
+        if bytes > self.statement_bytes_max {
+            let mib = self.statement_bytes_max >> 20;
+            let detail = format!("transaction too large: its statements and arguments need more than {mib} MiB");
+            return Err(Rejection::new(Code::TooLarge, detail)
+                .with_hint("commit it and start a new transaction, or raise transactions.memory"));
+        }
+        let more = (bytes >> 20) - (state.statement_bytes >> 20);
+        match &mut state.statement_memory {
+            _ if more == 0 => {}
+            Some(permit) => permit.grow(more)?,
+            None => state.statement_memory = Some(self.statement_memory.take(&open.options.client, more)?),
+        }
+        state.statement_bytes = bytes;
+        Ok(())
+    }
+
     /// Gives a transaction the overlay, and the write lock, that its next statement needs.
     async fn prepare(
         &self,
@@ -452,6 +503,7 @@ impl Transactions {
         writes: bool,
         busy_timeout: Option<Duration>,
         deadline: Instant,
+        extension: Duration,
     ) -> Result<(), Rejection> {
         let host = self.host()?;
         let started_at = Instant::now();
@@ -459,8 +511,8 @@ impl Transactions {
         let may_be_concurrent =
             state.is_concurrent.is_none() && !host.readers()?.0.recently_locked_by_default(&open.db);
         if !matches!(state.stage, Stage::Attached(_)) && (may_be_concurrent || !state.needs_lock(writes)) {
-            host.wait_until_newest(&open.db, deadline).await?;
-            self.attach(open, state, Vec::new(), deadline).await?;
+            host.wait_until_newest(&open.db, deadline, extension).await?;
+            self.attach(open, state, Vec::new(), deadline + extension).await?;
         }
         if !state.needs_lock(writes) {
             return Ok(());
@@ -476,17 +528,18 @@ impl Transactions {
         };
         // The grant covers all earlier writes, unless it comes from a deposed leader.
         let is_new = matches!(state.stage, Stage::New);
-        let confirm =
-            async { if is_new { host.wait_until_newest(&open.db, deadline.max(busy_until)).await } else { Ok(()) } };
+        let confirm = async {
+            if is_new { host.wait_until_newest(&open.db, deadline.max(busy_until), extension).await } else { Ok(()) }
+        };
         let locked = async {
             let (grant, ()) = tokio::try_join!(acquire, confirm)?;
             // The wait for the lock does not count toward the timeout.
             let deadline = deadline + started_at.elapsed();
             let last = grant.last();
-            host.wait_for_granted(&open.db, grant.base, deadline).await?;
-            if !self.attach(open, state, grant.predecessors, deadline).await? {
-                host.wait_for_granted(&open.db, last, deadline).await?;
-                self.attach(open, state, Vec::new(), deadline).await?;
+            host.wait_for_granted(&open.db, grant.base, deadline, extension).await?;
+            if !self.attach(open, state, grant.predecessors, deadline + extension).await? {
+                host.wait_for_granted(&open.db, last, deadline, extension).await?;
+                self.attach(open, state, Vec::new(), deadline + extension).await?;
             }
             Ok(())
         };
@@ -529,6 +582,7 @@ impl Transactions {
                 overlay
             }
         };
+        overlay.set_limits(self.limits);
         let began = match &state.stage {
             Stage::Attached(older) => older.began(),
             Stage::Detached(transaction) => transaction.began,
@@ -610,15 +664,18 @@ impl Transactions {
             state.abort();
             return Ok(Finished::Reads(slot));
         }
-        if let Stage::Attached(overlay) = &state.stage {
-            let detached = Stage::Detached(overlay.transaction().clone());
-            discard(std::mem::replace(&mut state.stage, detached));
-        }
+        let detached = blocking_if(state.statement_bytes > Operation::INLINE_BYTES_MAX as u64, move || {
+            if let Stage::Attached(overlay) = &state.stage {
+                let detached = Stage::Detached(overlay.transaction().clone());
+                discard(std::mem::replace(&mut state.stage, detached));
+            }
+            let Stage::Detached(transaction) = &state.stage else { return Err(not_found()) };
+            Ok((transaction.clone(), state))
+        });
+        let (transaction, mut state) = detached.await??;
         // From here on the monitor leaves the transaction alone, but it may just have aborted it.
         *lock(&open.attached_at) = None;
         self.find(id, db)?;
-        let Stage::Detached(transaction) = &state.stage else { return Err(not_found()) };
-        let transaction = transaction.clone();
         state.commits = state.commits.saturating_add(1);
         Ok(Finished::Writes(transaction))
     }

@@ -342,7 +342,12 @@ pub(super) mod tests {
                 let service = PeerService {
                     blobs: store.clone(),
                     on_served: Arc::clone(&on_served),
-                    transactions: Transactions::new(ReplicaId(1), std::time::Duration::MAX),
+                    transactions: Transactions::new(
+                        ReplicaId(1),
+                        std::time::Duration::MAX,
+                        0,
+                        d3b::entry::WriteLimits::DEFAULT,
+                    ),
                     copier: None,
                     backup: None,
                     history: Arc::default(),

@@ -72,6 +72,7 @@ fn records() -> Vec<Record> {
             author: None,
             serial: None,
             counters: d3b::Counters::default(),
+            limits: None,
             keyed,
         })));
         let stamp = Stamp { time_ms: 1_700_000_000_000 + slot, seed: slot, execution: EXECUTION, budget: None };
@@ -322,8 +323,12 @@ async fn peer(store: BlobStore) -> Connect {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let transactions =
-                crate::api::open_transactions::Transactions::new(d3b::ReplicaId(1), std::time::Duration::MAX);
+            let transactions = crate::api::open_transactions::Transactions::new(
+                d3b::ReplicaId(1),
+                std::time::Duration::MAX,
+                0,
+                d3b::entry::WriteLimits::DEFAULT,
+            );
             let blobs = store.clone();
             let on_served = Arc::new(|_: &Digest| None);
             tokio::spawn(
