@@ -55,14 +55,19 @@ pub fn steps_max() -> u64 {
     USAGE.get().scale.saturating_mul(write_limits().steps)
 }
 
-/// Maximum memory held in large allocations by one operation or read, in bytes. Part of the execution version.
-pub fn memory_bytes_max() -> u64 {
-    if has_low_limits() { 4 << 20 } else { 256 << 20 }
+/// Maximum memory held in large allocations by one operation or read, in bytes. Part of the execution version. Replacing a
+/// value takes five copies: the argument, and both rows with their values for the preupdate hook.
+pub fn memory_bytes_max(is_read: bool) -> u64 {
+    match (has_low_limits(), is_read) {
+        (true, _) => 4 << 20,
+        (false, true) => 256 << 20,
+        (false, false) => 384 << 20,
+    }
 }
 
 /// The limit for all concurrent reads together. One client may use half, which is enough for any single read.
 fn reads_bytes_max() -> u64 {
-    2 * memory_bytes_max()
+    2 * memory_bytes_max(true)
 }
 
 /// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. It also limits each
@@ -473,7 +478,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
     let mut usage = USAGE.get();
     usage.memory += size;
     usage.add_work(size);
-    if usage.owner != UNOWNED && usage.memory > memory_bytes_max() {
+    if usage.owner != UNOWNED && usage.memory > memory_bytes_max(usage.owner == READS) {
         return None;
     }
     if usage.owner == READS && !READS_MEMORY.claim(usage.client, size, reads_bytes_max()) {

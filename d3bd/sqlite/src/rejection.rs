@@ -85,7 +85,10 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
             (detail.to_owned(), Some("wait for other reads to finish, or query less data".to_owned()))
         }
         (_, ErrorCode::OutOfMemory) => (
-            format!("the operation needs more than {} MiB of memory for its values", limits::memory_bytes_max() >> 20),
+            format!(
+                "the operation needs more than {} MiB of memory for its values",
+                limits::memory_bytes_max(guard.is_read_only()) >> 20
+            ),
             Some("split it into smaller operations".to_owned()),
         ),
         (_, ErrorCode::DiskFull) if temporary_full => (

@@ -397,7 +397,7 @@ fn error_codes_match_libsql_server() {
         ("-- nothing", "SQL_NO_STATEMENT"),
         ("SELECT 1; SELECT 2", "SQL_MANY_STATEMENTS"),
         ("SELECT ?", "ARGS_INVALID"),
-        ("SELECT zeroblob(35000000) FROM json_each('[1, 2]')", "RESPONSE_TOO_LARGE"),
+        ("SELECT zeroblob(70000000)", "RESPONSE_TOO_LARGE"),
     ] {
         assert_eq!(error(&response(&json!({"sql": sql})), 0), code, "{sql}");
     }
