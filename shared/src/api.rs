@@ -54,6 +54,27 @@ pub struct DatabaseInfo {
     pub missing: Vec<String>,
 }
 
+/// Body of `GET` and `PUT /v1/db/{db}/settings`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DatabaseSettings {
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
+    pub begin_concurrent: bool,
+}
+
+/// How a transaction coordinates with other writers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TransactionMode {
+    /// Takes the write lock at its first write, unless the database has `begin_concurrent` set.
+    #[default]
+    Deferred,
+    /// Takes the write lock when it starts.
+    Immediate,
+    /// Takes no lock, and commits if every result that the client saw is unchanged.
+    Concurrent,
+}
+
 /// An integrity problem in a database that is still served because no replica has a better copy. The cause is usually
 /// in the application: a full-text index is out of sync with its table, or rows violate a constraint that was added
 /// later.

@@ -348,17 +348,19 @@ impl Operation {
         }
     }
 
-    /// Returns false if the operation is proposed even while a transaction holds the write lock.
+    /// Returns false if the operation is proposed even while a transaction holds the write lock, because it cannot change
+    /// that transaction's results.
     #[must_use]
     pub fn waits_for_lock(&self) -> bool {
         match self {
             Operation::Transaction(transaction) => !transaction.steps.is_empty(),
             Operation::ReserveRowids { gap, .. } => *gap == 0,
-            Operation::Sql { .. }
-            | Operation::KeepChanges { .. }
-            | Operation::Script { .. }
-            | Operation::Large { .. } => true,
-            Operation::Catalogue(_)
+            Operation::Sql { statements, media, .. } => {
+                media.is_some() || !statements.iter().all(|it| crate::sql::only_reads(&it.sql))
+            }
+            Operation::Script { .. } | Operation::Large { .. } => true,
+            Operation::KeepChanges { .. }
+            | Operation::Catalogue(_)
             | Operation::Access(_)
             | Operation::Sink(_)
             | Operation::Compare { .. }

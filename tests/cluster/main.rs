@@ -12,6 +12,7 @@ mod api {
     pub mod differences;
     pub mod hrana;
     pub mod http2;
+    pub mod locks;
     pub mod media;
     pub mod positions;
     pub mod readers;

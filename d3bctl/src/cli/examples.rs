@@ -12,6 +12,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("upload", &["d3bctl upload shop shop.sqlite3"]),
     ("list", &["d3bctl list"]),
     ("info", &["d3bctl info shop"]),
+    ("settings", &["d3bctl settings shop", "d3bctl settings shop --begin-concurrent true"]),
     ("schema", &["d3bctl schema shop users"]),
     (
         "migrate",

@@ -64,6 +64,8 @@ pub enum RemoteCommand {
     List,
     /// Show details of a database
     Info(DatabaseArgument),
+    /// Show or change a database's settings
+    Settings(DatabaseSettings),
     /// Show a database's schema
     Schema(TableArguments),
     /// Run one SQL statement, or several atomically
@@ -129,6 +131,15 @@ pub enum RemoteCommand {
 pub struct DatabaseArgument {
     /// Database name
     pub db: String,
+}
+
+#[derive(Debug, Args)]
+pub struct DatabaseSettings {
+    /// Database name
+    pub db: String,
+    /// Whether a plain BEGIN means BEGIN CONCURRENT
+    #[arg(long, value_name = "true|false")]
+    pub begin_concurrent: Option<bool>,
 }
 
 #[derive(Debug, Args)]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, IntegrityWarning, Schema, SchemaObject};
+use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject};
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 
 use super::{ask, can_ask, confirm};
@@ -201,6 +201,20 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
         fields.push(("missing", text(info.missing.join(", "))));
     }
     output.object(&body, fields)
+}
+
+pub(super) fn settings(arguments: &cli::DatabaseSettings, session: &Session, output: &mut Output) -> Result<()> {
+    let path = ["v1", "db", &arguments.db, "settings"];
+    let response = match arguments.begin_concurrent {
+        None => Some(session.send(&session.read(&path))?),
+        Some(begin_concurrent) => {
+            let request = Request::new(Method::PUT, &path).json(&DatabaseSettings { begin_concurrent });
+            session.write(&session.change(request, &arguments.db))?
+        }
+    };
+    let Some(response) = response else { return Ok(()) };
+    let (settings, body): (DatabaseSettings, _) = response.json_and_bytes()?;
+    output.object(&body, vec![("begin_concurrent", text(settings.begin_concurrent.to_string()))])
 }
 
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];

@@ -67,6 +67,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Delete(arguments) => database::delete(&arguments.db, session, output),
         RemoteCommand::List => database::list(session, output),
         RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),
+        RemoteCommand::Settings(arguments) => database::settings(arguments, session, output),
         RemoteCommand::Schema(arguments) => database::schema(arguments, session, output),
         RemoteCommand::Backup(arguments) => backup::backup(arguments, session, output),
         RemoteCommand::Restore(arguments) => backup::restore(arguments, session, output),

@@ -35,9 +35,7 @@ pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use api::fair_share::{Permit, PermitPool};
 pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};
-pub use api::open_transactions::{
-    BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest, TransactionId, TransactionMode,
-};
+pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest, TransactionId};
 pub use api::{
     BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
     WriteOptions, WriteResponse, client, offline,

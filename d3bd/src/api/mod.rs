@@ -34,6 +34,7 @@ pub(crate) mod results;
 pub(crate) mod route;
 pub(crate) mod router;
 pub(crate) mod routes;
+mod settings;
 mod shape;
 mod sinks;
 pub(crate) mod statement;

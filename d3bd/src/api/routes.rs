@@ -11,8 +11,8 @@ use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
 use super::router::{Endpoint, Router, path};
 use super::{
-    accounts, admin, backup, changes, cluster, console, db, libsql, log, media, query, raw, shape, sinks, status,
-    transactions,
+    accounts, admin, backup, changes, cluster, console, db, libsql, log, media, query, raw, settings, shape, sinks,
+    status, transactions,
 };
 use crate::Result;
 use crate::auth::access::Permission;
@@ -37,6 +37,7 @@ fn declare(root: &mut Router) {
         shape::routes(api);
         db::routes(api);
         changes::routes(api);
+        settings::routes(api);
         sinks::database_routes(api);
     });
     raw::routes(root);

@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use d3b::api::{OpenedTransaction, SlotResponse};
+use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::time::{milliseconds, rfc3339};
 use d3b::{ApiError, Counters, DatabaseName, Statement};
-use d3b_replica::{BeginOptions, StatementRequest, StepResult, TRANSACTION_IDLE_MAX, TransactionMode};
+use d3b_replica::{BeginOptions, StatementRequest, StepResult, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -36,7 +36,7 @@ pub(super) fn routes(api: &mut DatabaseRouter) {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct BeginTransaction {
-    mode: BeginMode,
+    mode: TransactionMode,
     /// Whether to enforce foreign keys. Defaults to true.
     foreign_keys: Option<bool>,
     /// The value of `last_insert_rowid()` before the first INSERT.
@@ -45,28 +45,11 @@ struct BeginTransaction {
     changes: i64,
 }
 
-#[derive(Deserialize, Default, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-enum BeginMode {
-    /// Take the write lock at the first write, unless the database is concurrent by default
-    #[default]
-    Deferred,
-    /// Take the write lock now
-    Immediate,
-    /// Take no lock, and commit if every result is unchanged
-    Concurrent,
-}
-
 async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = ctx.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
     let client = ctx.caller.client();
     let author = ctx.caller.author_for(&db).ok();
-    let mode = match mode {
-        BeginMode::Deferred => TransactionMode::Deferred,
-        BeginMode::Immediate => TransactionMode::Immediate,
-        BeginMode::Concurrent => TransactionMode::Concurrent,
-    };
     let deadline = ctx.deadline();
     let foreign_keys = foreign_keys.unwrap_or(true);
     let extension = ctx.options.timeout.extension();

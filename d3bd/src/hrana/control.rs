@@ -1,9 +1,9 @@
 //! Statements that the stream handles itself: transaction control and per-connection PRAGMAs.
 
+use d3b::api::TransactionMode;
 use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
-use d3b_replica::TransactionMode;
 
 /// A statement handled by the stream rather than the database.
 #[derive(Debug, Clone, PartialEq)]

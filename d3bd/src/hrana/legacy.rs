@@ -101,7 +101,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
         steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
     }
     let is_left_open = steps.iter().fold(false, |is_open, step| match step.control {
-        Some(Control::Begin { .. } | Control::Savepoint(_)) => true,
+        Some(Control::Begin(_) | Control::Savepoint(_)) => true,
         Some(Control::Commit | Control::Rollback) => false,
         _ => is_open,
     });

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use d3b::api::TransactionMode;
 use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, ResultParts,
     Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, TransactionMode, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};

@@ -1,5 +1,6 @@
 //! Script statements that change connection state: transactions, savepoints and settings.
 
+use crate::api::TransactionMode;
 use crate::pragma::{PRAGMAS, Pragma, PragmaRule, is_true};
 use crate::sql;
 
@@ -10,10 +11,7 @@ const DEPTH_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScriptControl {
     /// `BEGIN`
-    Begin {
-        /// True for `BEGIN IMMEDIATE` and `BEGIN EXCLUSIVE`.
-        immediate: bool,
-    },
+    Begin(TransactionMode),
     /// `COMMIT` or `END`
     Commit,
     /// `ROLLBACK`
@@ -75,9 +73,12 @@ impl ScriptControl {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let ends = |rest: &[&str]| matches!(rest, [] | ["transaction"] | ["transaction", _]);
         Some(match words.as_slice() {
-            ["begin", "immediate" | "exclusive", rest @ ..] if ends(rest) => ScriptControl::Begin { immediate: true },
+            ["begin", "immediate" | "exclusive", rest @ ..] if ends(rest) => {
+                ScriptControl::Begin(TransactionMode::Immediate)
+            }
+            ["begin", "concurrent", rest @ ..] if ends(rest) => ScriptControl::Begin(TransactionMode::Concurrent),
             ["begin", "deferred", rest @ ..] | ["begin", rest @ ..] if ends(rest) => {
-                ScriptControl::Begin { immediate: false }
+                ScriptControl::Begin(TransactionMode::Deferred)
             }
             ["commit" | "end", rest @ ..] if ends(rest) => ScriptControl::Commit,
             ["rollback", rest @ .., "to", "savepoint", name] | ["rollback", rest @ .., "to", name] if ends(rest) => {
@@ -134,7 +135,7 @@ impl Nesting {
         };
         let (change, name) = match control {
             ScriptControl::Set(..) | ScriptControl::Get(_) => return Ok(None),
-            ScriptControl::Begin { .. } if depth > 0 => return Err("a transaction is already open".to_owned()),
+            ScriptControl::Begin(_) if depth > 0 => return Err("a transaction is already open".to_owned()),
             ScriptControl::Commit | ScriptControl::RollBack if depth == 0 => {
                 return Err("no transaction is open".to_owned());
             }
@@ -143,7 +144,7 @@ impl Nesting {
                     "at most {DEPTH_MAX} savepoints can be open, with names of at most {DEPTH_MAX} bytes"
                 ));
             }
-            ScriptControl::Begin { .. } => (NestingChange::Open(0), None),
+            ScriptControl::Begin(_) => (NestingChange::Open(0), None),
             ScriptControl::Savepoint(name) => (NestingChange::Open(depth), Some(name.clone())),
             ScriptControl::Commit => (NestingChange::Release(0), None),
             ScriptControl::Release(name) => (NestingChange::Release(find(name)?), None),
@@ -168,8 +169,8 @@ mod tests {
     fn parses_control_statements() {
         let keys = |on| Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on));
         for (sql, expected) in [
-            ("/* a */ begin deferred transaction", Some(ScriptControl::Begin { immediate: false })),
-            ("BEGIN IMMEDIATE", Some(ScriptControl::Begin { immediate: true })),
+            ("/* a */ begin deferred transaction", Some(ScriptControl::Begin(TransactionMode::Deferred))),
+            ("BEGIN IMMEDIATE", Some(ScriptControl::Begin(TransactionMode::Immediate))),
             ("BEGIN\nDELETE FROM t", None),
             ("end", Some(ScriptControl::Commit)),
             ("ROLLBACK", Some(ScriptControl::RollBack)),

@@ -16,7 +16,11 @@ struct TransactionClient<'c> {
 
 impl TransactionClient<'_> {
     fn begin<'c>(http: &'c Http, url: &str) -> Option<TransactionClient<'c>> {
-        let response = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({})).ok()?;
+        TransactionClient::begin_as(http, url, "deferred")
+    }
+
+    fn begin_as<'c>(http: &'c Http, url: &str, mode: &str) -> Option<TransactionClient<'c>> {
+        let response = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({"mode": mode})).ok()?;
         let id =
             (response.status == 201).then(|| response.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
         Some(TransactionClient { http, id })
@@ -66,8 +70,11 @@ fn transaction_survives_leader_failure_but_not_its_replica() {
     let leader = cluster.leader();
     let others = cluster.ids_except(leader);
     let [holder, last] = [0, 1].map(|at| cluster.replica(others[at]).url(""));
-    let [surviving, lost] =
-        [&holder, &cluster.replica(leader).url("")].map(|url| TransactionClient::begin(&cluster.http, url).unwrap().id);
+    let [surviving, lost] = [&holder, &cluster.replica(leader).url("")].map(|url| {
+        TransactionClient::begin_as(&cluster.http, url, if *url == holder { "immediate" } else { "concurrent" })
+            .unwrap()
+            .id
+    });
     let http = Http::new();
     let [surviving, lost] = [surviving, lost].map(|id| TransactionClient { http: &http, id });
     for client in [&surviving, &lost] {
@@ -128,7 +135,8 @@ fn bank_total_is_preserved_across_leader_failures() {
     fn transfer(http: &Http, urls: &[String], url: &str, round: u64) -> Option<()> {
         let from = round % ACCOUNTS;
         let to = (round / ACCOUNTS + 1 + round) % ACCOUNTS;
-        let client = TransactionClient::begin(http, url)?;
+        let client =
+            TransactionClient::begin_as(http, url, ["deferred", "immediate", "concurrent"][(round / 3 % 3) as usize])?;
         let total = client.value(url, "SELECT sum(money) FROM accounts", json!([]))?;
         assert_eq!(total, TOTAL, "a transaction observed an inconsistent state");
         let money = client.value(url, "SELECT money FROM accounts WHERE id = ?", json!([from]))?;
@@ -142,8 +150,9 @@ fn bank_total_is_preserved_across_leader_failures() {
         // Retry the commit, on other replicas too, until its outcome is known.
         let mut next = std::iter::once(url).chain(urls.iter().map(String::as_str).cycle());
         let outcome = wait_for("the commit outcome is known", || {
-            let status = client.commit(next.next()?)?.status;
-            [200, 404, 409].contains(&status).then_some(status)
+            let response = client.commit(next.next()?)?;
+            let is_busy = response.status == 409 && response.json::<Value>()["detail"] == "database is locked";
+            ([200, 404, 409].contains(&response.status) && !is_busy).then_some(response.status)
         });
         (outcome == 200).then_some(())
     }
@@ -200,7 +209,7 @@ fn aborts_transactions_when_wal_grows_too_large() {
     let cluster = Cluster::with(ClusterOptions::replicas(1).environment("D3B_TEST_LOG_MAX", "1000000"));
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("");
-    let [reader, writer] = [(); 2].map(|()| TransactionClient::begin(&cluster.http, &url).unwrap());
+    let [reader, writer] = [(); 2].map(|()| TransactionClient::begin_as(&cluster.http, &url, "concurrent").unwrap());
     reader.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     writer.value(&url, "INSERT INTO t VALUES(1) RETURNING x", json!([])).unwrap();
     let error = wait_for("the transaction is aborted", || {
@@ -213,6 +222,7 @@ fn aborts_transactions_when_wal_grows_too_large() {
         writer.run(&url, "SELECT 1", json!([])).unwrap().status == 409
     });
     reader.commit(&url).unwrap().expect_error(Code::Conflict);
+    cluster.replica(1).delete(&format!("/v1/db/shop/transactions/{}", reader.id)).expect(204);
     let next = TransactionClient::begin(&cluster.http, &url).unwrap();
     next.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     next.commit(&url).unwrap().expect(200);

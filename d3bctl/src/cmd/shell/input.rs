@@ -130,7 +130,7 @@ impl Shell {
     /// Returns the pending transaction's statements after BEGIN, if they are in memory.
     fn after_begin(&self) -> Option<&[InputStatement]> {
         let (first, rest) = self.pending.statements[committed(&self.pending.statements)..].split_first()?;
-        matches!(first.control, Some(ScriptControl::Begin { .. })).then_some(rest)
+        matches!(first.control, Some(ScriptControl::Begin(_))).then_some(rest)
     }
 
     /// Converts the pending transaction into an interactive one.
@@ -218,7 +218,7 @@ impl Shell {
         let has_state = !self.settings.statements().is_empty() || needs_script(&input);
         let result = self.timed(|shell| match &input.control {
             _ if shell.settings.forbid(&input) => Err(rejected("cannot write while PRAGMA query_only is on")),
-            Some(ScriptControl::Begin { immediate }) => shell.begin(*immediate),
+            Some(ScriptControl::Begin(mode)) => shell.begin(*mode),
             Some(ScriptControl::Commit) => shell.commit(),
             Some(ScriptControl::RollBack) => shell.roll_back(),
             Some(ScriptControl::Set(..)) if is_alone => Ok(()),

@@ -102,7 +102,7 @@ impl Shell {
 
     /// Runs a statement in its own transaction, because only a transaction carries the connection's counters.
     fn query_with_counters(&mut self, sql: &str) -> Result<()> {
-        self.begin(true)?;
+        self.begin(d3b::api::TransactionMode::Immediate)?;
         let result = self.query(sql);
         let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
         self.abandon();

@@ -1,6 +1,6 @@
 //! Interactive transactions: BEGIN, COMMIT and ROLLBACK in the shell.
 
-use d3b::api::{OpenedTransaction, SlotResponse};
+use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::script::{ScriptSetting, cascade_query, cascade_rejection};
 use d3b::{Code, Rejection};
@@ -20,11 +20,10 @@ pub(super) struct ShellTransaction {
 }
 
 impl Shell {
-    pub(super) fn begin(&mut self, immediate: bool) -> Result<()> {
+    pub(super) fn begin(&mut self, mode: TransactionMode) -> Result<()> {
         if self.transaction.is_some() {
             return Err(rejected("a transaction is already open"));
         }
-        let mode = if immediate { "immediate" } else { "deferred" };
         let body = serde_json::json!({
             "mode": mode,
             "foreign_keys": self.settings.has_foreign_keys(),
@@ -72,13 +71,13 @@ impl Shell {
         self.transaction.take().ok_or_else(|| rejected("no transaction is open"))
     }
 
-    /// Commits the transaction. If the outcome is unknown, the transaction stays open so that COMMIT can be retried.
+    /// Commits the transaction. After an error it stays open, for another COMMIT or a ROLLBACK, unless it is lost.
     pub(super) fn commit(&mut self) -> Result<()> {
         let transaction = self.take_transaction()?;
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
         let sent = self.session.write(&request).and_then(|response| Ok(response.map(Response::json).transpose()?));
-        if sent.as_ref().is_err_and(|error| !error.is(Code::Conflict) && !error.is(Code::TransactionNotFound)) {
+        if sent.as_ref().is_err_and(|error| !error.is(Code::TransactionNotFound)) {
             self.transaction = Some(transaction);
         }
         let slot = sent?.map_or(0, |SlotResponse { slot }| slot);

@@ -163,6 +163,10 @@ fn execute_fresh(
             let change = format!("reserve rowids of {table} below {:?}", database.reservations.get(table));
             return conclude_sql(database, entry, reserved, &change);
         }
+        Operation::SetTransactionMode { .. } if database.id == DatabaseId::catalogue() => {
+            let rejection = Rejection::new(Code::StatementDenied, "the catalogue has no settings");
+            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
+        }
         Operation::SetTransactionMode { concurrent, .. } => {
             database.own("/*d3b*/UPDATE sqlite_d3b_state SET concurrent = ?")?.execute([concurrent])?;
             database.is_concurrent = *concurrent;

@@ -1,6 +1,6 @@
 //! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
-use d3b::api::{DatabaseInfo, DatabaseList, MediaInfo, MediaList, Schema, SchemaObject};
+use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::limits::Limited;
@@ -188,6 +188,18 @@ impl Describer<'_> {
             let probe = connection::open_probe(&database::path(self.0.directory(), id))?;
             let _limited = Limited::read(&probe, token.deadline(), token.client());
             Ok(missing::find(&probe, || !token.is_cancelled())?)
+        })
+    }
+
+    /// Returns a database's settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
+    pub fn settings(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseSettings, Rejection> {
+        self.0.on_database(self.0.existing(db)?, token.deadline(), |connection| {
+            let mut read = connection.own("/*d3b*/SELECT concurrent FROM sqlite_d3b_state")?;
+            Ok(DatabaseSettings { begin_concurrent: read.query_row([], |row| row.get(0))? })
         })
     }
 

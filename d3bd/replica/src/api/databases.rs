@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::{DatabaseInfo, DatabaseList, Schema};
+use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
     ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
@@ -199,6 +199,34 @@ impl DatabaseApi<'_> {
                 Ok(ExportedFile { file, size, slot, suspended_indexes, permit })
             })
             .await
+    }
+
+    /// Returns a database's settings.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn settings(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseSettings, ApiError> {
+        self.handle
+            .on_database(db, options, |readers, db, token| {
+                readers.describe().settings(db, token).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Changes a database's settings. Returns the slot at which they take effect.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn set_settings(
+        self,
+        db: DatabaseName,
+        settings: DatabaseSettings,
+        options: WriteOptions,
+    ) -> Result<Slot, ApiError> {
+        let operation = Operation::SetTransactionMode { db, concurrent: settings.begin_concurrent };
+        Ok(self.handle.write(operation, options).await?.slot)
     }
 
     /// Enables or disables change data capture for a database. Returns the slot at which the setting takes effect.

@@ -111,7 +111,9 @@ impl TransactionApi<'_> {
     ///
     /// Returns `not-ready` if this replica has not heard from a leader yet.
     pub(crate) fn log_time_ms(self) -> Result<u64, Rejection> {
-        let Some((time, at)) = self.handle.status().log_time else {
+        // The published status will do. A fresh one has to wait for the driver.
+        let published = self.handle.parts().status.borrow().log_time;
+        let Some((time, at)) = published.or_else(|| self.handle.status().log_time) else {
             return Err(Rejection::new(Code::NotReady, "this replica has not heard from a leader yet"));
         };
         // Both instants are rounded, and the estimate must not be ahead of the leader.
@@ -420,7 +422,8 @@ impl TransactionHost for WeakHandle {
     fn readers(&self) -> Result<(Readers, u32), Rejection> {
         let handle = self.upgrade().ok_or_else(stopping)?;
         handle.check_release()?;
-        Ok((handle.parts().readers.clone(), handle.status().execution))
+        let execution = handle.parts().status.borrow().execution;
+        Ok((handle.parts().readers.clone(), execution))
     }
 
     fn log_time_ms(&self) -> Result<u64, Rejection> {

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b::api::TransactionMode;
 use d3b::entry::WriteLimits;
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Operation, Rejection, ReplicaId,
@@ -118,18 +119,6 @@ pub struct StatementRequest {
     pub busy_timeout: Option<Duration>,
     /// How long the statement may run, or wait for a long write, beyond the request timeout.
     pub extension: Duration,
-}
-
-/// How a transaction coordinates with other writers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransactionMode {
-    /// Takes the write lock at its first write, or is concurrent if that is the database's default.
-    #[default]
-    Deferred,
-    /// Takes the write lock when it starts.
-    Immediate,
-    /// Takes no lock, and commits if every result that the client saw is unchanged.
-    Concurrent,
 }
 
 /// Options for starting a transaction.

@@ -1,0 +1,211 @@
+//! Write locks and `BEGIN CONCURRENT`, through the libsql protocol. Each connection uses a different replica.
+
+use std::time::Duration;
+
+use d3b::Code;
+use d3b_tests::{Cluster, ClusterOptions, Http, wait_for};
+use serde_json::{Value, json};
+
+use crate::cli::shell::ctl;
+
+/// A Hrana stream.
+struct Connection {
+    http: Http,
+    url: String,
+    baton: Value,
+}
+
+impl Connection {
+    fn to(cluster: &Cluster, index: usize) -> Connection {
+        let ids = cluster.ids();
+        let url = cluster.replica(ids[index % ids.len()]).url("/v1/db/shop/v3/pipeline?timeout=60s");
+        Connection { http: Http::persistent(Duration::from_secs(90)), url, baton: Value::Null }
+    }
+
+    fn send(&mut self, request: Value) -> Value {
+        let body = json!({"baton": self.baton, "requests": [request]});
+        let mut response: Value = self.http.post(&self.url, &body).expect(200).json();
+        self.baton = response["baton"].take();
+        response["results"][0].take()
+    }
+
+    /// Returns the first value of the result, or the error's code and message.
+    fn try_run(&mut self, sql: &str) -> Result<Option<i64>, String> {
+        let result = self.send(json!({"type": "execute", "stmt": {"sql": sql}}));
+        if let Some(message) = result["error"]["message"].as_str() {
+            return Err(format!("{}: {message}", result["error"]["code"]));
+        }
+        Ok(result["response"]["result"]["rows"][0][0]["value"].as_str().map(|value| value.parse().unwrap()))
+    }
+
+    #[track_caller]
+    fn run(&mut self, script: &str) -> Option<i64> {
+        let mut value = None;
+        for sql in script.split("; ") {
+            value = self.try_run(sql).expect(sql);
+        }
+        value
+    }
+
+    #[track_caller]
+    fn fails(&mut self, sql: &str, message: &str) {
+        let error = self.try_run(sql).expect_err(sql);
+        assert!(error.contains("SQLITE_BUSY") && error.contains(message), "{sql}: {error}");
+    }
+
+    fn in_transaction(&mut self) -> bool {
+        self.send(json!({"type": "get_autocommit"}))["response"]["is_autocommit"] == false
+    }
+}
+
+const LOCKED: &str = "database is locked";
+const CONFLICT: &str = "serialization failure";
+
+fn shop(lock_idle_timeout: &str) -> (Cluster, [Connection; 3]) {
+    let cluster = Cluster::with(ClusterOptions::replicas(3).flag("--lock-idle-timeout", lock_idle_timeout));
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, n)");
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(1, 0)");
+    let connections = [0, 1, 2].map(|index| Connection::to(&cluster, index));
+    (cluster, connections)
+}
+
+#[test]
+fn lock_blocks_only_writers_of_its_database() {
+    let (cluster, [mut holder, mut writer, mut reader]) = shop("50s");
+    cluster.create_with("other", "t(n)");
+    holder.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(1)");
+    assert_eq!(writer.run("PRAGMA busy_timeout = 0; PRAGMA busy_timeout"), Some(0));
+    writer.fails("INSERT INTO t(n) VALUES(2)", LOCKED);
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
+    assert!(!writer.in_transaction());
+    writer.run("BEGIN; SELECT n FROM t WHERE id = 1");
+    writer.fails("INSERT INTO t(n) VALUES(2)", LOCKED);
+    // This outlasts an unrenewed lease.
+    let insert = json!({"sql": "INSERT INTO t(n) VALUES(3)"});
+    cluster.replica(2).post("/v1/db/shop/query?timeout=3500ms", &insert).expect_error(Code::Busy);
+    cluster.replica(2).run("other", "INSERT INTO t VALUES(1)");
+    let reads = json!({"statements": [{"sql": "SELECT count(*) FROM t"}, {"sql": "SELECT max(id) FROM t"}]});
+    cluster.replica(2).post("/v1/db/shop/batch", &reads).expect(200);
+    assert_eq!(reader.run("BEGIN; SELECT count(*) FROM t"), Some(1));
+
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| cluster.replica(3).run("shop", "UPDATE t SET n = -n WHERE id > 1"));
+        holder.run("INSERT INTO t(n) VALUES(1); COMMIT");
+        waiting.join().unwrap();
+    });
+    assert_eq!(reader.run("SELECT count(*) FROM t"), Some(1), "a reader keeps its snapshot");
+    // The busy error has left this transaction usable, and its read is still valid.
+    assert_eq!(writer.run("INSERT INTO t(n) VALUES(10) RETURNING id"), Some(4));
+    assert_eq!(writer.run("COMMIT; SELECT sum(n) FROM t"), Some(8));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn idle_holder_is_evicted_and_then_validated() {
+    let (_cluster, [mut holder, mut writer, _]) = shop("300ms");
+    holder.run("BEGIN IMMEDIATE; UPDATE t SET n = n + 1");
+    writer.run("UPDATE t SET n = n + 10");
+    assert_eq!(holder.run("COMMIT; SELECT n FROM t"), Some(11));
+
+    holder.run("BEGIN IMMEDIATE; UPDATE t SET n = n + 1 RETURNING n");
+    writer.run("BEGIN IMMEDIATE; UPDATE t SET n = 0; COMMIT");
+    holder.fails("COMMIT", CONFLICT);
+}
+
+#[test]
+fn only_rollback_succeeds_after_a_serialization_failure() {
+    let (_cluster, [mut client, mut writer, _]) = shop("50s");
+    for (start, failing) in [
+        ("BEGIN; SELECT n FROM t", "UPDATE t SET n = -1"),
+        ("BEGIN CONCURRENT; SELECT n FROM t; UPDATE t SET n = -1", "COMMIT"),
+    ] {
+        client.run(start);
+        writer.run("UPDATE t SET n = n + 1");
+        for sql in [failing, "COMMIT", "SELECT 1", "SAVEPOINT s", "INSERT INTO t(n) VALUES(-1)", "COMMIT"] {
+            client.fails(sql, CONFLICT);
+            assert!(client.in_transaction(), "{sql}");
+        }
+        assert_eq!(client.run("ROLLBACK; SELECT count(*) FROM t WHERE n < 0"), Some(0));
+    }
+}
+
+#[test]
+fn concurrent_transactions_overlap_with_each_other_and_with_a_lock_holder() {
+    let (cluster, [mut first, mut second, mut holder]) = shop("50s");
+    let work = "UPDATE t SET n = n + 1 WHERE id = 1; INSERT INTO t(n) VALUES(0) RETURNING id";
+    let mut ids = vec![first.run(&format!("BEGIN CONCURRENT; {work}"))];
+    ids.push(holder.run(&format!("BEGIN IMMEDIATE; {work}")));
+    ids.push(second.run(&format!("BEGIN CONCURRENT; {work}")));
+    first.run("PRAGMA busy_timeout = 0");
+    first.fails("COMMIT", LOCKED);
+    holder.run("COMMIT");
+    ids.push(first.run(work));
+    ids.push(holder.run("INSERT INTO t(n) VALUES(0) RETURNING id"));
+    second.run("COMMIT");
+    first.run("COMMIT");
+    assert_eq!(ids[..2], [Some(2), Some(3)]);
+    for id in &ids {
+        assert_eq!(holder.run(&format!("SELECT count(*) FROM t WHERE id = {}", id.unwrap())), Some(1));
+    }
+    assert_eq!(holder.run("SELECT count(*) FROM t"), Some(6));
+    assert_eq!(holder.run("SELECT n FROM t WHERE id = 1"), Some(4));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn setting_makes_plain_begin_concurrent() {
+    let (cluster, [mut first, mut second, _]) = shop("50s");
+    let settings = |arguments: &[&str]| {
+        let printed = ctl(&cluster, 0, &[&["-o", "json", "settings", "shop"], arguments].concat(), "");
+        serde_json::from_str::<Value>(&printed.out).unwrap()
+    };
+    assert_eq!(settings(&[]), json!({"begin_concurrent": false}));
+    for concurrent in [false, true, false] {
+        settings(&["--begin-concurrent", &concurrent.to_string()]);
+        assert_eq!(settings(&[]), json!({"begin_concurrent": concurrent}));
+        first.run("BEGIN; INSERT INTO t(n) VALUES(1)");
+        second.run("PRAGMA busy_timeout = 200; BEGIN");
+        assert_eq!(second.try_run("INSERT INTO t(n) VALUES(2)").is_ok(), concurrent);
+        first.run("COMMIT");
+        second.run("COMMIT");
+    }
+    assert_eq!(first.run("SELECT sum(n) FROM t"), Some(5));
+}
+
+/// Each holder starts on top of commits that are still in flight.
+#[test]
+fn contended_lock_holders_never_conflict() {
+    const CLIENTS: usize = 9;
+    const ROUNDS: i64 = 15;
+    let (cluster, [mut reader, ..]) = shop("50s");
+    std::thread::scope(|scope| {
+        for index in 0..CLIENTS {
+            let mut client = Connection::to(&cluster, index);
+            scope.spawn(move || {
+                for round in 0..ROUNDS {
+                    let n = client.run("BEGIN IMMEDIATE; SELECT n FROM t WHERE id = 1").unwrap() + 1;
+                    if round % 5 > 0 {
+                        client.run(&format!("UPDATE t SET n = {n} WHERE id = 1"));
+                        assert_eq!(client.run("INSERT INTO t(n) VALUES(0) RETURNING id"), Some(n + 1));
+                    }
+                    client.run("COMMIT");
+                }
+            });
+        }
+    });
+    assert_eq!(reader.run("SELECT n FROM t WHERE id = 1"), Some(CLIENTS as i64 * ROUNDS * 4 / 5));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn lock_of_a_crashed_replica_is_released() {
+    let (mut cluster, _) = shop("50s");
+    let leader = cluster.leader();
+    let follower = cluster.ids_except(leader)[0];
+    let index = |id| cluster.ids().iter().position(|known| *known == id).unwrap();
+    let [mut holder, mut writer] = [follower, leader].map(|id| Connection::to(&cluster, index(id)));
+    holder.run("BEGIN IMMEDIATE; UPDATE t SET n = 1");
+    cluster.replica_mut(follower).kill();
+    let n = wait_for("the lock is free", || writer.try_run("UPDATE t SET n = n + 10 RETURNING n").ok());
+    assert_eq!(n, Some(10));
+}
