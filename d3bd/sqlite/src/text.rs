@@ -30,7 +30,8 @@ pub fn only_reads(sql: &str) -> bool {
     let first = first_word(sql);
     let is = |known: &&str| first.eq_ignore_ascii_case(known);
     ["SELECT", "VALUES", "EXPLAIN"].iter().any(is)
-        || is(&"WITH") && !words(sql).any(|word| WRITES.iter().any(|known| word.eq_ignore_ascii_case(known)))
+        || is(&"WITH")
+            && !words(sql).any(|word| ["INTO", "UPDATE", "DELETE"].iter().any(|known| word.eq_ignore_ascii_case(known)))
 }
 
 /// Whether a statement is a PRAGMA or an EXPLAIN.

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::time::{milliseconds, rfc3339};
-use d3b::{ApiError, Counters, DatabaseName, Statement};
+use d3b::{ApiError, Code, Counters, DatabaseName, Statement};
 use d3b_replica::{BeginOptions, StatementRequest, StepResult, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;
@@ -64,7 +64,16 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.handle().transactions().roll_back(db, &id.parse()?, ctx.deadline()).await?;
+    let id = id.parse()?;
+    let transactions = ctx.handle().transactions();
+    if transactions.roll_back(db.clone(), &id, ctx.deadline()).await? {
+        let author = ctx.caller.author_for(&db);
+        match transactions.commit(db, &id, author, None, ctx.deadline(), ctx.options.timeout.extension()).await {
+            Ok(_) => return Err(ApiError::new(Code::Precondition, "cannot roll back: the transaction was committed")),
+            Err(error) if matches!(error.code, Code::TransactionNotFound | Code::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+    }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -91,7 +100,14 @@ pub(crate) async fn query(
     }
     let deadline = ctx.deadline();
     let extension = ctx.options.timeout.extension();
-    let request = StatementRequest { statement, shown: form.shown(), after: None, busy_timeout: None, extension };
+    let request = StatementRequest {
+        statement,
+        shown: form.shown(),
+        may_write: ctx.caller.author_for(&db).is_ok(),
+        after: None,
+        busy_timeout: None,
+        extension,
+    };
     let StepResult { result, open } =
         ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?;
     let result = result.map_err(|rejection| {

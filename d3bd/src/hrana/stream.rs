@@ -445,9 +445,11 @@ impl Stream {
         let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
             return Err(state_error("cannot rollback - no transaction is active"));
         };
-        // Errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
-        let _ = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
-        if committing {
+        // Other errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
+        let rolled_back = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
+        // The baton does not know of a COMMIT whose response was lost.
+        let committing = committing || matches!(rolled_back, Ok(true));
+        if committing || rolled_back.is_err_and(|error| error.code == Code::TransactionNotFound) {
             // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
             // will.
             match self
@@ -460,7 +462,10 @@ impl Stream {
                     self.state.transaction = None;
                     return Err(state_error("cannot rollback - the transaction was committed"));
                 }
-                Err(error) if !is_rejection(&error) || error.code == Code::Busy => return Err(error),
+                Err(error) if committing && (!is_rejection(&error) || error.code == Code::Busy) => {
+                    self.state.transaction.iter_mut().for_each(|transaction| transaction.committing = true);
+                    return Err(error);
+                }
                 Err(_) => {}
             }
         }
@@ -481,6 +486,7 @@ impl Stream {
         let request = StatementRequest {
             statement,
             shown,
+            may_write: self.author.is_ok(),
             after: Some(statements),
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),

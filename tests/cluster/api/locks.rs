@@ -80,6 +80,7 @@ fn lock_blocks_only_writers_of_its_database() {
     assert!(!writer.in_transaction());
     writer.run("BEGIN; SELECT n FROM t WHERE id = 1");
     writer.fails("INSERT INTO t(n) VALUES(2)", LOCKED);
+    writer.run("WITH q AS (SELECT replace('a', 'b', 'c')) SELECT 1 FROM q");
     // This outlasts an unrenewed lease.
     let insert = json!({"sql": "INSERT INTO t(n) VALUES(3)"});
     cluster.replica(2).post("/v1/db/shop/query?timeout=3500ms", &insert).expect_error(Code::Busy);
@@ -150,6 +151,24 @@ fn concurrent_transactions_overlap_with_each_other_and_with_a_lock_holder() {
     assert_eq!(holder.run("SELECT count(*) FROM t"), Some(6));
     assert_eq!(holder.run("SELECT n FROM t WHERE id = 1"), Some(4));
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn rollback_cancels_a_commit_that_waits_for_the_lock() {
+    let (cluster, [mut client, _, mut holder]) = shop("50s");
+    holder.run("BEGIN IMMEDIATE");
+    client.run("BEGIN CONCURRENT; UPDATE t SET n = 1");
+    let mut abandoned = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 0) };
+    std::thread::scope(|scope| {
+        let commit = scope.spawn(move || abandoned.try_run("COMMIT"));
+        wait_for("the commit is waiting", || {
+            client.try_run("SELECT 1").err().filter(|error| error.contains("being committed"))
+        });
+        client.run("ROLLBACK");
+        holder.run("COMMIT");
+        commit.join().unwrap().unwrap_err();
+    });
+    assert_eq!(holder.run("SELECT n FROM t"), Some(0));
 }
 
 #[test]

@@ -168,14 +168,13 @@ fn concurrent_inserts_all_commit() {
     cluster.create_with("shop", "orders(id INTEGER PRIMARY KEY, x)");
     cluster.replica(1).run("shop", "CREATE TABLE birds(name)");
     let urls: Vec<String> = cluster.ids().iter().map(|id| cluster.replica(*id).url("")).collect();
-    let left = AtomicU64::new(CLIENTS as u64);
     let begin = Barrier::new(CLIENTS);
     std::thread::scope(|scope| {
+        let mut workers = Vec::new();
         for worker in 0..CLIENTS {
             let urls = &urls;
-            let left = &left;
             let begin = &begin;
-            scope.spawn(move || {
+            workers.push(scope.spawn(move || {
                 let http = Http::persistent(Duration::from_secs(60));
                 let url = &urls[worker % urls.len()];
                 begin.wait();
@@ -189,14 +188,11 @@ fn concurrent_inserts_all_commit() {
                     client.value(url, insert, json!([worker])).unwrap();
                     client.commit(&urls[(worker + round) % urls.len()]).unwrap().expect(200);
                 }
-                left.fetch_sub(1, Ordering::Relaxed);
-            });
+            }));
         }
-        scope.spawn(|| {
-            while left.load(Ordering::Relaxed) > 0 && !std::thread::panicking() {
-                cluster.replica(2).run("shop", "INSERT INTO orders(x) VALUES('plain')");
-            }
-        });
+        while !workers.iter().all(|worker| worker.is_finished()) {
+            cluster.replica(2).run("shop", "INSERT INTO orders(x) VALUES('plain')");
+        }
     });
     let count = "SELECT count(*) FROM orders WHERE x <> 'plain'";
     assert_eq!(cluster.replica(3).value("shop", count), CLIENTS * ROUNDS);
@@ -232,8 +228,10 @@ fn aborts_transactions_when_wal_grows_too_large() {
 fn one_client_gets_half_of_transaction_permits() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
-    let url = cluster.replica(1).url("/v1/db/shop/transactions?timeout=1ms");
-    let responses = std::iter::repeat_with(|| cluster.http.post(&url, &json!({})));
-    let rejected = responses.take(200).find(|response| response.status != 201).unwrap().expect_error(Code::Overloaded);
+    let url = cluster.replica(1).url("");
+    let read =
+        || TransactionClient::begin(&cluster.http, &url).unwrap().run(&url, "SELECT * FROM t", json!([])).unwrap();
+    let rejected = std::iter::repeat_with(read).take(200).find(|response| response.status != 200).unwrap();
+    let rejected = rejected.expect_error(Code::Overloaded);
     assert!(rejected.detail.contains("holds 128 of 256"), "{rejected:?}");
 }

@@ -65,6 +65,8 @@ struct PendingWrite {
     stage: WriteStage,
     /// Whether an earlier leader may have proposed it.
     in_doubt: bool,
+    /// How often it was sent without being returned as locked. At 0, no attempt can have been proposed.
+    attempts: u32,
 }
 
 impl PendingWrite {
@@ -147,6 +149,7 @@ impl Writes {
                 is_chosen: false,
                 stage,
                 in_doubt: false,
+                attempts: 0,
             },
         );
         Ok(())
@@ -204,6 +207,7 @@ impl Writes {
                 }
                 Some(_) | None => {
                     pending.stage = WriteStage::Sent { to: leader, at: now, proposed: None };
+                    pending.attempts = pending.attempts.saturating_add(1);
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
                     let hold_max = HOLD_MAX.0.min(pending.deadline.0.saturating_sub(now.0) / 2);
                     let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
@@ -266,6 +270,9 @@ impl Writes {
     /// timeout ends. It then fails, unless an earlier attempt may have been proposed.
     pub(crate) fn locked(&mut self, ticket: Ticket, by: ReplicaId, now: Ticks) -> Option<WriteFailure> {
         let pending = self.pending.get_mut(&ticket)?;
+        // A late reply also settles its attempt.
+        pending.attempts = pending.attempts.saturating_sub(1);
+        pending.in_doubt &= pending.attempts > 0;
         if !matches!(pending.stage, WriteStage::Sent { to, proposed: None, .. } if to == by) {
             return None;
         }
@@ -492,6 +499,13 @@ mod tests {
         writes.take_routable(LEADER, Ticks(1));
         assert_eq!(writes.locked(Ticket(2), LEADER, Ticks(600)), None);
         assert_eq!(writes.take_expired(Ticks(600)), [(Ticket(2), WriteFailure::OutcomeUnknown)]);
+
+        writes.add(request(3, 1_200)).unwrap();
+        writes.take_routable(LEADER, Ticks(0));
+        writes.retry_unacknowledged(Ticks(1_000));
+        assert_eq!(writes.locked(Ticket(3), LEADER, Ticks(1_000)), None, "the reply to the first attempt is late");
+        writes.take_routable(LEADER, Ticks(1_000));
+        assert_eq!(writes.locked(Ticket(3), LEADER, Ticks(1_200)), Some(WriteFailure::Busy));
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) fn unreserved(reservations: &Reservations, new: NewRowid<'_>) -> i64 
     reservations.get(new.table).map_or(new.next, |first| new.next.max(*first))
 }
 
-/// Reserves `count` rowids, at least `gap` above the table's highest rowid. The result is one row with the first of them.
+/// Reserves `count` rowids, starting `gap` after the rowid that an insert would get. The result is one row with the first of them.
 ///
 /// # Errors
 ///
@@ -44,9 +44,9 @@ pub(crate) fn reserve(
         // An uploaded table may depend on a function or collation that d3b does not have.
         Err(error) => return Err(rejection(error, &database.guard)?.into()),
     };
-    let first = highest.ok_or_else(refusal)?.saturating_add(1 + i64::from(gap));
+    let first = highest.ok_or_else(refusal)?.saturating_add(1);
     let unreserved = database.reservations.get(table).filter(|_| !mutant!(RowidReservedTwice));
-    let first = unreserved.map_or(first, |unreserved| first.max(*unreserved));
+    let first = unreserved.map_or(first, |unreserved| first.max(*unreserved)).saturating_add(gap.into());
     let end = first.checked_add(count.into()).filter(|end| *end < i64::MAX).ok_or_else(refusal)?;
     Arc::make_mut(&mut database.reservations).insert(table.to_owned(), end);
     store(database)?;

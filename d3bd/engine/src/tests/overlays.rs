@@ -14,7 +14,7 @@ const SLOW: &str =
     "(WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s WHERE i < 50000) SELECT max(i) FROM s)";
 
 fn pooled(lab: &mut Lab) -> Option<Overlay> {
-    lab.engine().readers().overlay_now(&name("shop"), true, Counters::default(), EXECUTION)
+    Overlay::reuse(&lab.engine().readers(), &name("shop"), true, Counters::default(), EXECUTION)
 }
 
 /// Returns the commit of a lock holder that runs on top of `earlier`, as it appears in the next grant.

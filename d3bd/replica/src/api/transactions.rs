@@ -301,16 +301,18 @@ impl TransactionApi<'_> {
         committed.map(|response| response.slot)
     }
 
-    /// Rolls back a transaction.
+    /// Rolls back a transaction. Returns true if an earlier commit request may still take effect. Repeating the commit then
+    /// either prevents that, or shows that it has.
     ///
     /// # Errors
     ///
     /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
-    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), ApiError> {
-        self.act(&db, id, TransactionAction::RollBack, deadline)
-            .await
-            .map(drop)
-            .map_err(|rejection| about(&db, rejection))
+    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<bool, ApiError> {
+        let reply = self.act(&db, id, TransactionAction::RollBack, deadline).await;
+        Ok(matches!(
+            reply.map_err(|rejection| about(&db, rejection))?,
+            TransactionReply::RolledBack { may_commit: true }
+        ))
     }
 
     /// Sends an action whose failure only delays cleanup. Waits for it only if the client's next request depends on it.

@@ -131,28 +131,28 @@ impl Readers {
             DatabaseError::Failed(error) => failed(&error),
         })
     }
+}
 
+/// Whether a recent transaction found that plain `BEGIN` takes the write lock in a database. Does not block.
+#[must_use]
+pub fn recently_locked_by_default(readers: &Readers, db: &DatabaseName) -> bool {
+    readers.known_id(db).and_then(|id| readers.shared.overlays.was_concurrent(id)) == Some(false)
+}
+
+impl Overlay {
     /// Like [`Readers::overlay`], if an idle connection can be reused. Does not block.
     #[must_use]
-    pub fn overlay_now(
-        &self,
+    pub fn reuse(
+        readers: &Readers,
         db: &DatabaseName,
         foreign_keys: bool,
         counters: Counters,
         execution: u32,
     ) -> Option<Overlay> {
-        let database = self.shared.overlays.take(self.known_id(db)?)?;
+        let database = readers.shared.overlays.take(readers.known_id(db)?)?;
         Overlay::new(database, db, foreign_keys, counters, execution).ok()
     }
 
-    /// Whether a recent transaction found that plain `BEGIN` takes the write lock in this database. Does not block.
-    #[must_use]
-    pub fn recently_locked_by_default(&self, db: &DatabaseName) -> bool {
-        self.known_id(db).and_then(|id| self.shared.overlays.was_concurrent(id)) == Some(false)
-    }
-}
-
-impl Overlay {
     fn new(
         database: Pooled,
         db: &DatabaseName,

@@ -13,6 +13,7 @@ mod sequences;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::str::FromStr;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ use d3b::{
     ResultParts, Slot, Statement, Transaction, lock,
 };
 use d3b_driver::{Event, LOCK_LEASE, LockGrant, LockOwner, LockUpdate};
-use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write, recently_locked_by_default};
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,11 @@ use sequences::{Sequences, TransactionRowids};
 /// A transaction that is idle for this long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of open transactions per replica. A single client may use half.
-const TRANSACTIONS_MAX: u64 = 256;
+const TRANSACTIONS_MAX: u64 = 4_096;
+/// How many of them may use an overlay. Those that wait for a write lock before their first read do not need one.
+const OVERLAYS_MAX: u64 = 256;
+/// How long a transaction waits for one of those.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many failed transactions are remembered until their clients roll them back.
 const FAILED_MAX: usize = 1_024;
 /// A new lock holder executes its predecessors for at most this long. Otherwise it waits for the engine to apply them.
@@ -113,6 +118,8 @@ pub struct StatementRequest {
     pub statement: Statement,
     /// The parts of the result that the client will see.
     pub shown: ResultParts,
+    /// Whether the client still has the right to write. If not, the transaction loses its write lock.
+    pub may_write: bool,
     /// The number of statements that the client has seen complete. It prevents a statement from running twice.
     pub after: Option<u64>,
     /// How long to wait for the write lock. Defaults to the request timeout.
@@ -190,6 +197,7 @@ pub(crate) struct Transactions {
     lock_idle_timeout: Duration,
     registry: Mutex<Registry>,
     permits: PermitPool,
+    overlay_permits: PermitPool,
     /// Memory for statements, in MiB. Each transaction's first MiB is not charged.
     statement_memory: PermitPool,
     /// Maximum size of one transaction's statements, in bytes.
@@ -222,11 +230,14 @@ struct Open {
     /// Interrupts the running statement, which also aborts the transaction.
     cancel: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
     lock: Mutex<Option<HeldLock>>,
+    /// Number of commit requests that may take effect.
+    commits: AtomicU32,
     _permit: Permit,
 }
 
 struct State {
     stage: Stage,
+    overlay_permit: Option<Permit>,
     /// Whether the transaction is concurrent. `None` until the database's default is known.
     is_concurrent: Option<bool>,
     /// Whether it has moved to the state of a lock grant. It may have lost the lock since.
@@ -236,8 +247,6 @@ struct State {
     /// Their memory size in bytes, and the permits for it.
     statement_bytes: u64,
     statement_memory: Option<Permit>,
-    /// Number of commit requests that may take effect.
-    commits: u32,
 }
 
 enum Stage {
@@ -297,6 +306,7 @@ impl Transactions {
             lock_idle_timeout,
             registry: Mutex::default(),
             permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
+            overlay_permits: PermitPool::new("active transaction permits", OVERLAYS_MAX),
             statement_memory: PermitPool::new("MiB of transaction memory", memory >> 20),
             statement_bytes_max: memory.min(Operation::LARGE_BYTES_MAX) / 2,
             limits,
@@ -329,12 +339,12 @@ impl Transactions {
         let is_concurrent = (mode != TransactionMode::Deferred).then_some(mode == TransactionMode::Concurrent);
         let state = State {
             stage: Stage::New,
+            overlay_permit: None,
             is_concurrent,
             has_locked: false,
             statements: 0,
             statement_bytes: 0,
             statement_memory: None,
-            commits: 0,
         };
         let now = Instant::now();
         let open = Arc::new(Open {
@@ -347,6 +357,7 @@ impl Transactions {
             attached_at: Mutex::new(None),
             cancel: Mutex::new(None),
             lock: Mutex::new(None),
+            commits: AtomicU32::new(0),
             _permit: permit,
         });
         {
@@ -389,11 +400,11 @@ impl Transactions {
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<StepResult, Rejection> {
-        let StatementRequest { statement, shown, after, busy_timeout, extension } = request;
+        let StatementRequest { statement, shown, may_write: is_writer, after, busy_timeout, extension } = request;
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
         let mut state = open.lock_state(deadline).await?;
-        if state.commits > 0 {
+        if open.commits.load(Ordering::SeqCst) > 0 {
             return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
                 .with_hint("repeat the commit to learn its outcome"));
         }
@@ -404,7 +415,10 @@ impl Transactions {
                 .with_hint("a request was duplicated or its response was lost; roll back the transaction"));
         }
         let mut cancelled = std::pin::pin!(cancelled);
-        let writes = open.options.author.is_some() && may_write(&statement.sql);
+        if !is_writer {
+            drop(lock(&open.lock).take());
+        }
+        let writes = is_writer && open.options.author.is_some() && may_write(&statement.sql);
         if state.needs_lock(writes) || !matches!(state.stage, Stage::Attached(_)) {
             let prepared = tokio::select! {
                 biased;
@@ -498,13 +512,19 @@ impl Transactions {
         let started_at = Instant::now();
         // Only a snapshot can show that the database is concurrent by default.
         let may_be_concurrent =
-            state.is_concurrent.is_none() && !host.readers()?.0.recently_locked_by_default(&open.db);
+            state.is_concurrent.is_none() && !recently_locked_by_default(&host.readers()?.0, &open.db);
         if !matches!(state.stage, Stage::Attached(_)) && (may_be_concurrent || !state.needs_lock(writes)) {
             host.wait_until_newest(&open.db, deadline, extension).await?;
             self.attach(open, state, Vec::new(), deadline + extension).await?;
         }
         if !state.needs_lock(writes) {
             return Ok(());
+        }
+        if state.statements == 0 {
+            // Wait without the overlay that was only opened to find the database's default.
+            state.stage = Stage::New;
+            state.overlay_permit = None;
+            *lock(&open.attached_at) = None;
         }
         let owner = LockOwner { db: open.db.clone(), key: open.id.key(), client: open.options.client.clone() };
         let busy_until = busy_timeout.map_or(deadline, |timeout| started_at + timeout);
@@ -553,12 +573,19 @@ impl Transactions {
         predecessors: Vec<(Slot, Bytes)>,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
+        if state.overlay_permit.is_none() {
+            state.overlay_permit = Some(
+                self.overlay_permits
+                    .wait(&open.options.client, 1, deadline.min(Instant::now() + PERMIT_TIMEOUT))
+                    .await?,
+            );
+        }
         if !matches!(state.stage, Stage::Attached(_)) {
             self.wal_resets.wait(&open.db, deadline).await;
         }
         let (readers, execution) = self.host()?.readers()?;
         let BeginOptions { foreign_keys, counters, .. } = open.options;
-        let quick = readers.overlay_now(&open.db, foreign_keys, counters, execution);
+        let quick = Overlay::reuse(&readers, &open.db, foreign_keys, counters, execution);
         let mut overlay = match quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
             Some(overlay) => overlay,
             None => {
@@ -661,18 +688,18 @@ impl Transactions {
             let Stage::Detached(transaction) = &state.stage else { return Err(not_found()) };
             Ok((transaction.clone(), state))
         });
-        let (transaction, mut state) = detached.await??;
-        // From here on the monitor leaves the transaction alone, but it may just have aborted it.
+        let (transaction, _state) = detached.await??;
+        // From here on the monitor and a rollback see the commit, but either may just have ended the transaction.
+        open.commits.fetch_add(1, Ordering::SeqCst);
         *lock(&open.attached_at) = None;
         self.find(id, db)?;
-        state.commits = state.commits.saturating_add(1);
         Ok(Finished::Writes(transaction))
     }
 
     /// Lets a transaction continue after a commit that was never proposed.
-    async fn reopen(&self, id: &TransactionId, db: &DatabaseName, time_max: Duration) -> Result<(), Rejection> {
-        let mut state = self.find(id, db)?.lock_state(Instant::now() + time_max).await?;
-        state.commits = state.commits.saturating_sub(1);
+    fn reopen(&self, id: &TransactionId, db: &DatabaseName) -> Result<(), Rejection> {
+        let commits = &self.find(id, db)?.commits;
+        let _ = commits.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |commits| commits.checked_sub(1));
         Ok(())
     }
 
@@ -710,16 +737,19 @@ impl Transactions {
         }
     }
 
-    /// Discards an open or failed transaction.
-    fn roll_back(&self, id: &TransactionId, db: &DatabaseName) -> Result<(), Rejection> {
+    /// Discards an open or failed transaction. Returns whether a commit request may still take effect.
+    fn roll_back(&self, id: &TransactionId, db: &DatabaseName) -> Result<bool, Rejection> {
         match self.find(id, db) {
-            Ok(_) => self.end(id),
+            Ok(open) => {
+                self.end(id);
+                Ok(open.commits.load(Ordering::SeqCst) > 0)
+            }
             Err(rejection) => {
                 let failed = &mut lock(&self.registry).failed;
                 failed.remove(failed.iter().rposition(|failed| failed.0 == *id && failed.2 == *db).ok_or(rejection)?);
+                Ok(false)
             }
         }
-        Ok(())
     }
 
     /// Returns the number of open transactions.

@@ -6,6 +6,7 @@
 //! growing, new transactions wait briefly while the short ones finish. At a higher limit, the remaining ones are aborted.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
@@ -88,14 +89,12 @@ impl Transactions {
     }
 
     fn check_idle(&self, open: &Open) {
-        let is_committing = match open.state.try_lock() {
-            Ok(_) if open.idle() >= IDLE_MAX || open.started_at.elapsed() >= OPEN_MAX => return self.end(&open.id),
-            Ok(state) => state.commits > 0,
-            Err(_) => {
-                open.touch();
-                false
-            }
-        };
+        if open.state.try_lock().is_err() {
+            open.touch();
+        } else if open.idle() >= IDLE_MAX || open.started_at.elapsed() >= OPEN_MAX {
+            return self.end(&open.id);
+        }
+        let is_committing = open.commits.load(Ordering::SeqCst) > 0;
         let mut held = lock(&open.lock);
         if held.take_if(|_| open.idle() >= self.lock_idle_timeout && !is_committing).is_some() {
             tracing::info!(db = %open.db, "released the write lock of an idle transaction");

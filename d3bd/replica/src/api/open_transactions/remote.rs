@@ -55,6 +55,7 @@ struct RemoteCall {
 pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
     Finished(Finished),
+    RolledBack { may_commit: bool },
     Done,
     Inspected(Option<Inspection>),
 }
@@ -82,8 +83,8 @@ impl Transactions {
             TransactionAction::Inspect { sql } => {
                 TransactionReply::Inspected(self.inspect(id, db, sql, time_max).await?)
             }
-            TransactionAction::Reopen => self.reopen(id, db, time_max).await.map(|()| TransactionReply::Done)?,
-            TransactionAction::RollBack => self.roll_back(id, db).map(|()| TransactionReply::Done)?,
+            TransactionAction::Reopen => self.reopen(id, db).map(|()| TransactionReply::Done)?,
+            TransactionAction::RollBack => TransactionReply::RolledBack { may_commit: self.roll_back(id, db)? },
             TransactionAction::Committed => {
                 self.committed(id);
                 TransactionReply::Done
