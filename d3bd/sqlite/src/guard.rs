@@ -400,7 +400,9 @@ impl HookState {
             | A::Delete { table_name }
             | A::AlterTable { table_name, .. } => {
                 let names = lock(&self.virtual_tables);
-                !names.is_empty() && names.contains(&table_name.to_ascii_lowercase())
+                // A function such as `pragma_table_info` connects the tables that it describes.
+                !names.is_empty()
+                    && (starts_with(table_name, "pragma_") || names.contains(&table_name.to_ascii_lowercase()))
             }
             _ => false,
         };

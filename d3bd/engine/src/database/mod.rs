@@ -424,6 +424,9 @@ impl Database {
         }
         self.in_transaction = false;
         self.recorder.discard();
+        if self.guard.take_used_virtual() {
+            self.disconnect_modules();
+        }
         self.end_operation()
     }
 
@@ -568,15 +571,20 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Fails if the commit or the schema reload fails.
+    /// Fails if the commit fails.
     pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
         if !self.guard.take_used_virtual() || mutant!(ModulesKeptInMemory) {
             return Ok(false);
         }
-        // SQLite retains a module's state until the end of the transaction that used it.
         self.commit()?;
-        self.reload_schema()?;
+        self.disconnect_modules();
         Ok(true)
+    }
+
+    /// Also forgets cached statements, because the guard only notices a virtual table while a statement is prepared.
+    fn disconnect_modules(&mut self) {
+        self.admission.clear();
+        connection::disconnect_modules(&self.connection);
     }
 
     /// Whether the database has virtual tables. Also passes their names to the guard, which needs them before user SQL

@@ -57,7 +57,7 @@ fn pooled_connection_behaves_like_a_new_one() {
         (&["INSERT INTO c SELECT zeroblob(900000) FROM (VALUES(1), (2), (3), (4))"], true),
         (&["CREATE TABLE more(x)"], false),
         (&["PRAGMA defer_foreign_keys = ON"], false),
-        (&["INSERT INTO f VALUES('word')"], false),
+        (&["INSERT INTO f VALUES('word')"], true),
     ] {
         let mut overlay =
             lab.engine().readers().overlay(&name("shop"), is_reused, Counters::default(), EXECUTION).unwrap();

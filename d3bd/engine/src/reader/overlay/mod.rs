@@ -230,6 +230,8 @@ impl Overlay {
             transaction.steps.iter().all(|step| is_data(&step.statement.sql))
                 && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
                 && self.database.is_clean()
+                // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
+                && !self.database.guard.has_used_virtual()
         });
         self.slice.begin(None);
         // The flag must not outlive this call, or it would abort this thread's next statement.

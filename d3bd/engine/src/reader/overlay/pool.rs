@@ -84,10 +84,9 @@ pub(super) struct Pooled {
 }
 
 impl Pooled {
-    /// Whether the connection will behave like a new one after a rollback. Schema changes, PRAGMAs and virtual tables leave
-    /// state behind.
+    /// Whether the connection will behave like a new one after a rollback. Schema changes and PRAGMAs leave state behind.
     pub fn is_clean(&self) -> bool {
-        self.is_reusable && !self.touched_schema && !self.guard.has_used_virtual()
+        self.is_reusable && !self.touched_schema
     }
 }
 
