@@ -230,6 +230,7 @@ mod tests {
                     }],
                     deferred_foreign_keys: false,
                     media: None,
+                    autocommit: false,
                 },
             },
         }
@@ -268,6 +269,7 @@ mod tests {
             statements: statements.clone(),
             deferred_foreign_keys: true,
             media,
+            autocommit: false,
         };
         let steps = Vec::new();
         let transaction =

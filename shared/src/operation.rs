@@ -271,6 +271,9 @@ pub enum Operation {
         deferred_foreign_keys: bool,
         /// A file to store or delete in the same step.
         media: Option<MediaChange>,
+        /// Whether this is a single statement in SQLite's autocommit mode, and not an atomic batch. If it is rejected
+        /// with [`Rejection::KEPT_HINT`], its changes are committed.
+        autocommit: bool,
     },
     /// A change to the catalogue.
     Catalogue(CatalogueChange),
@@ -529,7 +532,8 @@ pub enum OperationResult {
     },
 }
 
-/// Why an operation was rejected. Rejections are identical on every replica, and the operation has no effect.
+/// Why an operation was rejected. Rejections are identical on every replica. The operation has no effect, unless
+/// the hint is [`Rejection::KEPT_HINT`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Rejection {
     /// The kind of error.
@@ -547,6 +551,12 @@ pub struct Rejection {
 }
 
 impl Rejection {
+    /// The hint of a statement that failed but keeps its changes. See <https://sqlite.org/lang_conflict.html>.
+    pub const KEPT_HINT: &str = "the conflict resolution is FAIL, so rows changed before the error were kept";
+
+    /// The hint of a statement whose constraint violation has ended its transaction.
+    pub const ROLLED_BACK_HINT: &str = "the conflict resolution is ROLLBACK, so the transaction was rolled back";
+
     /// Creates a rejection with only a code and a description.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Rejection {

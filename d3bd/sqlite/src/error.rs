@@ -83,6 +83,8 @@ pub(crate) fn sql_error(message: impl Into<String>) -> rusqlite::Error {
 thread_local! {
     /// Whether SQLite has rolled back a failed statement's changes.
     static UNDONE: Cell<bool> = const { Cell::new(false) };
+    /// Whether a statement has stopped with the conflict resolution FAIL.
+    static KEPT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Called by SQLite when it rolls back a failed statement's changes, which it does not do for `OR FAIL` and
@@ -95,4 +97,15 @@ extern "C" fn d3b_undone() {
 /// Whether SQLite has rolled back a failed statement on this thread since the last call.
 pub fn take_undone() -> bool {
     UNDONE.replace(false)
+}
+
+/// Called by SQLite when a statement stops because of `OR FAIL`, `ON CONFLICT FAIL` or `RAISE(FAIL)`.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_kept() {
+    KEPT.set(true);
+}
+
+/// Whether a statement has stopped with the conflict resolution FAIL on this thread since the last call.
+pub fn take_kept() -> bool {
+    KEPT.replace(false)
 }

@@ -23,6 +23,8 @@ struct Fts5Context;
 int d3b_is_entry(void);
 /* Reports that the current statement's changes are being rolled back. */
 void d3b_undone(void);
+/* Reports that the current statement has failed and keeps its changes, because its conflict resolution is FAIL. */
+void d3b_kept(void);
 /* Chooses the rowid of a new row. `next` is SQLite's choice. `is_retry` is set if the previous result was in use. */
 int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 

@@ -246,7 +246,13 @@ async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> 
     let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
-    let operation = Operation::Sql { db: db.clone(), statements: Vec::new(), deferred_foreign_keys: false, media };
+    let operation = Operation::Sql {
+        db: db.clone(),
+        statements: Vec::new(),
+        deferred_foreign_keys: false,
+        media,
+        autocommit: false,
+    };
     let write = ctx.handle().write(operation, options).await?;
     let history = ctx.history(&db).await;
     body["slot"] = history.position(write.slot).0.into();
@@ -264,7 +270,13 @@ impl StoredFile {
     fn operation(&self, statements: Vec<Statement>) -> Operation {
         let media =
             MediaChange::Upload { file_id: self.file_id.clone(), blob: self.blob, media_type: self.media_type.clone() };
-        Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: Some(media) }
+        Operation::Sql {
+            db: self.db.clone(),
+            statements,
+            deferred_foreign_keys: false,
+            media: Some(media),
+            autocommit: false,
+        }
     }
 
     fn info(&self, position: Position) -> MediaInfo {

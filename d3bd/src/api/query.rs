@@ -101,7 +101,8 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     }
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
-    let operation = Operation::Sql { db: db.clone(), statements, deferred_foreign_keys, media: None };
+    let operation =
+        Operation::Sql { db: db.clone(), statements, deferred_foreign_keys, media: None, autocommit: false };
     let response = ctx.handle().write(operation, options).await?;
     let history = ctx.history(&db).await;
     let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));

@@ -196,7 +196,7 @@ fn catalogue_query(example: &str) -> ApiError {
 
 fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange) -> Operation {
     let statements = statement.into_iter().collect();
-    Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media) }
+    Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media), autocommit: false }
 }
 
 fn read_request(text: &str) -> Result<RawRequest> {

@@ -1,6 +1,6 @@
 //! Hrana error encoding. Codes and message prefixes match libsql-server 0.24, because clients match on them.
 
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Rejection};
 use serde::Serialize;
 
 use super::dialect::Dialect;
@@ -26,9 +26,10 @@ impl From<&ApiError> for Error {
             _ if source.sqlite_code.is_some() => format!("SQLite error: {detail}"),
             _ => detail.clone(),
         };
-        let message = match &source.hint {
+        let message = match source.hint.as_deref() {
+            // Applications compare the message of a constraint or a RAISE.
+            None | Some(Rejection::KEPT_HINT | Rejection::ROLLED_BACK_HINT) => message,
             Some(hint) => format!("{message} ({hint})"),
-            None => message,
         };
         Error { message, code, extended_code: source.sqlite_code.and_then(constraint_name) }
     }

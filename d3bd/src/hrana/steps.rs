@@ -4,12 +4,12 @@
 //! succeeding, and COMMIT. Such a run is executed as one replicated operation. Only transactions that span requests
 //! need to be interactive.
 
-use d3b::{ApiError, Code, ResultParts, Statement, StatementResult};
+use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult};
 
 use super::control::Control;
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
-use super::stream::{Encoding, Stream};
+use super::stream::{Encoding, Stream, only_reads};
 use crate::Result;
 
 /// A statement with its condition.
@@ -184,12 +184,12 @@ async fn run_as_one_operation(
         |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
     let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
-        // A single statement may be a read, which needs no log entry.
-        1 => {
+        // A read needs no log entry.
+        1 if only_reads(&statements[0].sql) => {
             let result = stream.run(statements.remove(0), None, form(first)).await;
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
-        _ => stream.write(statements).await.map(|results| {
+        _ => stream.write(statements, false).await.map(|results| {
             results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()
         }),
     };
@@ -206,6 +206,10 @@ async fn run_as_one_operation(
         // The outcome is unknown for every step.
         outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(error.clone())));
         return true;
+    }
+    // SQLite has ended the transaction, which changes what the remaining steps do.
+    if error.hint.as_deref() == Some(Rejection::ROLLED_BACK_HINT) {
+        return false;
     }
     // An error without a statement index comes from COMMIT.
     let failed = error.statement.map_or(commit, |statement| first + statement as usize);

@@ -8,8 +8,8 @@ use d3b::api::TransactionMode;
 use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
-    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, ResultParts,
-    Statement, StatementResult, Value, sql,
+    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection,
+    ResultParts, Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
 
@@ -256,7 +256,7 @@ impl Stream {
             }
             // Run reads as writes too, because read connections do not have the counters.
             None if self.needs_counters(&statement.sql) => {
-                Box::pin(self.write(vec![statement])).await?.into_iter().next().unwrap_or_default()
+                Box::pin(self.write(vec![statement], true)).await?.into_iter().next().unwrap_or_default()
             }
             None => return self.execute(statement, form).await,
         };
@@ -308,14 +308,15 @@ impl Stream {
         }
     }
 
-    /// Runs several statements as one atomic write.
+    /// Runs statements as one atomic write or, with `autocommit`, a single statement as SQLite would outside a transaction.
     ///
     /// # Errors
     ///
     /// Fails if the write fails, or if earlier results already exceed their limit.
-    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>> {
+    pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
         self.check_results()?;
-        let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
+        let operation =
+            Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None, autocommit };
         let reply = self.handle().write(operation, self.write_options()).await?;
         Ok(self.results(reply.result))
     }
@@ -507,6 +508,7 @@ impl Stream {
         self.begin(TransactionMode::Immediate, None).await?;
         let result = match self.run_in_transaction(statement, shown).await {
             Ok(result) => self.commit().await.map(|()| result),
+            Err(error) if error.hint.as_deref() == Some(Rejection::KEPT_HINT) => self.commit().await.and(Err(error)),
             Err(error) => Err(error),
         };
         if result.is_err() {
@@ -573,7 +575,7 @@ fn writes(sql: &str) -> bool {
 }
 
 /// Whether a statement is guaranteed not to change any rows.
-fn only_reads(sql: &str) -> bool {
+pub(super) fn only_reads(sql: &str) -> bool {
     let is_one_of = |token: SqlToken<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
     let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);
     words.next().is_some_and(|first| {

@@ -228,7 +228,7 @@ impl Episode<'_> {
             return Ok(false);
         }
         let expected = match request {
-            Request::Query(sql) => self.oracle.batch(std::slice::from_ref(sql), false),
+            Request::Query(sql) => self.oracle.run(sql).map(|rows| vec![rows]),
             Request::Batch { statements, deferred_foreign_keys } => {
                 self.oracle.batch(statements, *deferred_foreign_keys)
             }

@@ -62,7 +62,7 @@ impl Oracle {
             if copy.in_transaction() || is_control {
                 copy.run(statement)?;
             } else {
-                // In autocommit mode, OR FAIL would commit some rows, and might fail for those instead. d3b keeps none.
+                // In autocommit mode, OR FAIL would commit some rows, and might fail for those instead. A script keeps none.
                 copy.batch(&[statement.to_owned()], false)?;
             }
         }

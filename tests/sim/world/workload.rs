@@ -112,8 +112,13 @@ pub fn statement(sql: &str, arguments: &[u64], expect: Option<Expectation>) -> S
 #[must_use]
 pub fn operation(register: Register, action: RegisterAction, token: u64, files: bool) -> Operation {
     let done = statement(TOKEN, &[token], None);
-    let sql =
-        |statements, media| Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media };
+    let sql = |statements, media| Operation::Sql {
+        db: name(DATABASE),
+        statements,
+        deferred_foreign_keys: false,
+        media,
+        autocommit: false,
+    };
     let one = Some(Expectation::RowsAffected(1));
     match (register, action) {
         (Register::Row(row), RegisterAction::Write(value)) => {
@@ -159,7 +164,7 @@ pub fn reservation(gap: u32) -> Operation {
 #[must_use]
 pub fn poison(victim: u64) -> Operation {
     let statements = vec![statement(POISON, &[victim], None)];
-    Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media: None }
+    Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media: None, autocommit: false }
 }
 
 /// One step in setting up [`DATABASE`]. The last step is only used with the real engine.
@@ -173,6 +178,7 @@ fn set_up(step: usize) -> Operation {
             statements: SCHEMA.iter().map(|sql| statement(sql, &[], None)).collect(),
             deferred_foreign_keys: false,
             media: None,
+            autocommit: false,
         };
     }
     Operation::Catalogue(CatalogueChange::Upload {

@@ -144,7 +144,8 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
         .map(|(id, state)| format!("{id} {} at ballot {}{}", state.state, state.ballot, steps(state.steps.as_ref())))
         .collect();
     // Row changes are available only with change data capture.
-    let changed = entry.state == "applied" && entry.outcome.as_deref().is_none_or(|outcome| outcome == "ok");
+    // A statement with the conflict resolution FAIL keeps some of its rows.
+    let changed = entry.state == "applied" && matches!(entry.outcome.as_deref(), None | Some("ok" | "constraint"));
     let db = entry.db.as_deref().filter(|_| changed);
     let changes = db.map_or(Ok(Vec::new()), |db| watch::at_slot(db, slot, session));
     let changes = changes.unwrap_or_else(|error| {

@@ -112,14 +112,16 @@ fn execute_fresh(
     operation: &Operation,
     file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
-    let (statements, deferred_foreign_keys, media) = match operation {
+    let (statements, deferred_foreign_keys, media, autocommit) = match operation {
         Operation::Large { blob, .. } => {
             return match read_large(file, blob) {
                 Ok(operation) => execute_fresh(database, entry, &operation, None),
                 Err(error) => conclude_sql(database, entry, Err(error), ""),
             };
         }
-        Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
+        Operation::Sql { statements, deferred_foreign_keys, media, autocommit, .. } => {
+            (statements, deferred_foreign_keys, media, *autocommit)
+        }
         Operation::Transaction(transaction) => {
             let replayed = execute_transaction(database, entry, transaction);
             database.set_foreign_keys(true)?;
@@ -185,8 +187,16 @@ fn execute_fresh(
     } else {
         Mode::OneTable
     };
-    let run = |database: &mut Database| run(database, statements, media.as_ref(), mode, entry.slot);
-    let results = atomically(database, entry, *deferred_foreign_keys, run).map_err(|error| match error {
+    // The inner error rejects the operation without rolling it back.
+    let run = |database: &mut Database| match run(database, statements, media.as_ref(), mode, entry.slot) {
+        Err(OperationError::Rejected(rejection))
+            if autocommit && mode == Mode::Write && statement::keeps_changes(&rejection) =>
+        {
+            Ok(Err(rejection.with_hint(Rejection::KEPT_HINT).into()))
+        }
+        results => results.map(Ok),
+    };
+    let results = atomically(database, entry, *deferred_foreign_keys, run).flatten().map_err(|error| match error {
         OperationError::Rejected(rejection) => OperationError::Rejected(with_catalogue_hint(rejection, mode)),
         failed @ OperationError::Failed(_) => failed,
     });
@@ -288,7 +298,7 @@ pub(crate) fn conclude(
     outcome: Outcome,
     change: &str,
 ) -> rusqlite::Result<Conclusion> {
-    let changes = database.recorder.changes().take().filter(|_| outcome.is_ok()).and_then(Collector::finish);
+    let changes = database.recorder.changes().take().and_then(Collector::finish);
     let fingerprint = advance(database, entry.slot, requests::code(&outcome), change)?;
     if let Some(changes) = changes {
         changes::store(database, entry, &changes)?;

@@ -5,7 +5,7 @@
 //! changes. Each fingerprint hashes the previous one, the operation's effects, its result code and, after a schema
 //! change, the new schema. Replicas that have applied the same entries must have the same fingerprint.
 //!
-//! The effects of a rejected operation are excluded because they were rolled back. d3b's internal tables are excluded
+//! The effects of a rejected operation are excluded if they were rolled back. d3b's internal tables are excluded
 //! because their contents are derived from the rest.
 
 use std::borrow::Cow;

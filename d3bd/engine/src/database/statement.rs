@@ -2,7 +2,7 @@
 
 use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::arguments;
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::{OperationError, take_kept};
 use d3b_sqlite::functions::vector_index;
 use d3b_sqlite::guard::{self, Created, Mode};
 use d3b_sqlite::limits::result_bytes_max;
@@ -37,6 +37,7 @@ pub(crate) fn run(
 ) -> Result<StatementResult, OperationError> {
     let kind = Kind::of(&statement.sql);
     let mut before = None;
+    take_kept();
     database.has_virtual_tables()?;
     if kind == Kind::Other {
         database.touched_schema = true;
@@ -98,6 +99,12 @@ pub(crate) fn run(
     Ok(result)
 }
 
+/// Whether the statement that [`run`] has just rejected keeps the changes that it made before the error. Call it only once.
+pub(crate) fn keeps_changes(rejection: &Rejection) -> bool {
+    // d3b's own checks have no SQLite code, and always undo the statement.
+    take_kept() && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
+}
+
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
 /// reopen a pooled connection.
 pub(super) fn publish_statistics(database: &mut Database) -> Result<(), OperationError> {
@@ -150,7 +157,11 @@ fn step(
                 }
                 result.rows.push(values);
             }
-            Err(error) => return Err(rejection(error, guard)?.into()),
+            Err(error) => {
+                let rejection = rejection(error, guard)?;
+                let has_ended = rejection.code == Code::Constraint && connection.is_autocommit();
+                return Err(if has_ended { rejection.with_hint(Rejection::ROLLED_BACK_HINT) } else { rejection }.into());
+            }
         }
     }
     drop(rows);

@@ -156,6 +156,9 @@ pub(crate) fn run(
 fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
     match statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()) {
         Ok(result) => Ok(Ok(result)),
+        Err(OperationError::Rejected(rejection)) if statement::keeps_changes(&rejection) => {
+            Ok(Err(rejection.with_hint(Rejection::KEPT_HINT)))
+        }
         Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
         Err(OperationError::Failed(error)) => Err(error),
     }

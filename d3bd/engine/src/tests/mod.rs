@@ -474,13 +474,14 @@ pub(crate) fn sql(database: &str, texts: &[&str]) -> Operation {
         statements: texts.iter().map(|text| statement(text, vec![])).collect(),
         deferred_foreign_keys: false,
         media: None,
+        autocommit: false,
     }
 }
 
 pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation {
     match operation {
         Operation::Sql { db, statements, deferred_foreign_keys, .. } => {
-            Operation::Sql { db, statements, deferred_foreign_keys, media: Some(change) }
+            Operation::Sql { db, statements, deferred_foreign_keys, media: Some(change), autocommit: false }
         }
         Operation::Catalogue(_)
         | Operation::Transaction(_)

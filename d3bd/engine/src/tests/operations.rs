@@ -37,7 +37,13 @@ fn failed_expectation_rolls_back_batch() {
         vec![statement("INSERT INTO t(x) VALUES(1)", vec![]), statement("DELETE FROM t WHERE x = 9", vec![])];
     statements[0].expect = Some(Expectation::RowsAffected(1));
     statements[1].expect = Some(Expectation::RowsAffected(1));
-    let batch = |statements| Operation::Sql { db: name("shop"), statements, deferred_foreign_keys: false, media: None };
+    let batch = |statements| Operation::Sql {
+        db: name("shop"),
+        statements,
+        deferred_foreign_keys: false,
+        media: None,
+        autocommit: false,
+    };
     let applied = lab.one(batch(statements.clone()));
     check_code(&applied, Code::ExpectationFailed);
     assert_eq!(rejected(&applied).statement, Some(1));
@@ -77,7 +83,7 @@ fn deferred_foreign_keys_are_checked_at_the_end_of_each_operation() {
     else {
         unreachable!()
     };
-    lab.append(Operation::Sql { db, statements, deferred_foreign_keys: true, media });
+    lab.append(Operation::Sql { db, statements, deferred_foreign_keys: true, media, autocommit: false });
     lab.append(sql("shop", &["INSERT INTO strict_child VALUES(10)"]));
     let applied = lab.catch_up(10);
     check_code(&applied[0], Code::Constraint);

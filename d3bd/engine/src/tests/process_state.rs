@@ -121,6 +121,7 @@ fn plans_do_not_depend_on_earlier_entries() {
             statements: vec![statement(after, vec![Value::Text(since.to_owned())])],
             deferred_foreign_keys: false,
             media: None,
+            autocommit: false,
         });
     }
     check_same(&mut lab);

@@ -66,8 +66,13 @@ impl Handle {
                 Ok(Executed::Read { sink, slot })
             }
             Some(write) => {
-                let operation =
-                    Operation::Sql { db, statements: vec![statement], deferred_foreign_keys: false, media: None };
+                let operation = Operation::Sql {
+                    db,
+                    statements: vec![statement],
+                    deferred_foreign_keys: false,
+                    media: None,
+                    autocommit: true,
+                };
                 Ok(Executed::Write(Box::pin(self.write(operation, write)).await?))
             }
         }

@@ -98,7 +98,7 @@ pub fn cases() -> Vec<Case> {
             "DELETE FROM users WHERE id = 1",
             "INSERT INTO orders(user, total) VALUES(1, 0)",
             "INSERT OR ROLLBACK INTO users(name) VALUES('Ann')",
-            "INSERT OR FAIL INTO users(name) VALUES('new'), ('Ann')",
+            "INSERT OR FAIL INTO users(name) VALUES('Ann'), ('new')",
             "INSERT OR ABORT INTO users(name) VALUES('new'), ('Ann')",
         ]
         .map(|text| sql(text, Constraint)),

@@ -104,7 +104,7 @@ impl<'l> LogBuilder<'l> {
 }
 
 fn batch(database: &str, statements: Vec<Statement>, deferred_foreign_keys: bool) -> Operation {
-    Operation::Sql { db: name(database), statements, deferred_foreign_keys, media: None }
+    Operation::Sql { db: name(database), statements, deferred_foreign_keys, media: None, autocommit: false }
 }
 
 impl Generator {

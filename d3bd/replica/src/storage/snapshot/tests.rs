@@ -46,6 +46,7 @@ fn operations() -> Vec<Operation> {
         statements: vec![Statement { sql: text.to_owned(), arguments: Arguments::default(), expect: None }],
         deferred_foreign_keys: false,
         media: None,
+        autocommit: false,
     };
     let mut all = vec![upload("a"), upload("b"), sql("a", "CREATE TABLE t(x)"), sql("b", "CREATE TABLE t(x)")];
     for round in 0..8 {
