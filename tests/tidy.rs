@@ -417,7 +417,7 @@ fn no_unwrap_outside_tests() {
     check(violations);
 }
 
-/// A user table shadows a table-valued function of the same name, but users cannot create tables in `temp`.
+/// A user table shadows a table-valued function of the same name, but temporary tables cannot have such names.
 #[test]
 fn table_valued_functions_are_qualified_with_temp() {
     let sources = ["d3bd", "d3bctl/src", "shared/src"].into_iter().flat_map(rust).filter(|source| !source.is_test());

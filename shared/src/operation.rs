@@ -563,6 +563,13 @@ impl Rejection {
         Rejection { code, detail: detail.into(), hint: None, sqlite_code: None, offset: None, statement: None }
     }
 
+    /// Rejects the creation of a temporary object that no later statement could use.
+    #[must_use]
+    pub fn vanishing_temporary() -> Rejection {
+        Rejection::new(Code::StatementDenied, "this temporary object would be dropped before any statement can use it")
+            .with_hint("create and use it in one transaction, batch, script or libsql stream")
+    }
+
     /// Sets the hint.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Rejection {

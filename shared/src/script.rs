@@ -27,7 +27,7 @@ pub fn cascade_query(statement: &str) -> Option<String> {
     let words = sql::words(statement, "DROP", 6).filter(|words| words.first().is_some_and(|word| word.is("TABLE")))?;
     let table = sql::quoted_text(&words.last()?.name()?);
     Some(format!(
-        "SELECT s.name FROM sqlite_schema s, temp.pragma_foreign_key_list(s.name) k \
+        "SELECT s.name FROM sqlite_schema s, temp.pragma_foreign_key_list(s.name, 'main') k \
          WHERE k.\"table\" = {table} COLLATE NOCASE AND s.name <> {table} COLLATE NOCASE \
          AND k.on_delete NOT IN ('NO ACTION', 'RESTRICT')"
     ))

@@ -170,6 +170,28 @@ pub fn is_erasure(sql: &str) -> bool {
     words(sql, "VACUUM", 1).is_some_and(|words| words.iter().any(|word| word.is("ERASE")))
 }
 
+/// In an interactive transaction, this returns one row per statement that recreates the temporary objects.
+pub const SAVE_TEMPORARY: &str = "SELECT d3b_save_temporary()";
+
+/// In an interactive transaction, this runs its arguments, which are the result of [`SAVE_TEMPORARY`].
+pub const RESTORE_TEMPORARY: &str = "SELECT d3b_restore_temporary()";
+
+/// Whether a statement has the form `CREATE TEMP ...` or `CREATE ... temp.name`.
+pub fn creates_temporary(sql: &str) -> bool {
+    let mut words = significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon);
+    if !words.next().is_some_and(|first| first.is("CREATE")) {
+        return false;
+    }
+    let words: Vec<_> = words.take(7).collect();
+    let before_name = ["UNIQUE", "VIRTUAL", "TABLE", "VIEW", "INDEX", "TRIGGER", "IF", "NOT", "EXISTS"];
+    let keywords = words.iter().take_while(|word| before_name.iter().any(|known| word.is(known))).count();
+    match &words[keywords..] {
+        [word, ..] if keywords == 0 => word.is("TEMP") || word.is("TEMPORARY"),
+        [schema, dot, ..] => schema.names("temp") && dot.text == ".",
+        _ => false,
+    }
+}
+
 /// Returns true if the statement frees space. Unlike other writes, it may use the last of the free disk space.
 pub fn removes(sql: &str) -> bool {
     begins_with(sql, &["DELETE", "DROP", "VACUUM"])

@@ -67,6 +67,8 @@ pub struct Denial {
 pub enum Created {
     Table(String),
     View(String),
+    /// A temporary table or view.
+    Temporary(String),
 }
 
 /// State shared between a connection's hooks and its [`Guard`].
@@ -322,7 +324,6 @@ enum Ruling {
 
 const WRITE: &str = "cannot execute a write in a read-only request";
 pub const HIDDEN: &str = "the prefix sqlite_d3b_ is reserved for d3b's internal tables";
-pub const TEMPORARY: &str = "temporary tables, views, triggers and indexes cannot be replicated";
 const STATISTICS: &str = "the statistics tables can only be modified by ANALYZE";
 const PHYSICAL: &str = "this exposes replica-local storage details, which a write must not depend on";
 const ROOTPAGE: &str = "sqlite_schema.rootpage differs between replicas, so a write or transaction cannot use it";
@@ -362,8 +363,8 @@ impl HookState {
         if self.masks_rootpage(mode, &context.action) {
             return Authorization::Ignore;
         }
-        let temporary = context.database_name == Some("temp") && !is_harmless_in_temp(&context.action);
-        let ruling = if temporary { temporary_ruling() } else { self.rule(mode, context.action) };
+        let in_temp = context.database_name == Some("temp");
+        let ruling = if in_temp { self.rule_in_temp(mode, context.action) } else { self.rule(mode, context.action) };
         match ruling {
             Ruling::Allow => Authorization::Allow,
             Ruling::Ignore => Authorization::Ignore,
@@ -411,6 +412,25 @@ impl HookState {
         }
     }
 
+    fn rule_in_temp(&self, mode: Mode, action: AuthAction<'_>) -> Ruling {
+        use AuthAction as A;
+        match action {
+            A::CreateTable { table_name: name }
+            | A::CreateTempTable { table_name: name }
+            | A::CreateView { view_name: name }
+            | A::CreateTempView { view_name: name } => self.create(mode, Created::Temporary(name.to_owned())),
+            A::CreateVtable { .. } => {
+                Ruling::Deny("virtual tables cannot be temporary", Some("create it in main, and drop it afterwards"))
+            }
+            A::Pragma { pragma_name, .. }
+                if pragma::rule(&pragma_name.to_ascii_lowercase()) != Some(PragmaRule::Deterministic) =>
+            {
+                Ruling::Deny("this PRAGMA is not available for the temp schema", Some("omit the schema name"))
+            }
+            _ => self.rule(mode, action),
+        }
+    }
+
     fn rule(&self, mode: Mode, action: AuthAction<'_>) -> Ruling {
         use AuthAction as A;
         match action {
@@ -423,29 +443,25 @@ impl HookState {
             A::CreateTable { table_name } => self.create(mode, Created::Table(table_name.to_owned())),
             A::CreateView { view_name } => self.create(mode, Created::View(view_name.to_owned())),
             A::CreateVtable { table_name, module_name } => virtual_table(mode, table_name, module_name),
-            A::CreateIndex { index_name, table_name } | A::DropIndex { index_name, table_name } => {
-                ddl(mode, &[index_name, table_name])
-            }
-            A::CreateTrigger { trigger_name, table_name } | A::DropTrigger { trigger_name, table_name } => {
-                ddl(mode, &[trigger_name, table_name])
-            }
+            A::CreateIndex { index_name: name, table_name }
+            | A::DropIndex { index_name: name, table_name }
+            | A::CreateTempIndex { index_name: name, table_name }
+            | A::DropTempIndex { index_name: name, table_name }
+            | A::CreateTrigger { trigger_name: name, table_name }
+            | A::DropTrigger { trigger_name: name, table_name }
+            | A::CreateTempTrigger { trigger_name: name, table_name }
+            | A::DropTempTrigger { trigger_name: name, table_name } => ddl(mode, &[name, table_name]),
             A::DropTable { table_name } if is_statistics(table_name) => Ruling::Deny(STATISTICS, None),
             A::DropTable { table_name }
             | A::DropVtable { table_name, .. }
             | A::DropView { view_name: table_name }
+            | A::DropTempTable { table_name }
+            | A::DropTempView { view_name: table_name }
             | A::AlterTable { table_name, .. } => ddl(mode, &[table_name]),
             // A plain REINDEX visits every table; skip d3b's internal ones.
             A::Reindex { index_name } if is_hidden(index_name) && mode == Mode::Write => Ruling::Ignore,
             A::Analyze { table_name } => ddl(mode, &[table_name]),
             A::Reindex { index_name } => ddl(mode, &[index_name]),
-            A::CreateTempIndex { .. }
-            | A::CreateTempTable { .. }
-            | A::CreateTempTrigger { .. }
-            | A::CreateTempView { .. }
-            | A::DropTempIndex { .. }
-            | A::DropTempTable { .. }
-            | A::DropTempTrigger { .. }
-            | A::DropTempView { .. } => temporary_ruling(),
             A::Savepoint { savepoint_name, operation } if self.is_interactive() => {
                 if is_hidden(savepoint_name) {
                     Ruling::Deny(HIDDEN, Some("choose another name"))
@@ -472,7 +488,7 @@ impl HookState {
 
     /// Authorizes the creation of a table or view, and records it if allowed.
     fn create(&self, mode: Mode, created: Created) -> Ruling {
-        let (Created::Table(name) | Created::View(name)) = &created;
+        let (Created::Table(name) | Created::View(name) | Created::Temporary(name)) = &created;
         let ruling = ddl(mode, &[name]);
         if matches!(ruling, Ruling::Allow) {
             lock(&self.created).push(created);
@@ -559,21 +575,6 @@ impl HookState {
             (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(_), Some(_))
             | (_, PragmaRule::Command(_) | PragmaRule::Pinned(..), _) => Ruling::Ignore,
         }
-    }
-}
-
-fn temporary_ruling() -> Ruling {
-    Ruling::Deny(TEMPORARY, Some("use an ordinary table, or a common table expression"))
-}
-
-/// ALTER TABLE also reads and updates the temp schema, and tools look for tables there.
-fn is_harmless_in_temp(action: &AuthAction<'_>) -> bool {
-    use AuthAction as A;
-    match action {
-        A::Pragma { pragma_name, .. } => {
-            pragma::rule(&pragma_name.to_ascii_lowercase()) == Some(PragmaRule::Deterministic)
-        }
-        _ => matches!(action, A::Select | A::Read { .. } | A::Update { .. } | A::Function { .. }),
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) fn ask<T: FromSql>(
     column: usize,
 ) -> rusqlite::Result<Vec<T>> {
     connection
-        .prepare(&format!("PRAGMA {pragma}({})", quoted_name(of)))?
+        .prepare(&format!("PRAGMA main.{pragma}({})", quoted_name(of)))?
         .query_map([], |row| row.get(column))?
         .collect()
 }

@@ -180,6 +180,10 @@ pub fn prepare_single<'c>(
         };
         return Ok(Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint)));
     }
+    // Only a statement that is sent on its own, or as a read, is prepared on such a connection.
+    if guard.is_read_only() && d3b::sql::creates_temporary(sql) {
+        return Ok(Err(Rejection::vanishing_temporary()));
+    }
     // DML and queries use every name they mention, so the authorizer sees those. Other statements need a textual check.
     if Kind::of(sql) == Kind::Other && !guard.is_internal() && text::mentions_hidden(sql) {
         return Ok(Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name")));

@@ -34,6 +34,8 @@ pub(super) struct Baton {
     pub counters: Counters,
     /// `PRAGMA busy_timeout`, in milliseconds. Defaults to the request timeout.
     pub busy_timeout_ms: Option<u32>,
+    /// Statements that recreate the temporary objects as of the last commit. They run with the client's permissions.
+    pub temporary: Vec<String>,
     pub transaction: Option<BatonTransaction>,
 }
 
@@ -48,6 +50,9 @@ pub(super) struct BatonTransaction {
     pub committing: bool,
     /// The open savepoints, if the transaction was started by `SAVEPOINT`. Releasing the first one commits it.
     pub savepoints: Option<Vec<String>>,
+    /// Replaces [`Baton::temporary`] if the transaction commits. It is `None` until a statement may have changed a temporary
+    /// object, and is filled in before COMMIT.
+    pub temporary: Option<Vec<String>>,
 }
 
 impl Baton {
@@ -108,8 +113,13 @@ mod tests {
         state.stored.insert(-1, "SELECT 1".to_owned());
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
         let id = "2-0000000000000000000000000000002a".parse().unwrap();
-        state.transaction =
-            Some(BatonTransaction { id, statements: 0, committing: false, savepoints: Some(vec!["a".to_owned()]) });
+        state.transaction = Some(BatonTransaction {
+            id,
+            statements: 0,
+            committing: false,
+            savepoints: Some(vec!["a".to_owned()]),
+            temporary: None,
+        });
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
     }
 

@@ -49,6 +49,7 @@ pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<
 
 /// Runs the steps and rolls back any transaction left open.
 async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
+    stream.is_ending = true;
     let outcomes = steps::run(stream, steps, encoding).await;
     stream.close().await;
     outcomes

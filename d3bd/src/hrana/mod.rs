@@ -46,6 +46,7 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
     let mut response = PipelineResponse::new(dialect);
     let encoding = Encoding::Results(dialect);
     let mut closed = false;
+    let is_close = |request: &HranaRequest| request.r#type == "close";
     let mut requests = body.requests.into_iter().peekable();
     while let Some(request) = requests.next() {
         let name = request.r#type.clone();
@@ -53,6 +54,7 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
             response.push(&name, Err(bad_request("the stream is closed")));
         } else if name == "execute" {
             let steps = executes(&mut stream, request, &mut requests);
+            stream.is_ending = requests.peek().is_some_and(is_close);
             for outcome in steps::run(&mut stream, &steps, encoding).await {
                 response.push(&name, outcome.into_result().map(HranaResponse::Statement));
             }
@@ -61,6 +63,7 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
             stream.close().await;
             response.push(&name, Ok(HranaResponse::Empty));
         } else {
+            stream.is_ending = requests.peek().is_some_and(is_close);
             response.push(&name, Box::pin(respond(&mut stream, request, encoding)).await);
         }
     }

@@ -4,7 +4,7 @@
 //! succeeding, and COMMIT. Such a run is executed as one replicated operation. Only transactions that span requests
 //! need to be interactive.
 
-use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult};
+use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult, sql};
 
 use super::control::Control;
 use super::error::is_rejection;
@@ -26,6 +26,10 @@ impl Step {
     pub fn new(condition: Option<Condition>, statement: Result<Statement>, shown: ResultParts) -> Step {
         let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
         Step { condition, statement, control, shown }
+    }
+
+    fn creates_temporary(&self) -> bool {
+        self.statement.as_ref().is_ok_and(|statement| sql::creates_temporary(&statement.sql))
     }
 
     /// Whether the step should run, given the outcomes so far.
@@ -123,13 +127,16 @@ pub(super) async fn resume(
             continue;
         }
         if stream.is_autocommit()
-            && stream.has_default_pragmas()
+            && stream.is_plain()
             && let Some(commit) = commit_of(steps, &outcomes)
             && Box::pin(run_as_one_operation(stream, steps, commit, encoding, &mut outcomes)).await
         {
             continue;
         }
         let result = match &step.statement {
+            Ok(_) if stream.is_ending && outcomes.len() + 1 == steps.len() && step.creates_temporary() => {
+                Err(Rejection::vanishing_temporary().into())
+            }
             Ok(statement) => {
                 let form = encoding.form(outcomes.len(), step.shown);
                 stream.run(statement.clone(), step.control.as_ref(), form).await
@@ -154,7 +161,7 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
             step if step < at => StepStatus::Ok,
             _ => StepStatus::None,
         };
-        if step.statement.is_err() || !step.condition_holds(&status_of, false) {
+        if step.statement.is_err() || step.creates_temporary() || !step.condition_holds(&status_of, false) {
             return None;
         }
         match step.control {

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
-use d3b::pragma::{PRAGMAS, Pragma, is_true};
+use d3b::pragma::{self, PRAGMAS, Pragma, PragmaRule, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection,
@@ -62,6 +62,8 @@ pub(super) struct Stream {
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
+    /// Whether the stream is closed right after the steps that it is running.
+    pub is_ending: bool,
     /// Total size of this request's results, covered by `memory`.
     result_bytes: usize,
     memory: Memory,
@@ -90,6 +92,7 @@ impl Stream {
             client,
             options: Options { level: None, ..ctx.options },
             state,
+            is_ending: false,
             result_bytes: 0,
             memory,
             copied_bytes: 0,
@@ -139,8 +142,21 @@ impl Stream {
         self.state.transaction.is_none()
     }
 
-    pub fn has_default_pragmas(&self) -> bool {
-        self.state.foreign_keys && self.state.switches.is_empty()
+    /// Whether a statement must run in an interactive transaction, the only place where the stream's PRAGMAs and temporary
+    /// objects exist.
+    fn needs_transaction(&self, sql: &str) -> bool {
+        let has_pragmas = !self.state.foreign_keys || !self.state.switches.is_empty();
+        let is_local = || Pragma::parse(sql).is_some_and(|it| pragma::rule(&it.name) == Some(PragmaRule::Local));
+        (has_pragmas && !only_reads(sql) || self.uses_temporary(sql) && !is_local()) && !sql::is_vacuum(sql)
+    }
+
+    /// Whether the stream has no state that a write would depend on.
+    pub fn is_plain(&self) -> bool {
+        self.state.foreign_keys && self.state.switches.is_empty() && self.state.temporary.is_empty()
+    }
+
+    fn uses_temporary(&self, sql: &str) -> bool {
+        !self.state.temporary.is_empty() || sql::creates_temporary(sql)
     }
 
     /// # Errors
@@ -198,25 +214,43 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
-    pub async fn describe(&self, sql: String) -> Result<Inspection> {
+    pub async fn describe(&mut self, sql: String) -> Result<Inspection> {
         let is_readonly = Control::of(&sql).is_some();
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
         if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
         }
+        if sql::creates_temporary(&sql) {
+            let parameters = sql::parameters(&sql).into_iter().map(|name| name.map(str::to_owned)).collect();
+            return Ok(Inspection { parameters, columns: Vec::new(), is_explain: false, is_readonly: false });
+        }
+        let begins = self.is_autocommit() && !self.state.temporary.is_empty();
+        let switches = self.state.switches.clone();
+        if begins {
+            Box::pin(self.begin(TransactionMode::Deferred, None)).await?;
+        }
         let db = self.db.clone();
         let options = self.options.read();
-        match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
+        let inspection = match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
             Some(transaction) => self.handle().transactions().inspect(db, &transaction.id, sql, options).await,
             None => self.handle().inspect(db, sql, options).await,
+        };
+        if begins {
+            self.close().await;
+            self.state.switches = switches;
         }
+        inspection
     }
 
     /// Whether a statement's rows can be streamed. It must not change the stream state, because the baton is sent
     /// before the rows.
     pub fn can_stream(&self, sql: &str) -> bool {
-        self.state.transaction.is_none() && only_reads(sql) && !sql::is_pragma(sql) && !self.needs_counters(sql)
+        self.state.transaction.is_none()
+            && self.state.temporary.is_empty()
+            && only_reads(sql)
+            && !sql::is_pragma(sql)
+            && !self.needs_counters(sql)
     }
 
     /// Starts a statement for which [`Stream::can_stream`] is true.
@@ -251,8 +285,8 @@ impl Stream {
                 self.state.switches.extend(defers(&statement.sql).filter(|on| *on).map(|_| DEFER.to_owned()));
                 StatementResult::default()
             }
-            None if !self.has_default_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
-                Box::pin(self.run_with_pragmas(statement, form.shown())).await?
+            None if self.needs_transaction(&statement.sql) => {
+                Box::pin(self.run_in_own_transaction(statement, form.shown())).await?
             }
             // Run reads as writes too, because read connections do not have the counters.
             None if self.needs_counters(&statement.sql) => {
@@ -402,22 +436,45 @@ impl Stream {
             extension: self.extension(),
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
-        self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, savepoints });
-        for (name, _) in PRAGMAS {
-            if self.state.switches.contains(*name) && *name != "query_only" {
-                let pragma =
-                    Statement { sql: format!("PRAGMA {name}=ON"), arguments: Arguments::default(), expect: None };
-                if let Err(error) = self.run_in_transaction(pragma, ResultParts::NOTHING).await {
-                    self.close().await;
-                    return Err(error);
-                }
+        self.state.transaction =
+            Some(BatonTransaction { id, statements: 0, committing: false, savepoints, temporary: None });
+        let is_on = |name: &&str| self.state.switches.contains(*name) && *name != "query_only";
+        let pragmas = PRAGMAS.iter().map(|(name, _)| *name).filter(is_on);
+        let mut setup: Vec<_> = pragmas.map(|name| internal(format!("PRAGMA {name}=ON"), &[])).collect();
+        if !self.state.temporary.is_empty() {
+            setup.push(internal(sql::RESTORE_TEMPORARY.to_owned(), &self.state.temporary));
+        }
+        for statement in setup {
+            if let Err(error) = self.run_in_transaction(statement, ResultParts::NOTHING).await {
+                self.close().await;
+                return Err(error);
             }
         }
         self.state.switches.remove(DEFER);
         Ok(())
     }
 
+    /// Reads the temporary objects if the transaction may have changed them. The commit verifies them like any other read.
+    async fn save_temporary(&mut self) -> Result<()> {
+        if !self.state.transaction.as_ref().is_some_and(|it| it.temporary.is_some() && !it.committing) {
+            return Ok(());
+        }
+        let saved = self.run_in_transaction(internal(sql::SAVE_TEMPORARY.to_owned(), &[]), ResultParts::ALL).await?;
+        let text = |value| if let Value::Text(sql) = value { Some(sql) } else { None };
+        if let Some(transaction) = &mut self.state.transaction {
+            transaction.temporary = Some(saved.rows.into_iter().flatten().filter_map(text).collect());
+        }
+        Ok(())
+    }
+
+    fn note_committed(&mut self) {
+        if let Some(temporary) = self.state.transaction.take().and_then(|transaction| transaction.temporary) {
+            self.state.temporary = temporary;
+        }
+    }
+
     async fn commit(&mut self) -> Result<()> {
+        Box::pin(self.save_temporary()).await?;
         let db = self.db.clone();
         let author = self.author.clone();
         let deadline = self.deadline();
@@ -434,7 +491,7 @@ impl Stream {
             .await;
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
-            Ok(_) => self.state.transaction = None,
+            Ok(_) => self.note_committed(),
             // This says nothing about an earlier attempt.
             Err(error) if error.code == Code::Busy => {}
             Err(error) => transaction.committing = !is_rejection(error),
@@ -460,7 +517,7 @@ impl Stream {
                 .await
             {
                 Ok(_) => {
-                    self.state.transaction = None;
+                    self.note_committed();
                     return Err(state_error("cannot rollback - the transaction was committed"));
                 }
                 Err(error) if committing && (!is_rejection(&error) || error.code == Code::Busy) => {
@@ -483,6 +540,12 @@ impl Stream {
         if committing {
             return Err(state_error("the outcome of COMMIT is unknown").with_hint("repeat COMMIT, or send ROLLBACK"));
         }
+        if self.uses_temporary(&statement.sql)
+            && !only_reads(&statement.sql)
+            && let Some(transaction) = &mut self.state.transaction
+        {
+            transaction.temporary = Some(Vec::new());
+        }
         let db = self.db.clone();
         let request = StatementRequest {
             statement,
@@ -502,17 +565,19 @@ impl Stream {
         Ok(result)
     }
 
-    /// Runs a statement in its own transaction, because the stream's PRAGMAs only apply inside transactions.
-    async fn run_with_pragmas(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
+    /// Runs an autocommit statement for which [`Stream::needs_transaction`] is true.
+    async fn run_in_own_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
         let counters = self.state.counters;
-        self.begin(TransactionMode::Immediate, None).await?;
+        let writes = writes(&statement.sql);
+        self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }, None).await?;
         let result = match self.run_in_transaction(statement, shown).await {
+            Ok(result) if !writes => Ok(result),
             Ok(result) => self.commit().await.map(|()| result),
             Err(error) if error.hint.as_deref() == Some(Rejection::KEPT_HINT) => self.commit().await.and(Err(error)),
             Err(error) => Err(error),
         };
+        self.close().await;
         if result.is_err() {
-            self.close().await;
             self.state.counters = counters;
         }
         result
@@ -552,6 +617,12 @@ impl Stream {
         let at = savepoints.iter().rposition(|savepoint| savepoint.eq_ignore_ascii_case(name))?;
         Some((savepoints, at))
     }
+}
+
+/// Builds a statement that the stream runs on its client's behalf.
+fn internal(sql: String, arguments: &[String]) -> Statement {
+    let arguments = Arguments::Positional(arguments.iter().cloned().map(Value::Text).collect());
+    Statement { sql, arguments, expect: None }
 }
 
 /// Builds a SQLITE_ERROR about the connection state.

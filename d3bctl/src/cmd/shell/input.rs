@@ -95,7 +95,9 @@ impl Shell {
     fn take(&mut self, mut input: InputStatement) -> Result<()> {
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
-        if !was_open && (!takes_scripts || input.source.is_none() || input.is_query()) {
+        // The server rejects a temporary object on its own. In a script, its lifetime would depend on the batching.
+        let is_single = input.is_query() || sql::creates_temporary(&input.statement.sql);
+        if !was_open && (!takes_scripts || input.source.is_none() || is_single) {
             self.send_committed()?;
             return self.run_single(input);
         }

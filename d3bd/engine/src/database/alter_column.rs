@@ -13,7 +13,7 @@ use d3b_sqlite::text::{ColumnChange, quoted_name};
 use rusqlite::OptionalExtension as _;
 use rusqlite::config::DbConfig;
 
-use crate::database::Database;
+use crate::database::{Database, temporary};
 
 /// Describes a table's storage layout: its columns, primary key, constraint indexes and AUTOINCREMENT.
 const LAYOUT: &str = "SELECT json_array((SELECT count(*) FROM sqlite_schema), \
@@ -31,6 +31,11 @@ pub(super) fn execute(
     mut run: impl FnMut(&mut Database, String) -> Result<i64, OperationError>,
 ) -> Result<(), OperationError> {
     let sql_error = |detail: String| Rejection::new(Code::SqlError, detail);
+    // They could shadow the tables below, and SQLite cannot disable temporary triggers.
+    if temporary::exists(database)? {
+        let rejection = Rejection::new(Code::StatementDenied, "ALTER COLUMN cannot run while temporary objects exist");
+        return Err(rejection.with_hint("drop them first").into());
+    }
     let sql =
         "/*d3b*/SELECT rowid, sql FROM sqlite_schema WHERE type = 'table' AND rootpage AND name = ? COLLATE NOCASE";
     let found = database.own(sql)?.query_row([&change.table], |row| <(i64, String)>::try_from(row)).optional()?;

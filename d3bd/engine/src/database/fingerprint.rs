@@ -248,15 +248,19 @@ unsafe extern "C" fn preupdate(
     context: *mut c_void,
     db: *mut ffi::sqlite3,
     operation: c_int,
-    _database: *const c_char,
+    database: *const c_char,
     table: *const c_char,
     old_rowid: ffi::sqlite3_int64,
     new_rowid: ffi::sqlite3_int64,
 ) {
-    // SAFETY: the context was registered by `attach`, and the table name is a valid C string during the call.
-    let (effects, table) = unsafe { (&*context.cast::<Effects>(), CStr::from_ptr(table)) };
+    // SAFETY: the context was registered by `attach`, and the names are valid C strings during the call.
+    let (effects, database, table) =
+        unsafe { (&*context.cast::<Effects>(), CStr::from_ptr(database), CStr::from_ptr(table)) };
     // Schema rows contain page numbers, so only the schema text is hashed.
-    if !effects.active.get() || text::is_own_table(table.to_bytes()) || table == c"sqlite_master" {
+    if !effects.active.get()
+        || text::is_own_table(table.to_bytes())
+        || [c"sqlite_master", c"sqlite_temp_master"].contains(&table)
+    {
         return;
     }
     if operation != ffi::SQLITE_DELETE && new_rowid == i64::MAX {
@@ -290,7 +294,7 @@ unsafe extern "C" fn preupdate(
         if !limits::write(RowChange { old, new, indexes, is_scattered }) {
             ffi::sqlite3_interrupt(db);
         }
-        if let Some(changes) = effects.changes.borrow_mut().as_mut() {
+        if let Some(changes) = effects.changes.borrow_mut().as_mut().filter(|_| database != c"temp") {
             let copy =
                 || rows.map(|(absent, get)| (operation != absent).then(|| values(db, count, get, &mut is_lossy)));
             let value_count = count as usize * if operation == ffi::SQLITE_UPDATE { 2 } else { 1 };

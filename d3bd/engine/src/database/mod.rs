@@ -18,6 +18,7 @@ pub(crate) mod rowids;
 pub(crate) mod script;
 mod shadow_tables;
 pub(crate) mod statement;
+pub(crate) mod temporary;
 pub(crate) mod transaction;
 pub(crate) mod vacuum;
 pub(crate) mod watermarks;
@@ -124,6 +125,8 @@ pub(crate) struct Database {
     admission: Admission,
     /// Whether the current operation ran a statement that may have changed the schema.
     pub touched_schema: bool,
+    /// Whether the temp schema may have been written since it was last [discarded](temporary::discard).
+    pub has_temporary: bool,
     /// Whether the database has virtual tables; `None` if not cached.
     has_virtual: Option<bool>,
     /// Indexes whose collation is missing. Valid whenever `has_virtual` is cached.
@@ -248,6 +251,7 @@ impl Database {
             in_transaction: false,
             admission: Admission::default(),
             touched_schema: false,
+            has_temporary: false,
             has_virtual: None,
             unordered_indexes: Vec::new(),
             indexes: None,
@@ -408,6 +412,7 @@ impl Database {
         self.keys_expire_at = None;
         self.recorder.discard();
         self.guard.take_used_virtual();
+        temporary::discard(self)?;
         self.reload_schema()?;
         self.keeps_changes = self.read_change_feed_enabled()?;
         self.reload_state()
@@ -562,8 +567,8 @@ impl Database {
         Ok(())
     }
 
-    /// If the operation used a virtual table, commits and discards the module's in-memory state. Returns whether it
-    /// did.
+    /// If the operation used a virtual table or created a temporary object, commits and discards that state. Returns
+    /// whether it did.
     ///
     /// Module state affects rows that are written later. FTS5 caches its settings and the values last bound to its
     /// statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments at COMMIT.
@@ -571,12 +576,14 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Fails if the commit fails.
-    pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
-        if !self.guard.take_used_virtual() || mutant!(ModulesKeptInMemory) {
+    /// Fails if the commit fails, or if the temp schema cannot be closed.
+    pub fn discard_operation_state(&mut self) -> rusqlite::Result<bool> {
+        let used_virtual = self.guard.take_used_virtual() && !mutant!(ModulesKeptInMemory);
+        if !used_virtual && !self.has_temporary {
             return Ok(false);
         }
         self.commit()?;
+        temporary::discard(self)?;
         self.disconnect_modules();
         Ok(true)
     }

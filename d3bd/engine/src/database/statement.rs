@@ -4,7 +4,7 @@ use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, V
 use d3b_sqlite::arguments;
 use d3b_sqlite::error::{OperationError, take_kept};
 use d3b_sqlite::functions::vector_index;
-use d3b_sqlite::guard::{self, Created, Mode};
+use d3b_sqlite::guard::{Created, Mode};
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
@@ -13,7 +13,7 @@ use rusqlite::StatementStatus;
 use rusqlite::types::ValueRef;
 
 use crate::database::Database;
-use crate::database::{alter_column, changes, create_reserved};
+use crate::database::{alter_column, changes, create_reserved, temporary};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -41,6 +41,7 @@ pub(crate) fn run(
     database.has_virtual_tables()?;
     if kind == Kind::Other {
         database.touched_schema = true;
+        database.has_temporary |= d3b::sql::creates_temporary(&statement.sql);
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
@@ -66,6 +67,9 @@ pub(crate) fn run(
     };
     if kind == Kind::Other {
         database.schema_changed();
+        if result.is_ok() {
+            temporary::check(database)?;
+        }
     }
     changes::note_columns(database)?;
     if kind == Kind::Data && !text::only_reads(&statement.sql) {
@@ -82,11 +86,13 @@ pub(crate) fn run(
         return Err(greatest_rowid().into());
     }
     if let Some((version, definitions)) = before {
-        check_temporary(database)?;
+        let (temporary, main) =
+            database.guard.take_created().into_iter().partition(|it| matches!(it, Created::Temporary(_)));
+        check_created(database, temporary, &statement.sql)?;
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
             definitions.note_change(database, &statement.sql)?;
-            check_created(database, &statement.sql)?;
+            check_created(database, main, &statement.sql)?;
             check_full_text(database)?;
         } else if text::first_word(&statement.sql).eq_ignore_ascii_case("ANALYZE") {
             publish_statistics(database)?;
@@ -195,26 +201,22 @@ pub(super) fn check_full_text(database: &mut Database) -> Result<(), OperationEr
     if !database.has_virtual_tables()? {
         return Ok(());
     }
+    temporary::check(database)?;
     database.guard.set(Mode::Internal);
     let Some(reason) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
     Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
 }
 
-/// Rejects a trigger that was placed in the temp schema by a qualified name, which the authorizer does not see.
-fn check_temporary(database: &Database) -> Result<(), OperationError> {
-    if database.own("/*d3b*/SELECT 1 FROM sqlite_temp_schema LIMIT 1")?.exists([])? {
-        return Err(Rejection::new(Code::StatementDenied, guard::TEMPORARY).into());
-    }
-    Ok(())
-}
-
 /// Rejects tables and views with column names that SQLite generated for duplicate names: from the fifth duplicate on,
 /// they are random. Also adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook does not
 /// report them.
-fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
-    for created in database.guard.take_created() {
-        let (Created::Table(name) | Created::View(name)) = &created;
-        let columns = match columns_of(database, name) {
+fn check_created(database: &Database, objects: Vec<Created>, sql: &str) -> Result<(), OperationError> {
+    for created in objects {
+        let (schema, name) = match &created {
+            Created::Table(name) | Created::View(name) => ("main", name),
+            Created::Temporary(name) => ("temp", name),
+        };
+        let columns = match columns_of(database, schema, name) {
             Ok(columns) => columns,
             // A view may be invalid or reference objects that do not exist yet. SQLite reports that when the view is
             // used.
@@ -231,16 +233,16 @@ fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
         }
         match &created {
             Created::Table(name) => database.record_rows(name)?,
-            Created::View(_) => {}
+            Created::View(_) | Created::Temporary(_) => {}
         }
     }
     Ok(())
 }
 
-fn columns_of(database: &Database, table: &str) -> rusqlite::Result<Vec<String>> {
+fn columns_of(database: &Database, schema: &str, table: &str) -> rusqlite::Result<Vec<String>> {
     database
-        .own("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, 'main')")?
-        .query_map([table], |row| row.get(0))?
+        .own("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, ?)")?
+        .query_map([table, schema], |row| row.get(0))?
         .collect()
 }
 

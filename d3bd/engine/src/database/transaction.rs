@@ -7,8 +7,10 @@
 //! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
 //! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
 
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY};
 use d3b::{
-    Code, Digest, Rejection, ResultDigest, ResultParts, Slot, StatementResult, Transaction, TransactionStep, mutant,
+    Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
+    TransactionStep, Value, mutant,
 };
 use d3b_sqlite::error::{OperationError, take_undone};
 use d3b_sqlite::guard::Mode;
@@ -17,12 +19,13 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::rowids::with_chooser;
 use d3b_sqlite::{random, text};
+use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::rowids::RowidReplay;
-use crate::database::statement;
+use crate::database::{script, statement, temporary};
 use crate::entry::Entry;
 
 /// The outcome of one statement in a transaction. A rejected statement leaves the transaction open, unless SQLite
@@ -118,6 +121,18 @@ pub(crate) fn run(
     if text::is_savepoint(&step.statement.sql) {
         return run_savepoint(database, &step.statement.sql);
     }
+    if step.statement.sql == RESTORE_TEMPORARY {
+        return restore_temporary(database, &step.statement.arguments);
+    }
+    if step.statement.sql == SAVE_TEMPORARY {
+        let saved = split_error(temporary::save(database))?;
+        let rows = saved.map(|statements| statements.into_iter().map(|sql| vec![Value::Text(sql)]).collect());
+        return Ok(rows.map(|rows| StatementResult {
+            rows,
+            counters: database.counters(),
+            ..StatementResult::default()
+        }));
+    }
     // A savepoint copies every page that the statement changes. Virtual tables need it anyway, because they flush there.
     if (step.reads || !step.failed) && !database.has_virtual_tables()? {
         return run_unprotected(database, step);
@@ -154,14 +169,45 @@ pub(crate) fn run(
 }
 
 fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
-    match statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()) {
-        Ok(result) => Ok(Ok(result)),
-        Err(OperationError::Rejected(rejection)) if statement::keeps_changes(&rejection) => {
-            Ok(Err(rejection.with_hint(Rejection::KEPT_HINT)))
-        }
+    let outcome = split_error(statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()))?;
+    Ok(outcome.map_err(|it| if statement::keeps_changes(&it) { it.with_hint(Rejection::KEPT_HINT) } else { it }))
+}
+
+fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
         Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
         Err(OperationError::Failed(error)) => Err(error),
     }
+}
+
+/// Runs the result of [`temporary::save`], and rolls back the transaction if that fails. The statements come from the client, so
+/// they have its permissions.
+fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite::Result<StepOutcome> {
+    let statements = if let Arguments::Positional(values) = arguments { &values[..] } else { &[] };
+    let counters = database.counters();
+    let has_keys = database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?;
+    // A child table may precede its parent.
+    database.set_foreign_keys(false)?;
+    let mut budget = result_bytes_max();
+    let restored = statements.iter().try_for_each(|sql| match sql {
+        Value::Text(sql) if ["CREATE", "INSERT", "DELETE"].contains(&text::first_word(sql)) => {
+            script::charge(database, script::STATEMENT_STEPS.1)?;
+            let statement = Statement { sql: sql.clone(), arguments: Arguments::default(), expect: None };
+            statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
+        }
+        _ => Err(Rejection::new(Code::BadRequest, "unexpected statement").into()),
+    });
+    database.set_foreign_keys(has_keys)?;
+    let Err(rejection) = split_error(restored)? else {
+        database.set_counters(counters)?;
+        return Ok(Ok(StatementResult { counters, ..StatementResult::default() }));
+    };
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    let detail = format!("cannot restore the stream's temporary objects: {}", rejection.detail);
+    Ok(Err(Rejection::new(rejection.code, detail).with_hint("open a new stream")))
 }
 
 /// Rolls back the transaction after a virtual table failed to flush its buffer at a savepoint. Such a failure can be

@@ -323,7 +323,7 @@ impl Job {
         }
         *executed += 1;
         // Committing after a rollback ensures that no entry is re-executed twice.
-        if database.end_virtual_use()? || queued.rollback.is_some() || is_vacuum {
+        if database.discard_operation_state()? || queued.rollback.is_some() || is_vacuum {
             self.commit()?;
         }
         Ok(true)

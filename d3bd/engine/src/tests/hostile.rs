@@ -19,10 +19,11 @@ fn invalid_views_do_not_stop_the_replica() {
 }
 
 #[test]
-fn rejects_temp_trigger_with_qualified_name() {
+fn temp_trigger_with_qualified_name_ends_with_its_operation() {
     let mut lab = shop();
     let trigger = "CREATE TRIGGER temp.g AFTER INSERT ON t BEGIN DELETE FROM t; END";
     check_code(&lab.one(sql("shop", &[trigger])), Code::StatementDenied);
+    results(&lab.one(sql("shop", &[trigger, "INSERT INTO t(x) VALUES(0)"])));
     results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", "CREATE TABLE u(x)"])));
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(1));
 }

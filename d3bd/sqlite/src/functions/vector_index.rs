@@ -75,7 +75,8 @@ impl VectorIndex {
                 _ => return Err(invalid("only settings such as 'metric=cosine' or 'metric=l2' may follow the column")),
             }
         }
-        let sql = "SELECT upper(replace(type, ' ', '')) FROM temp.pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
+        let sql = "SELECT upper(replace(type, ' ', '')) FROM temp.pragma_table_xinfo(?, 'main') \
+                   WHERE name = ? COLLATE NOCASE";
         let declared: Option<String> =
             connection.query_row(sql, [&index.table, &column], |row| row.get(0)).optional()?;
         let shape = declared.and_then(|declared| {
@@ -131,7 +132,7 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
         let name = quoted_name(&definition.name);
         for order in ["ASC", "DESC"] {
             let sql = format!(
-                "SELECT {entry} FROM {table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
+                "SELECT {entry} FROM main.{table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
                  ORDER BY 1 {order} LIMIT 1"
             );
             let found: Option<String> = connection.query_row(&sql, [], |row| row.get(0)).optional()?;
@@ -158,14 +159,14 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
         vector.element = index.element;
     }
     index.check_type(&vector.column_type())?;
-    let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM temp.pragma_index_xinfo(?) WHERE NOT key";
+    let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM temp.pragma_index_xinfo(?, 'main') WHERE NOT key";
     let (key, 1) = connection.query_row(sql, [&definition.name], |row| <(String, u32)>::try_from(row))? else {
         return Err(sql_error("vector_top_k requires a table with a rowid or a single-column primary key"));
     };
     let VectorIndex { table, column, condition, distance, element, .. } = index;
     let key = quoted_name(&key);
     let mut search = connection.prepare(&format!(
-        "SELECT {key}, octet_length({key}) FROM {table} WHERE {column} NOT NULL AND ({condition}) \
+        "SELECT {key}, octet_length({key}) FROM main.{table} WHERE {column} NOT NULL AND ({condition}) \
          ORDER BY {distance}({column}, ?) NULLS LAST, 1 LIMIT ?"
     ))?;
     let mut bytes = 0;

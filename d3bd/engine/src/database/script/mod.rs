@@ -28,7 +28,7 @@ use crate::error::InstallError;
 use reserved::{ReservedWrite, VirtualTables};
 
 /// Steps charged per statement in addition to its own: the base cost, and the cost of a possible schema reload.
-const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
+pub(super) const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
 
 /// Opens a script's blob, or returns `None` if this replica must fetch it first. The file is verified against its
 /// digest, so corruption on one disk cannot change the outcome.
@@ -52,6 +52,8 @@ pub(crate) fn run(
     let mut run = ScriptRun { budget: result_bytes_max(), ..ScriptRun::default() };
     // Position of the last statement that started outside a transaction.
     let mut outermost = (0, 1);
+    // Position of the last statement, if it creates a temporary object.
+    let mut vanishing = None;
     for (index, statement) in ScriptReader::new(text).enumerate() {
         let statement = statement.map_err(|error| match error {
             ScriptError::Io(error) => sqlite_failure(ffi::SQLITE_IOERR_READ, Some(error.to_string())).into(),
@@ -63,7 +65,11 @@ pub(crate) fn run(
         if !run.nesting.is_open() {
             outermost = (index, line);
         }
+        vanishing = sql::creates_temporary(&statement.sql).then_some((index, line));
         run.step(database, statement.sql).map_err(|error| with_location(error, index, line))?;
+    }
+    if let Some((index, line)) = vanishing {
+        return Err(with_location(Rejection::vanishing_temporary().into(), index, line));
     }
     if run.nesting.is_open() {
         let rejection =
@@ -247,7 +253,7 @@ fn drops_parent(database: &Database, statement: &str) -> Result<bool, OperationE
 
 /// Charges steps, and aborts the script if it is over its limit or time slice. The progress handler does not fire for
 /// short statements.
-fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
+pub(super) fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
     if limits::spend_steps(steps) && !database.guard.slice().is_some_and(|slice| slice.is_over()) {
         return Ok(());
     }

@@ -31,7 +31,7 @@ use d3b_sqlite::txid::TxidScope;
 use crate::Readers;
 use crate::database::files::fenced_rejection;
 use crate::database::rowids::RowidRecorder;
-use crate::database::{apply, transaction};
+use crate::database::{apply, temporary, transaction};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
@@ -270,7 +270,8 @@ impl Overlay {
     /// than [`INLINE_TIME_MAX`] or a rowid reservation.
     pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StepResult> {
         let is_data = Kind::of(&statement.sql) == Kind::Data || text::is_savepoint(&statement.sql);
-        if !self.is_short() || !is_data || statement.size() > INLINE_BYTES_MAX {
+        if !self.is_short() || !is_data || temporary::is_command(&statement.sql) || statement.size() > INLINE_BYTES_MAX
+        {
             return None;
         }
         let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);

@@ -86,7 +86,7 @@ pub(super) struct Pooled {
 impl Pooled {
     /// Whether the connection will behave like a new one after a rollback. Schema changes and PRAGMAs leave state behind.
     pub fn is_clean(&self) -> bool {
-        self.is_reusable && !self.touched_schema
+        self.is_reusable && !self.touched_schema && !self.has_temporary
     }
 }
 
