@@ -236,12 +236,12 @@ fn regression_seeds() {
 /// Starting seeds for mutants that are slow to catch from seed 0. Outdated values only make the search slower;
 /// `--nocapture` prints the current ones.
 const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("AnyValueInPhaseOne", 165),
-    ("BallotReusedAfterRestart", 31),
+    ("AnyValueInPhaseOne", 184),
+    ("BallotReusedAfterRestart", 467),
     ("CarelessManifest", 282),
-    ("CarelessQuarantine", 35),
+    ("CarelessQuarantine", 71),
     ("NoPromiseCheck", 113),
-    ("ProposalsAfterConfiguration", 306),
+    ("ProposalsAfterConfiguration", 332),
     ("QuarantinedServesSnapshots", 71),
     ("ReadIndexWithoutQuorum", 1_121),
     ("ReadWithoutRound", 46),
