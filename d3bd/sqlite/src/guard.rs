@@ -80,6 +80,8 @@ struct HookState {
     may_write_statistics: AtomicBool,
     /// Whether a script is loading statistics from a dump.
     loads_statistics: AtomicBool,
+    /// Whether only temporary tables may be written.
+    temporary_only: AtomicBool,
     /// Whether the connection is read-only.
     read_only: AtomicBool,
     restriction: OnceLock<Restriction>,
@@ -217,6 +219,11 @@ impl Guard {
     /// Sets whether subsequent statements may write the statistics tables.
     pub fn set_loads_statistics(&self, loads: bool) {
         self.shared.loads_statistics.store(loads, Ordering::Relaxed);
+    }
+
+    /// Sets whether subsequently prepared statements may write only temporary tables.
+    pub fn set_temporary_only(&self, only: bool) {
+        self.shared.temporary_only.store(only, Ordering::Relaxed);
     }
 
     /// Resets the step count for a new operation.
@@ -364,7 +371,18 @@ impl HookState {
             return Authorization::Ignore;
         }
         let in_temp = context.database_name == Some("temp");
-        let ruling = if in_temp { self.rule_in_temp(mode, context.action) } else { self.rule(mode, context.action) };
+        let ruling = match context.action {
+            action if in_temp => self.rule_in_temp(mode, action),
+            // Creating a temporary trigger is reported as a write to the schema of its table.
+            AuthAction::Insert { table_name }
+            | AuthAction::Update { table_name, .. }
+            | AuthAction::Delete { table_name }
+                if self.temporary_only.load(Ordering::Relaxed) && table_name != "sqlite_master" =>
+            {
+                Ruling::Deny(WRITE, None)
+            }
+            action => self.rule(mode, action),
+        };
         match ruling {
             Ruling::Allow => Authorization::Allow,
             Ruling::Ignore => Authorization::Ignore,

@@ -492,8 +492,8 @@ impl Stream {
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
             Ok(_) => self.note_committed(),
-            // This says nothing about an earlier attempt.
-            Err(error) if error.code == Code::Busy => {}
+            // This attempt was never proposed, which says nothing about an earlier one.
+            Err(error) if matches!(error.code, Code::Busy | Code::Overloaded | Code::NoQuorum) => {}
             Err(error) => transaction.committing = !is_rejection(error),
         }
         result.map(drop)

@@ -299,6 +299,41 @@ fn vanishing_and_interfering_temporary_objects_are_errors() {
     assert_eq!(script(&cluster, vectors).expect(200).json::<Value>()["results"][0]["rows"], json!([[1]]));
 }
 
+#[test]
+fn invalid_temporary_schema_does_not_fence_the_database() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(a)");
+    cluster.replica(1).run("shop", "CREATE VIEW v AS SELECT 1");
+    let trigger = |on: &str| format!("CREATE TEMP TRIGGER g {on} BEGIN SELECT 1; END");
+    let [on_t, on_w, on_v] = ["AFTER INSERT ON t", "AFTER INSERT ON w", "INSTEAD OF INSERT ON v"].map(trigger);
+    for statements in [
+        &[&on_t, "CREATE TEMP TABLE t(b)", "ALTER TABLE temp.t RENAME TO w", &on_t, "SELECT 1"][..],
+        &[&on_t, "CREATE TEMP TABLE t(b)", "ALTER TABLE main.t RENAME TO w", &on_w, "SELECT 1"],
+        &["CREATE TEMP TABLE u(b)", &on_v, "ALTER TABLE u RENAME TO v", "SELECT 1"],
+    ] {
+        batch(&cluster, statements).expect_error(Code::SqlError);
+        script(&cluster, &statements.join(";")).expect_error(Code::SqlError);
+        let mut stream = Stream::new(&cluster, "shop");
+        stream.run("BEGIN").unwrap();
+        let error = statements.iter().find_map(|sql| stream.run(sql).err());
+        assert!(error.as_ref().is_some_and(|error| !error.contains("out of service")), "{error:?}");
+        stream.send(&json!([{"type": "close"}]));
+        cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+    }
+}
+
+#[test]
+fn restoring_temporary_objects_cannot_change_the_database() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(a)");
+    for sql in ["INSERT INTO t VALUES(1)", "CREATE TABLE u(a)"] {
+        let opened: Value = cluster.replica(1).post("/v1/db/shop/transactions", &json!({})).expect(201).json();
+        let path = format!("/v1/db/shop/query?transaction={}", opened["transaction"].as_str().unwrap());
+        let response = cluster.replica(1).post(&path, &json!({"sql": d3b::sql::RESTORE_TEMPORARY, "args": [sql]}));
+        assert!(matches!(response.status, 400 | 403), "{sql}: {}", response.status);
+    }
+}
+
 /// Consecutive transactions reuse a connection, whose modules must not remember the previous one.
 #[test]
 fn virtual_tables_match_sqlite_across_transactions() {

@@ -30,7 +30,7 @@ use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, Verdict};
-use crate::database::{changes, media, rowids, script, statement, transaction};
+use crate::database::{changes, media, rowids, script, statement, temporary, transaction};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -425,6 +425,7 @@ pub(crate) fn atomically<T>(
             with_chooser(&mut |new| rowids::unreserved(&reservations, new), || work(database))
         };
         let result = result.and_then(|value| flush_and_validate(database).map(|()| value));
+        let result = temporary::check_schema(database, result);
         if let Some(txid) = txid.finish()
             && let Some(changes) = &mut *database.recorder.changes()
         {

@@ -64,6 +64,35 @@ pub(super) fn check(database: &mut Database) -> Result<(), OperationError> {
     Ok(())
 }
 
+/// Rejects an operation that has made the temp schema unparsable, and rolls back the transaction. Renames can separate a
+/// temporary trigger from its table, and SQLite reports the result as corruption, at whichever statement next loads the schema.
+pub(super) fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -> Result<T, OperationError> {
+    if !database.has_temporary {
+        return result;
+    }
+    let result = result.and_then(|value| {
+        database.reload_schema()?;
+        database.has_virtual_tables()?;
+        Ok(value)
+    });
+    match result {
+        Err(OperationError::Failed(error)) => Err(invalid_schema(database, error)?.into()),
+        result => result,
+    }
+}
+
+/// Converts the error that [`check_schema`] describes to a rejection, and rolls back the transaction. Returns other errors.
+pub(crate) fn invalid_schema(database: &Database, error: rusqlite::Error) -> rusqlite::Result<Rejection> {
+    if !database.has_temporary || !error.to_string().contains("malformed database schema") {
+        return Err(error);
+    }
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    let rejection = Rejection::new(Code::SqlError, "the statements would leave an invalid temporary schema");
+    Ok(rejection.with_hint("drop temporary triggers before you rename or shadow their tables"))
+}
+
 /// Drops all temporary objects and deletes their file. No transaction may be open.
 pub(super) fn discard(database: &mut Database) -> rusqlite::Result<()> {
     if !std::mem::take(&mut database.has_temporary) {

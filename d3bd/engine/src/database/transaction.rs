@@ -185,10 +185,15 @@ fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<
 /// they have its permissions.
 fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite::Result<StepOutcome> {
     let statements = if let Arguments::Positional(values) = arguments { &values[..] } else { &[] };
+    let unexpected = || OperationError::from(Rejection::new(Code::BadRequest, "unexpected statement"));
     let counters = database.counters();
     let has_keys = database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?;
     // A child table may precede its parent.
     database.set_foreign_keys(false)?;
+    // The restore counts as a read, so it must not change the main schema or its tables.
+    let version = database.schema_version()?;
+    database.schema_changed();
+    database.guard.set_temporary_only(true);
     let mut budget = result_bytes_max();
     let restored = statements.iter().try_for_each(|sql| match sql {
         Value::Text(sql) if ["CREATE", "INSERT", "DELETE"].contains(&text::first_word(sql)) => {
@@ -196,9 +201,12 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
             let statement = Statement { sql: sql.clone(), arguments: Arguments::default(), expect: None };
             statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
         }
-        _ => Err(Rejection::new(Code::BadRequest, "unexpected statement").into()),
+        _ => Err(unexpected()),
     });
+    database.guard.set_temporary_only(false);
     database.set_foreign_keys(has_keys)?;
+    let restored =
+        restored.and_then(|()| if database.schema_version()? == version { Ok(()) } else { Err(unexpected()) });
     let Err(rejection) = split_error(restored)? else {
         database.set_counters(counters)?;
         return Ok(Ok(StatementResult { counters, ..StatementResult::default() }));

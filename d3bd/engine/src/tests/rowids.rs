@@ -60,13 +60,13 @@ fn rowids_are_reserved_once_and_skipped_by_other_inserts() {
     let mut locking = begin(&mut lab);
     rows(&mut locking, "INSERT INTO t(x) VALUES('b')");
     // A reservation that does not wait for the lock leaves the holder's rowids unchanged.
-    assert_eq!(results(&lab.one(reservation("t", 1, 100)))[0].rows, [[Value::Integer(105)]]);
+    assert_eq!(results(&lab.one(reservation("t", 1, 100)))[0].rows, [[Value::Integer(107)]]);
     check_committed(&commit(&mut lab, locking));
     lab.append(reservation("t", 1, 0));
     lab.append(sql("shop", &["INSERT OR ROLLBACK INTO t(x) VALUES('a')"]));
     lab.append(sql("shop", &["INSERT INTO t(x) VALUES('c')"]));
     lab.catch_up(10);
-    check_rows(&mut lab, "t", "4a 7b 107c");
+    check_rows(&mut lab, "t", "4a 7b 109c");
     for batch in [1, 100] {
         assert_eq!(lab.replica(batch).fingerprints(), lab.fingerprints());
     }

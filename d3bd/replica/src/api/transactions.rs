@@ -254,7 +254,7 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     ///
-    /// * `constraint` for a violated deferred foreign key, and `busy`: the transaction stays open.
+    /// * `constraint` for a violated deferred foreign key, `busy`, `overloaded` and `no-quorum`: the transaction stays open.
     /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
     pub async fn commit(
@@ -289,7 +289,9 @@ impl TransactionApi<'_> {
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
         let action = match &committed {
             Ok(_) => TransactionAction::Committed,
-            Err(error) if error.code == Code::Busy => TransactionAction::Reopen,
+            Err(error) if matches!(error.code, Code::Busy | Code::Overloaded | Code::NoQuorum) => {
+                TransactionAction::Reopen
+            }
             Err(error) if error.code == Code::Conflict => {
                 metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
                 TransactionAction::Fail(error.clone().into())

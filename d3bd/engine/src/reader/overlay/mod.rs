@@ -354,7 +354,8 @@ impl Overlay {
             let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
             let first = self.transaction.steps.first().unwrap_or(&step);
             let _txid = TxidScope::enter(first.seed, id.offset());
-            transaction::run(&mut self.database, &step, step.time_ms, self.execution)
+            let outcome = transaction::run(&mut self.database, &step, step.time_ms, self.execution);
+            outcome.or_else(|error| temporary::invalid_schema(&self.database, error).map(Err))
         });
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
