@@ -30,4 +30,4 @@ curl -sSf -X DELETE "$proxy/v1/db/shop/media/pets%2Fcat"
 # run.
 "$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
 node protocols.mjs "$proxy/v1/db/shop/"
-if command -v chromium; then node console.mjs "$proxy/v1/db/shop"; fi
+if command -v chromium; then node console.mjs "$proxy/v1/db/shop" "$d3bctl"; fi
