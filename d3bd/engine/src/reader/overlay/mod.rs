@@ -293,18 +293,12 @@ impl Overlay {
         }
     }
 
-    fn roll_back(&mut self) -> rusqlite::Result<()> {
-        self.database.roll_back()?;
-        // The interrupted statement may have been the first to use a virtual table, whose module keeps state.
-        if self.database.guard.take_used_virtual() { self.database.reload_schema() } else { Ok(()) }
-    }
-
     /// An interrupt rolls back SQLite's transaction, so this repeats everything on the same snapshot.
     fn restart_if_interrupted(&mut self, time_max: Duration) -> Result<(), Rejection> {
         if !std::mem::take(&mut self.is_interrupted) {
             return Ok(());
         }
-        let restarted = self.roll_back().and_then(|()| self.begin());
+        let restarted = self.database.roll_back().and_then(|()| self.begin());
         restarted.map_err(|error| self.fail(&error))?;
         if !self.apply_predecessors(time_max) {
             return Err(timed_out());
