@@ -248,6 +248,11 @@ pub fn quoted_text(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
+/// Formats bytes as an SQL blob literal.
+pub fn quoted_blob(bytes: &[u8]) -> String {
+    format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+}
+
 /// Returns true if the SQL contains only whitespace and complete comments.
 pub fn is_blank(sql: &str) -> bool {
     let is_open = |text: &str| text.starts_with("/*") && (text.len() < "/**/".len() || !text.ends_with("*/"));

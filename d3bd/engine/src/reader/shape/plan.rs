@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use d3b::position::PositionOffset;
 use d3b::shape::{Shape, ShapeFilter};
-use d3b::sql::quoted_text;
+use d3b::sql::{quoted_blob, quoted_text};
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
 use d3b_sqlite::arguments::from_sqlite;
 use d3b_sqlite::error::OperationError;
@@ -431,7 +431,7 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
         Value::Real(real) if real.fract() == 0.0 => format!("{:.0}", real + 0.0),
         Value::Real(real) => real.to_string(),
         Value::Text(text) => quoted_text(text),
-        Value::Blob(bytes) => format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+        Value::Blob(bytes) => quoted_blob(bytes),
     };
     values.into_iter().map(literal).collect::<Vec<_>>().join("/")
 }

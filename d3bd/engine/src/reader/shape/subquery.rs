@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use d3b::sql::quoted_text;
+use d3b::sql::{quoted_blob, quoted_text};
 use d3b::{Code, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{missing, vfs};
@@ -149,7 +149,7 @@ fn literal(value: ValueRef<'_>) -> Result<String, Rejection> {
                 .map_err(|_| Rejection::new(Code::SqlError, "a subquery returned text that is not valid UTF-8"))?;
             quoted_text(text).replace('\0', "'||char(0)||'")
         }
-        ValueRef::Blob(bytes) => format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+        ValueRef::Blob(bytes) => quoted_blob(bytes),
     })
 }
 
