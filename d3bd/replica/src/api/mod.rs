@@ -485,7 +485,7 @@ pub(crate) fn stopping() -> ApiError {
 fn busy() -> ApiError {
     let error = ApiError::new(Code::Busy, "database is locked")
         .with_hint("another transaction holds the write lock; retry, or raise the timeout or PRAGMA busy_timeout");
-    ApiError { sqlite_code: Some(open_transactions::SQLITE_BUSY), ..error }
+    ApiError { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..error }
 }
 
 fn unavailable(unavailable: Unavailable) -> ApiError {

@@ -28,6 +28,7 @@ use d3b_driver::{Event, LOCK_LEASE, LockGrant, LockOwner, LockUpdate};
 use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write, recently_locked_by_default};
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
+use rusqlite::ffi::SQLITE_BUSY_SNAPSHOT;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
@@ -54,9 +55,6 @@ const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a write lock's lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_millis(LOCK_LEASE.0 / 4);
-
-pub(crate) const SQLITE_BUSY: i32 = 5;
-const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 
 /// An unguessable identifier for an open transaction and the replica that hosts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]

@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseName, Rejection, lock};
+use rusqlite::ffi::SQLITE_BUSY;
 
 use super::{IDLE_MAX, Open, TransactionHost, Transactions};
 use crate::tasks::blocking::blocking;
@@ -53,7 +54,7 @@ fn outgrown() -> Rejection {
         wal_bytes_max() >> 20
     );
     let hint = "nothing was changed; roll back and retry the transaction, and keep transactions short";
-    Rejection { sqlite_code: Some(super::SQLITE_BUSY), ..Rejection::new(Code::Conflict, detail).with_hint(hint) }
+    Rejection { sqlite_code: Some(SQLITE_BUSY), ..Rejection::new(Code::Conflict, detail).with_hint(hint) }
 }
 
 impl Transactions {
