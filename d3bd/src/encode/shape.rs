@@ -175,7 +175,7 @@ pub(crate) fn schema(plan: &ShapePlan) -> String {
     })
 }
 
-/// The control message that tells a client it is up to date as of `position`.
+/// The control message that reports that a client is up to date as of `position`.
 pub(crate) fn up_to_date(position: Position) -> String {
     format!(r#"{{"headers":{{"control":"up-to-date","global_last_seen_lsn":"{position}"}}}}"#)
 }

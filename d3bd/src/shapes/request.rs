@@ -294,7 +294,7 @@ impl ShapeHandle {
     pub fn new(cluster: ClusterId, plan: &ShapePlan, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
         let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
         // The client keeps the rows of all concurrent subsets, but only the last handle. Without a handle in the
-        // request, there is no way to tell whether the others saw the same subquery results.
+        // request, the server cannot determine whether the others saw the same subquery results.
         let may_mix_shapes = request.shape.subset.is_some()
             && request.handle.as_ref().map_or(plan.has_subqueries(), |held| held.digest != plan.digest);
         let mut handle = ShapeHandle {

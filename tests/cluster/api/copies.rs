@@ -1,4 +1,4 @@
-//! Under random schema changes and in every text encoding, a subscriber's copy is correct or it is told to reload.
+//! Under random schema changes and in every text encoding, a subscriber's copy is correct or the feed requests a reload.
 
 use std::collections::BTreeMap;
 

@@ -84,7 +84,7 @@ impl<M: Machine> World<M> {
             stall,
         };
         // As in `d3bd`, a reply to an earlier process must not match a new ticket. Only a request that waits for a write
-        // lock is answered that late.
+        // lock gets such a late reply.
         let next_ticket = if has_locks { start << 32 } else { 0 };
         let pace = node.pace;
         let execution = node.execution;

@@ -44,7 +44,7 @@ pub struct SimLock {
     pub replica: ReplicaId,
     start: u64,
     pub owner: LockOwner,
-    /// The last chosen slot when the transaction began. Waiting for it replaces the read barrier.
+    /// The last chosen slot when the transaction started. Waiting for it replaces the read barrier.
     floor: Slot,
     /// The grant, and when it arrived.
     grant: Option<(LockGrant, u64)>,

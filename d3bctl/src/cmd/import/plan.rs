@@ -353,7 +353,7 @@ impl<'a> Plan<'a> {
 
 pub(super) struct Insert {
     pub(super) line: u64,
-    /// The indexes of the columns that a JSON object lacks, in ascending order. They get their default value.
+    /// The indexes of the columns missing from a JSON object, in ascending order. They get their default value.
     pub(super) absent: Vec<usize>,
     pub(super) args: Vec<Field>,
 }
