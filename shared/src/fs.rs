@@ -1,7 +1,8 @@
 //! File system helpers.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use crate::Hasher;
@@ -18,6 +19,28 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// Fails if the directory cannot be opened or synced.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Returns the directory that contains `path`: `.` for a bare file name.
+pub fn parent_directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Gives `file` the owner, group and permissions in `original`.
+///
+/// # Errors
+///
+/// Fails if the process may not change them. Only root can give a file to another user.
+pub fn copy_access(original: &Metadata, file: &File) -> io::Result<()> {
+    let (user, group) = (original.uid(), original.gid());
+    let current = file.metadata()?;
+    if (current.uid(), current.gid()) != (user, group) {
+        fchown(file, Some(user), Some(group)).map_err(|error| {
+            let cause = format!("cannot preserve the owner {user}:{group}: {error}; run as that user or as root");
+            io::Error::new(error.kind(), cause)
+        })?;
+    }
+    file.set_permissions(original.permissions())
 }
 
 /// Maps a `NotFound` error to `None`.

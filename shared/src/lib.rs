@@ -1,11 +1,13 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`fs`], [`client`] and [`tls`] do I/O. The last two require the `client` feature.
+//! Only [`fs`], [`client`], [`marker`] and [`tls`] do I/O. The last three require the `client` feature.
 
 #![warn(missing_docs)]
 
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "client")]
+pub mod marker;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 #[cfg(feature = "client")]
