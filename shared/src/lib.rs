@@ -20,6 +20,7 @@ pub mod csv;
 pub mod entry;
 pub mod fair_share;
 pub mod fs;
+pub mod functions;
 pub mod json;
 pub mod operation;
 pub mod position;
