@@ -320,6 +320,7 @@ mod tests {
             rowids: Vec::new(),
             shown: ResultParts::ALL,
             result_digest: ResultDigest([0; 16]),
+            functions: None,
         };
         let db = DatabaseName::new("shop").unwrap();
         let counters = Counters::default();

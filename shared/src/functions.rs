@@ -49,6 +49,52 @@ pub struct Declaration {
     pub deterministic: bool,
 }
 
+impl CallId {
+    /// Returns the ID of a function's first call with these arguments.
+    #[must_use]
+    pub fn first(function: usize, rows: &[Vec<CallValue>]) -> CallId {
+        let bytes = postcard::to_allocvec(&(function, rows)).expect("serializing to a Vec cannot fail");
+        let digest = crate::Digest::of(&bytes).0;
+        CallId(std::array::from_fn(|at| digest[at]))
+    }
+
+    /// Returns the ID of the call that follows `count` equal ones, of which this is the first.
+    #[must_use]
+    pub fn after(self, count: u64) -> CallId {
+        CallId(u128::from_be_bytes(self.0).wrapping_add(count.into()).to_be_bytes())
+    }
+}
+
+/// What replicas need to run a statement without its client.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct StepFunctions {
+    /// The client's functions.
+    pub declared: Vec<Declaration>,
+    /// The results of their calls.
+    pub results: Vec<CallResult>,
+    /// The stream's `PRAGMA case_sensitive_like`.
+    pub case_sensitive_like: bool,
+}
+
+impl StepFunctions {
+    /// Returns the approximate memory size, in bytes.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let result = |result: &CallResult| match &result.outcome {
+            CallOutcome::Value(value) => value.0.as_ref().size(),
+            CallOutcome::Error { message, .. } => message.len(),
+        };
+        self.declared.iter().map(|it| size_of_val(it) + it.name.len()).sum::<usize>()
+            + self.results.iter().map(|it| size_of_val(it) + result(it)).sum::<usize>()
+    }
+}
+
+/// Returns the approximate memory size of one row of arguments, in bytes.
+#[must_use]
+pub fn row_size(row: &[CallValue]) -> usize {
+    32 + row.iter().map(|value| size_of_val(value) + value.0.as_ref().size()).sum::<usize>()
+}
+
 /// The calls that the client must evaluate before the next round.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MissingResults {

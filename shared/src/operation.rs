@@ -237,6 +237,8 @@ pub struct TransactionStep {
     pub shown: ResultParts,
     /// The digest of what the client received.
     pub result_digest: ResultDigest,
+    /// The client's functions, with the results that the statement used.
+    pub functions: Option<Box<crate::functions::StepFunctions>>,
 }
 
 /// An interactive transaction submitted for commit.

@@ -45,10 +45,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("busy_timeout", Setting("0")),
     ("cache_size", Setting("-2000")),
     ("cache_spill", Setting("483")),
-    (
-        "case_sensitive_like",
-        Only(false, "it would invalidate indexes and constraints that use LIKE; use GLOB for case-sensitive matching"),
-    ),
+    ("case_sensitive_like", Only(false, "it applies only to libsql streams; use GLOB for case-sensitive matching")),
     ("cell_size_check", Setting("1")),
     ("checkpoint_fullfsync", Setting("0")),
     ("collation_list", Local),

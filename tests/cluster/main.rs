@@ -6,6 +6,7 @@
 mod api {
     pub mod bad_input;
     pub mod changes;
+    pub mod client_functions;
     pub mod connection_state;
     pub mod console;
     pub mod copies;

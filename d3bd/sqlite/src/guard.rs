@@ -156,6 +156,9 @@ impl Guard {
                     return true;
                 }
                 let running = shared.running.load(Ordering::Relaxed);
+                if running && crate::client_functions::has_stalled() {
+                    return true;
+                }
                 let calls = if running { &shared.calls } else { &shared.calls_of_preparation };
                 let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
                 let within = limits::steps() / per_call;
@@ -237,9 +240,13 @@ impl Guard {
     }
 
     /// Number of progress handler calls while the operation's statements were running.
-    #[cfg(feature = "testing")]
     pub fn calls(&self) -> u64 {
         self.shared.calls.load(Ordering::Relaxed)
+    }
+
+    /// Refunds the steps taken since [`Guard::calls`] returned `calls`.
+    pub fn set_calls(&self, calls: u64) {
+        self.shared.calls.store(calls, Ordering::Relaxed);
     }
 
     /// Takes the first denial since the last call.

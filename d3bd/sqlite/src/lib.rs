@@ -17,6 +17,7 @@
 
 pub mod arguments;
 pub mod checksum;
+pub mod client_functions;
 pub mod commit_check;
 pub mod connection;
 pub mod disk_space;

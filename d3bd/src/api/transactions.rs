@@ -104,6 +104,8 @@ pub(crate) async fn query(
         statement,
         shown: form.shown(),
         may_write: ctx.caller.author_for(&db).is_ok(),
+        functions: None,
+        context: None,
         after: None,
         busy_timeout: None,
         extension,

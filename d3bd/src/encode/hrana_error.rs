@@ -14,6 +14,8 @@ pub(crate) struct Error {
     /// The kind of constraint that was violated. libsql-server does not report this.
     #[serde(skip_serializing_if = "Option::is_none")]
     extended_code: Option<String>,
+    #[serde(flatten)]
+    missing_results: Option<Box<d3b::functions::MissingResults>>,
 }
 
 impl From<&ApiError> for Error {
@@ -31,7 +33,12 @@ impl From<&ApiError> for Error {
             None | Some(Rejection::KEPT_HINT | Rejection::ROLLED_BACK_HINT) => message,
             Some(hint) => format!("{message} ({hint})"),
         };
-        Error { message, code, extended_code: source.sqlite_code.and_then(constraint_name) }
+        Error {
+            message,
+            code,
+            missing_results: source.missing_results.clone(),
+            extended_code: source.sqlite_code.and_then(constraint_name),
+        }
     }
 }
 
@@ -79,6 +86,9 @@ fn code(source: &ApiError) -> String {
     /// SQLite's primary result codes, starting at 2. Code 1, SQLITE_ERROR, is too generic to be useful.
     const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
         CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
+    if source.missing_results.is_some() {
+        return d3b::functions::RESULTS_MISSING.to_owned();
+    }
     if let Some((.., name)) =
         CODES_BY_MESSAGE.iter().find(|(code, text, _)| *code == source.code && source.detail.contains(text))
     {

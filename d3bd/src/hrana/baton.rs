@@ -37,6 +37,9 @@ pub(super) struct Baton {
     /// Statements that recreate the temporary objects as of the last commit. They run with the client's permissions.
     pub temporary: Vec<String>,
     pub transaction: Option<BatonTransaction>,
+    /// The transaction of an autocommit statement that is between rounds. It keeps the snapshot and the write lock.
+    pub suspended: Option<BatonTransaction>,
+    pub case_sensitive_like: bool,
 }
 
 /// A stream's open transaction.

@@ -19,6 +19,8 @@ pub(super) enum Control {
     ForeignKeys(Option<bool>),
     /// Sets or queries `PRAGMA busy_timeout`, in milliseconds.
     BusyTimeout(Option<u32>),
+    /// Sets `PRAGMA case_sensitive_like`, which cannot be queried.
+    CaseSensitiveLike(bool),
     /// Sets or queries another per-stream boolean PRAGMA. All default to off.
     Switch(String, Option<bool>),
 }
@@ -108,6 +110,7 @@ fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
         "busy_timeout" => Some(Control::BusyTimeout(value.map(|value| value.parse().unwrap_or(0)))),
         // SQLite resets it at the end of each transaction.
         "defer_foreign_keys" => None,
+        "case_sensitive_like" => on.map(Control::CaseSensitiveLike),
         "query_only" => Some(Control::Switch(name, on)),
         _ => (pragma::rule(&name) == Some(PragmaRule::Switch)).then_some(Control::Switch(name, on)),
     }

@@ -31,7 +31,10 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let steps = steps::from_batch(&mut stream, body.batch)?;
     let mut outcomes = Vec::new();
     loop {
-        let must_run = |step: &Step| !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql));
+        let must_run = |step: &Step| {
+            step.functions.is_some()
+                || !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
+        };
         let Some(last) = steps.iter().rposition(must_run).filter(|last| *last >= outcomes.len()) else { break };
         // These steps may start a transaction, so re-check the remaining ones.
         outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
@@ -101,7 +104,7 @@ impl CursorReads {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form).await?,
             // No rows are returned, so no streaming permit is needed.
-            None => return self.stream.run(statement.clone()?, None, form).await.map(Bytes::from),
+            None => return self.stream.run(statement.clone()?, None, None, form).await.map(Bytes::from),
         };
         Ok(match result.next().await? {
             Continue(chunk) => {

@@ -133,6 +133,7 @@ fn stmt(bytes: &[u8], items: &ItemCount) -> Result<Stmt> {
         args: Some(message.repeated(3).map(argument).collect::<Result<_, _>>()?),
         named_args: Some(named.collect::<Result<_>>()?),
         want_rows: message.int32(5).map(|flag| flag != 0),
+        functions: None,
     })
 }
 

@@ -69,6 +69,7 @@ pub(super) struct Stmt {
     pub args: Option<Vec<Argument>>,
     pub named_args: Option<Vec<NamedArgument>>,
     pub want_rows: Option<bool>,
+    pub functions: Option<d3b::functions::Functions>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -123,8 +123,9 @@ impl PipelineResponse {
                 out.extend_from_slice(b"}},");
             }
             (Err(error), false) => {
-                json::write(out, &json!({"type": "error", "error": Error::from(&error)}));
-                out.push(b',');
+                out.extend_from_slice(b"{\"type\":\"error\",\"error\":");
+                out.extend(encode_error(&error, dialect));
+                out.extend_from_slice(b"},");
             }
         }
     }

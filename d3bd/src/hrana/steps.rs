@@ -4,6 +4,7 @@
 //! succeeding, and COMMIT. Such a run is executed as one replicated operation. Only transactions that span requests
 //! need to be interactive.
 
+use d3b::functions::Functions;
 use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult, sql};
 
 use super::control::Control;
@@ -20,12 +21,13 @@ pub(super) struct Step {
     pub statement: Result<Statement>,
     pub control: Option<Control>,
     pub shown: ResultParts,
+    pub functions: Option<Functions>,
 }
 
 impl Step {
     pub fn new(condition: Option<Condition>, statement: Result<Statement>, shown: ResultParts) -> Step {
         let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
-        Step { condition, statement, control, shown }
+        Step { condition, statement, control, shown, functions: None }
     }
 
     fn creates_temporary(&self) -> bool {
@@ -48,9 +50,29 @@ pub(super) fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<S
     Ok(batch.steps.into_iter().map(|step| from_stmt(stream, step.condition, step.stmt)).collect())
 }
 
-pub(super) fn from_stmt(stream: &mut Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
+pub(super) fn from_stmt(stream: &mut Stream, condition: Option<Condition>, mut stmt: Stmt) -> Step {
     let shown = ResultParts { rows: stmt.want_rows.unwrap_or(true), summary: true };
-    Step::new(condition, stream.statement(stmt), shown)
+    let functions = stmt.functions.take().filter(|functions| !functions.declared.is_empty());
+    let statement = functions.as_ref().map_or(Ok(()), check_functions).and_then(|()| stream.statement(stmt));
+    Step { functions, ..Step::new(condition, statement, shown) }
+}
+
+fn check_functions(functions: &Functions) -> Result<()> {
+    const DECLARED_MAX: usize = 256;
+    const RESULTS_MAX: usize = 500_000;
+    if functions.declared.len() > DECLARED_MAX || functions.results.len() > RESULTS_MAX {
+        let detail =
+            format!("a statement can have at most {DECLARED_MAX} functions and {RESULTS_MAX} function results");
+        return Err(ApiError::new(Code::TooLarge, detail).with_hint("apply the functions to fewer rows at a time"));
+    }
+    for it in &functions.declared {
+        if !(1..=255).contains(&it.name.len()) || it.name.contains('\0') || !(-1..=1000).contains(&it.arity) {
+            let detail = format!("invalid function {:?} with arity {}", d3b::truncate_bytes(&it.name, 64), it.arity);
+            return Err(ApiError::new(Code::BadRequest, detail)
+                .with_hint("a name has 1 to 255 bytes, and the arity is -1 to 1000"));
+        }
+    }
+    Ok(())
 }
 
 /// The outcome of a step.
@@ -139,7 +161,7 @@ pub(super) async fn resume(
             }
             Ok(statement) => {
                 let form = encoding.form(outcomes.len(), step.shown);
-                stream.run(statement.clone(), step.control.as_ref(), form).await
+                stream.run(statement.clone(), step.control.as_ref(), step.functions.as_ref(), form).await
             }
             Err(error) => Err(error.clone()),
         };
@@ -161,7 +183,11 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
             step if step < at => StepStatus::Ok,
             _ => StepStatus::None,
         };
-        if step.statement.is_err() || step.creates_temporary() || !step.condition_holds(&status_of, false) {
+        if step.statement.is_err()
+            || step.functions.is_some()
+            || step.creates_temporary()
+            || !step.condition_holds(&status_of, false)
+        {
             return None;
         }
         match step.control {
@@ -193,7 +219,7 @@ async fn run_as_one_operation(
         0 => Ok(Vec::new()),
         // A read needs no log entry.
         1 if only_reads(&statements[0].sql) => {
-            let result = stream.run(statements.remove(0), None, form(first)).await;
+            let result = stream.run(statements.remove(0), None, None, form(first)).await;
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
         _ => stream.write(statements, false).await.map(|results| {

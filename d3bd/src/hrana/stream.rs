@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
+use d3b::functions::{Functions, StepFunctions, row_size};
 use d3b::pragma::{self, PRAGMAS, Pragma, PragmaRule, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
@@ -128,7 +129,7 @@ impl Stream {
 
     /// Closes the stream and rolls back its transaction.
     pub async fn close(&mut self) {
-        if let Some(transaction) = self.state.transaction.take()
+        if let Some(transaction) = self.state.transaction.take().or(self.state.suspended.take())
             && !transaction.committing
         {
             // Errors are ignored: the idle timeout eventually rolls the transaction back.
@@ -144,15 +145,20 @@ impl Stream {
 
     /// Whether a statement must run in an interactive transaction, the only place where the stream's PRAGMAs and temporary
     /// objects exist.
-    fn needs_transaction(&self, sql: &str) -> bool {
+    fn needs_transaction(&self, sql: &str, has_functions: bool) -> bool {
         let has_pragmas = !self.state.foreign_keys || !self.state.switches.is_empty();
+        let has_functions = has_functions || self.state.case_sensitive_like && !sql::is_pragma(sql);
         let is_local = || Pragma::parse(sql).is_some_and(|it| pragma::rule(&it.name) == Some(PragmaRule::Local));
-        (has_pragmas && !only_reads(sql) || self.uses_temporary(sql) && !is_local()) && !sql::is_vacuum(sql)
+        (has_pragmas && !only_reads(sql) || (has_functions || self.uses_temporary(sql)) && !is_local())
+            && !sql::is_vacuum(sql)
     }
 
     /// Whether the stream has no state that a write would depend on.
     pub fn is_plain(&self) -> bool {
-        self.state.foreign_keys && self.state.switches.is_empty() && self.state.temporary.is_empty()
+        self.state.foreign_keys
+            && self.state.switches.is_empty()
+            && self.state.temporary.is_empty()
+            && !self.state.case_sensitive_like
     }
 
     fn uses_temporary(&self, sql: &str) -> bool {
@@ -248,6 +254,7 @@ impl Stream {
     pub fn can_stream(&self, sql: &str) -> bool {
         self.state.transaction.is_none()
             && self.state.temporary.is_empty()
+            && !self.state.case_sensitive_like
             && only_reads(sql)
             && !sql::is_pragma(sql)
             && !self.needs_counters(sql)
@@ -270,8 +277,17 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
-    pub async fn run(&mut self, statement: Statement, control: Option<&Control>, form: Form) -> Result<Vec<u8>> {
+    pub async fn run(
+        &mut self,
+        statement: Statement,
+        control: Option<&Control>,
+        functions: Option<&Functions>,
+        form: Form,
+    ) -> Result<Vec<u8>> {
         self.check_results()?;
+        if self.state.suspended.is_some() && functions.is_none() && writes(&statement.sql) {
+            self.close().await;
+        }
         let result = match control {
             Some(control) => Box::pin(self.control(control, statement)).await?,
             None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
@@ -279,14 +295,14 @@ impl Stream {
                 let error = state_error("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
                 return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..error });
             }
-            None if !self.is_autocommit() => Box::pin(self.run_in_transaction(statement, form.shown())).await?,
+            None if !self.is_autocommit() => Box::pin(self.run_round(statement, functions, form.shown())).await?,
             None if defers(&statement.sql).is_some() => {
                 self.state.switches.remove(DEFER);
                 self.state.switches.extend(defers(&statement.sql).filter(|on| *on).map(|_| DEFER.to_owned()));
                 StatementResult::default()
             }
-            None if self.needs_transaction(&statement.sql) => {
-                Box::pin(self.run_in_own_transaction(statement, form.shown())).await?
+            None if self.needs_transaction(&statement.sql, functions.is_some()) => {
+                Box::pin(self.run_in_own_transaction(statement, functions, form.shown())).await?
             }
             // Run reads as writes too, because read connections do not have the counters.
             None if self.needs_counters(&statement.sql) => {
@@ -349,6 +365,9 @@ impl Stream {
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
         self.check_results()?;
+        if self.state.suspended.is_some() {
+            self.close().await;
+        }
         let operation =
             Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None, autocommit };
         let reply = self.handle().write(operation, self.write_options()).await?;
@@ -405,6 +424,7 @@ impl Stream {
             Control::ForeignKeys(None) => {
                 return Ok(row("foreign_keys", Value::Integer(self.state.foreign_keys.into())));
             }
+            Control::CaseSensitiveLike(on) => self.state.case_sensitive_like = *on,
             Control::BusyTimeout(ms) => {
                 self.state.busy_timeout_ms = ms.or(self.state.busy_timeout_ms);
                 let timeout = self.busy_timeout().unwrap_or(self.options.timeout.duration());
@@ -425,6 +445,9 @@ impl Stream {
     }
 
     async fn begin(&mut self, mode: TransactionMode, savepoints: Option<Vec<String>>) -> Result<()> {
+        if self.state.suspended.is_some() {
+            self.close().await;
+        }
         let options = BeginOptions {
             mode,
             foreign_keys: self.state.foreign_keys,
@@ -534,6 +557,16 @@ impl Stream {
     /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
     /// ends it. Otherwise they would be autocommitted one by one.
     async fn run_in_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
+        self.run_round(statement, None, shown).await
+    }
+
+    /// Like [`Stream::run_in_transaction`], with the client's functions.
+    async fn run_round(
+        &mut self,
+        statement: Statement,
+        functions: Option<&Functions>,
+        shown: ResultParts,
+    ) -> Result<StatementResult> {
         let Some(BatonTransaction { id, statements, committing, .. }) = self.state.transaction else {
             return Err(state_error("no transaction is active"));
         };
@@ -547,15 +580,27 @@ impl Stream {
             transaction.temporary = Some(Vec::new());
         }
         let db = self.db.clone();
+        let Functions { declared, results, context } = functions.cloned().unwrap_or_default();
+        let case_sensitive_like = self.state.case_sensitive_like;
+        let functions = (functions.is_some() || case_sensitive_like)
+            .then(|| Box::new(StepFunctions { declared, results, case_sensitive_like }));
         let request = StatementRequest {
             statement,
+            functions,
+            context,
             shown,
             may_write: self.author.is_ok(),
             after: Some(statements),
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };
-        let reply = self.handle().transactions().run(db, &id, request, self.deadline()).await?;
+        let reply = self.handle().transactions().run(db, &id, request, self.deadline()).await;
+        if let Err(ApiError { missing_results: Some(missing), .. }) = &reply {
+            self.result_bytes +=
+                missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum::<usize>();
+            let _ = self.memory.grow(self.result_bytes);
+        }
+        let reply = reply?;
         match &mut self.state.transaction {
             Some(transaction) if reply.open => transaction.statements += 1,
             transaction => *transaction = None,
@@ -566,11 +611,23 @@ impl Stream {
     }
 
     /// Runs an autocommit statement for which [`Stream::needs_transaction`] is true.
-    async fn run_in_own_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
+    async fn run_in_own_transaction(
+        &mut self,
+        statement: Statement,
+        functions: Option<&Functions>,
+        shown: ResultParts,
+    ) -> Result<StatementResult> {
         let counters = self.state.counters;
         let writes = writes(&statement.sql);
-        self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }, None).await?;
-        let result = match self.run_in_transaction(statement, shown).await {
+        self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
+        if self.is_autocommit() {
+            self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }, None).await?;
+        }
+        let result = match self.run_round(statement, functions, shown).await {
+            Err(error) if error.missing_results.is_some() => {
+                self.state.suspended = self.state.transaction.take();
+                return Err(error);
+            }
             Ok(result) if !writes => Ok(result),
             Ok(result) => self.commit().await.map(|()| result),
             Err(error) if error.hint.as_deref() == Some(Rejection::KEPT_HINT) => self.commit().await.and(Err(error)),

@@ -345,6 +345,7 @@ impl BankOverlay for FakeOverlay {
             rowids,
             shown: if is_trusted { ResultParts::NOTHING } else { ResultParts::ALL },
             result_digest: digest(&result),
+            functions: None,
         });
         result
     }

@@ -1,14 +1,14 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
-use d3b_sqlite::arguments;
 use d3b_sqlite::error::{OperationError, take_kept};
 use d3b_sqlite::functions::vector_index;
 use d3b_sqlite::guard::{Created, Mode};
 use d3b_sqlite::limits::result_bytes_max;
-use d3b_sqlite::prepare::Prepared;
+use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::text::{self, ColumnChange, Kind};
+use d3b_sqlite::{arguments, client_functions};
 use rusqlite::StatementStatus;
 use rusqlite::types::ValueRef;
 
@@ -130,7 +130,11 @@ fn step(
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
     let (connection, guard, admission) = database.parts();
-    let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
+    let declared = client_functions::declare(connection)?;
+    let mut prepared = match declared {
+        Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)??),
+        None => admission.prepare(connection, guard, &statement.sql)?,
+    };
     check_deterministic_result(&prepared, &statement.sql)?;
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     // SQLite calls the progress handler at multiples of this counter, so it must start at 0 even for a cached
@@ -164,7 +168,7 @@ fn step(
                 result.rows.push(values);
             }
             Err(error) => {
-                let rejection = rejection(error, guard)?;
+                let rejection = client_functions::with_error_code(rejection(error, guard)?);
                 let has_ended = rejection.code == Code::Constraint && connection.is_autocommit();
                 return Err(if has_ended { rejection.with_hint(Rejection::ROLLED_BACK_HINT) } else { rejection }.into());
             }

@@ -12,6 +12,7 @@ use d3b::{
     Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
     TransactionStep, Value, mutant,
 };
+use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::error::{OperationError, take_undone};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
@@ -75,7 +76,10 @@ pub(crate) fn repeat(
     execution: u32,
 ) -> rusqlite::Result<Result<(), Rejection>> {
     let mut rowids = RowidReplay::new(&step.rowids);
-    let outcome = with_chooser(&mut |new| rowids.next(new), || run(database, step, time_ms, execution))?;
+    let outcome = with_chooser(&mut |new| rowids.next(new), || match &step.functions {
+        None => run(database, step, time_ms, execution),
+        Some(functions) => Calls::new((**functions).clone(), false).enter(|| run(database, step, time_ms, execution)),
+    })?;
     if rowids.has_collided && !mutant!(PinnedRowidOverwrites) {
         return Ok(Err(conflict(
             "serialization failure: a concurrent write took a rowid that this statement generated",
@@ -170,6 +174,7 @@ pub(crate) fn run(
 
 fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
     let outcome = split_error(statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()))?;
+    let outcome = client_functions::check_complete(outcome.as_ref().err()).and(outcome);
     Ok(outcome.map_err(|it| if statement::keeps_changes(&it) { it.with_hint(Rejection::KEPT_HINT) } else { it }))
 }
 

@@ -224,6 +224,10 @@ impl TransactionApi<'_> {
                 }
                 Ok(StepResult { result, open })
             }
+            Ok(TransactionReply::Incomplete(missing)) => Err(ApiError {
+                missing_results: Some(Box::new(missing)),
+                ..ApiError::new(Code::SqlError, "the statement needs results of the client's functions")
+            }),
             Ok(other) => Err(unexpected(&other)),
             Err(rejection) => Err(about(&db, rejection)),
         }

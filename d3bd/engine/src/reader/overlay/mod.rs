@@ -14,11 +14,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::entry::WriteLimits;
+use d3b::functions::{Call, StepFunctions};
 use d3b::pragma::Pragma;
 use d3b::{
     Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
     StatementResult, Transaction, TransactionStep, command, mutant,
 };
+use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{Limited, Stamped};
 use d3b_sqlite::prepare::prepare_single;
@@ -293,12 +295,70 @@ impl Overlay {
         }
     }
 
+    /// Like [`Overlay::run`], for the 0-based `round` of a statement with client functions.
+    ///
+    /// # Errors
+    ///
+    /// Returns the calls that have no result. The statement has then had no effect.
+    pub fn run_round(
+        &mut self,
+        statement: &Statement,
+        functions: StepFunctions,
+        round: u32,
+        shown: ResultParts,
+        stamp: StepStamp,
+        time_max: Duration,
+    ) -> Result<StepResult, Vec<Call>> {
+        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
+        if let Err(rejection) = self.restart_if_interrupted(time_max) {
+            return ended(rejection);
+        }
+        let counters = self.database.counters();
+        let steps = self.database.guard.calls();
+        let mut calls = Calls::new(functions, true);
+        loop {
+            let step = calls.enter(|| self.execute(statement.clone(), shown, stamp, time_max, true));
+            if calls.is_complete() {
+                if let Some(last) = self.transaction.steps.last_mut().filter(|_| step.open) {
+                    last.functions = Some(Box::new(calls.into_used()));
+                }
+                return Ok(step);
+            }
+            let is_discarded = step.result == Err(client_functions::incomplete());
+            if step.open {
+                self.transaction.steps.pop();
+            } else if !is_discarded {
+                return Ok(step);
+            }
+            // A placeholder may have rolled back the whole transaction, as with OR ROLLBACK.
+            self.is_interrupted = !step.open || !is_discarded;
+            if let Err(rejection) = self.restart_if_interrupted(time_max) {
+                return ended(rejection);
+            }
+            if self.database.touched_schema {
+                self.database.schema_changed();
+            }
+            self.database.guard.set_calls(steps);
+            if let Err(error) = self.database.set_counters(counters) {
+                return ended(self.fail(&error));
+            }
+            if !calls.start_probe(round) {
+                return Err(calls.into_missing());
+            }
+        }
+    }
+
     /// An interrupt rolls back SQLite's transaction, so this repeats everything on the same snapshot.
     fn restart_if_interrupted(&mut self, time_max: Duration) -> Result<(), Rejection> {
         if !std::mem::take(&mut self.is_interrupted) {
             return Ok(());
         }
-        let restarted = self.database.roll_back().and_then(|()| self.begin());
+        let restarted = self.database.roll_back().and_then(|()| {
+            if self.database.touched_schema {
+                self.database.reload_schema()?;
+            }
+            self.begin()
+        });
         restarted.map_err(|error| self.fail(&error))?;
         if !self.apply_predecessors(time_max) {
             return Err(timed_out());
@@ -325,6 +385,7 @@ impl Overlay {
             // Query plans are not compared at commit: client logic does not depend on them.
             shown: if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown },
             result_digest: ResultDigest([0; 16]),
+            functions: None,
             statement,
         };
         if mutant!(PredecessorAssumedChosen) && self.is_speculative() {

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::WriteLimits;
+use d3b::functions::{MissingResults, StepFunctions};
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Operation, Rejection, ReplicaId,
     ResultParts, Slot, Statement, Transaction, lock,
@@ -55,6 +56,11 @@ const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a write lock's lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_millis(LOCK_LEASE.0 / 4);
+
+/// Maximum number of rounds of a statement with client functions.
+const ROUNDS_MAX: u32 = 1_000;
+/// How many unfinished statements keep their time and seed. A function may itself run statements.
+const UNFINISHED_MAX: usize = 8;
 
 /// An unguessable identifier for an open transaction and the replica that hosts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
@@ -114,6 +120,10 @@ pub(crate) enum Finished {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StatementRequest {
     pub statement: Statement,
+    /// The client's functions, and the results so far.
+    pub functions: Option<Box<StepFunctions>>,
+    /// The [`MissingResults::context`] of the previous round.
+    pub context: Option<String>,
     /// The parts of the result that the client will see.
     pub shown: ResultParts,
     /// Whether the client still has the right to write. If not, the transaction loses its write lock.
@@ -245,6 +255,8 @@ struct State {
     /// Their memory size in bytes, and the permits for it.
     statement_bytes: u64,
     statement_memory: Option<Permit>,
+    /// The stamps of statements that are between rounds, oldest first.
+    unfinished: VecDeque<StepStamp>,
 }
 
 enum Stage {
@@ -343,6 +355,7 @@ impl Transactions {
             statements: 0,
             statement_bytes: 0,
             statement_memory: None,
+            unfinished: VecDeque::new(),
         };
         let now = Instant::now();
         let open = Arc::new(Open {
@@ -397,8 +410,17 @@ impl Transactions {
         request: StatementRequest,
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
-    ) -> Result<StepResult, Rejection> {
-        let StatementRequest { statement, shown, may_write: is_writer, after, busy_timeout, extension } = request;
+    ) -> Result<Result<StepResult, MissingResults>, Rejection> {
+        let StatementRequest {
+            statement,
+            functions,
+            context,
+            shown,
+            may_write: is_writer,
+            after,
+            busy_timeout,
+            extension,
+        } = request;
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
         let mut state = open.lock_state(deadline).await?;
@@ -433,24 +455,42 @@ impl Transactions {
             }
         }
         let stamp = StepStamp { time_ms: self.host()?.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
-        self.charge(&open, &mut state, &statement)?;
+        let (stamp, round) = context.and_then(|context| state.resume(&context, stamp)).unwrap_or((stamp, 0));
+        if round >= ROUNDS_MAX {
+            let detail = format!("the statement needs more than {ROUNDS_MAX} rounds of function calls");
+            return Err(Rejection::new(Code::TooLarge, detail)
+                .with_hint("each call that depends on an earlier result takes a round"));
+        }
+        let bytes_before = state.statement_bytes;
+        self.charge(&open, &mut state, statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size()))?;
         state.statements += 1;
         // Most statements finish faster than another thread could be woken.
-        let outcome = match state.overlay()?.run_now(&statement, shown, stamp) {
+        let quick = if functions.is_none() { state.overlay()?.run_now(&statement, shown, stamp) } else { None };
+        let outcome = match quick {
             Some(outcome) => {
                 if !outcome.open {
                     state.abort();
                 }
-                outcome
+                Ok(outcome)
             }
             None => {
                 *lock(&open.cancel) = Some(Box::new(state.overlay()?.canceller()));
                 let running = Arc::clone(&open);
                 // If the client disconnects, the statement still finishes and leaves the overlay consistent.
                 let mut outcome = blocking(move || {
-                    let outcome = state.overlay()?.run(statement, shown, stamp, time_max + extension);
+                    let overlay = state.overlay()?;
+                    let time_max = time_max + extension;
+                    let outcome = match functions {
+                        None => Ok(overlay.run(statement, shown, stamp, time_max)),
+                        Some(functions) => overlay.run_round(&statement, *functions, round, shown, stamp, time_max),
+                    };
                     *lock(&running.cancel) = None;
-                    if !outcome.open {
+                    let outcome = outcome.map_err(|calls| {
+                        state.statements -= 1;
+                        state.statement_bytes = bytes_before;
+                        MissingResults { calls, context: state.suspend(stamp, round) }
+                    });
+                    if outcome.as_ref().is_ok_and(|outcome| !outcome.open) {
                         state.abort();
                     }
                     Ok::<_, Rejection>(outcome)
@@ -469,7 +509,7 @@ impl Transactions {
             }
         };
         open.touch();
-        if !outcome.open {
+        if outcome.as_ref().is_ok_and(|outcome| !outcome.open) {
             // The monitor may have interrupted the statement.
             self.find(id, db)?;
             self.end(id);
@@ -478,15 +518,15 @@ impl Transactions {
     }
 
     /// Accounts for the memory of a statement, which the transaction retains until it commits.
-    fn charge(&self, open: &Open, state: &mut State, statement: &Statement) -> Result<(), Rejection> {
-        let bytes = state.statement_bytes + statement.memory_size() as u64;
+    fn charge(&self, open: &Open, state: &mut State, size: usize) -> Result<(), Rejection> {
+        let bytes = state.statement_bytes + size as u64;
         if bytes > self.statement_bytes_max {
             let mib = self.statement_bytes_max >> 20;
             let detail = format!("transaction too large: its statements and arguments need more than {mib} MiB");
             return Err(Rejection::new(Code::TooLarge, detail)
                 .with_hint("commit it and start a new transaction, or raise transactions.memory"));
         }
-        let more = (bytes >> 20) - (state.statement_bytes >> 20);
+        let more = (bytes >> 20).saturating_sub(state.statement_memory.as_ref().map_or(0, Permit::amount));
         match &mut state.statement_memory {
             _ if more == 0 => {}
             Some(permit) => permit.grow(more)?,
@@ -795,6 +835,22 @@ impl Open {
 }
 
 impl State {
+    /// Keeps the stamp of an incomplete round, and returns the context for the next one.
+    fn suspend(&mut self, stamp: StepStamp, round: u32) -> String {
+        if self.unfinished.len() == UNFINISHED_MAX {
+            self.unfinished.pop_front();
+        }
+        self.unfinished.push_back(stamp);
+        format!("{}-{}", stamp.seed, round + 1)
+    }
+
+    /// Returns the stamp and round that a context stands for. An unknown seed gets `fresh`: clients cannot choose one.
+    fn resume(&mut self, context: &str, fresh: StepStamp) -> Option<(StepStamp, u32)> {
+        let (seed, round) = context.split_once('-')?;
+        let at = self.unfinished.iter().position(|stamp| seed.parse() == Ok(stamp.seed));
+        Some((at.and_then(|at| self.unfinished.remove(at)).unwrap_or(fresh), round.parse().ok()?))
+    }
+
     fn needs_lock(&self, writes: bool) -> bool {
         writes && !self.has_locked && self.is_concurrent != Some(true)
     }

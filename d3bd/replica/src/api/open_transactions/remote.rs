@@ -54,6 +54,7 @@ struct RemoteCall {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
+    Incomplete(d3b::functions::MissingResults),
     Finished(Finished),
     RolledBack { may_commit: bool },
     Done,
@@ -75,10 +76,10 @@ impl Transactions {
         action: TransactionAction,
     ) -> Result<TransactionReply, Rejection> {
         Ok(match action {
-            TransactionAction::Run(request) => {
-                let StepResult { result, open } = self.run(id, db, request, time_max, cancelled).await?;
-                TransactionReply::Ran { result, open }
-            }
+            TransactionAction::Run(request) => match self.run(id, db, request, time_max, cancelled).await? {
+                Ok(StepResult { result, open }) => TransactionReply::Ran { result, open },
+                Err(missing) => TransactionReply::Incomplete(missing),
+            },
             TransactionAction::Finish => TransactionReply::Finished(self.finish(id, db, time_max).await?),
             TransactionAction::Inspect { sql } => {
                 TransactionReply::Inspected(self.inspect(id, db, sql, time_max).await?)

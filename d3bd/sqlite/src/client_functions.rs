@@ -1,0 +1,413 @@
+//! Functions that a client implements, see [`d3b::functions`]. Here they look up their results in a table.
+//!
+//! In a replay, a missing result is an error. In a round, the call is recorded and returns a placeholder, so that one run
+//! finds many calls. Such a run is incomplete, and must be rolled back.
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+
+use d3b::functions::{Call, CallId, CallOutcome, CallResult, CallValue, Declaration, StepFunctions, row_size};
+use d3b::{Code, Rejection, Value};
+use rusqlite::{Connection, ffi};
+
+use crate::error::sqlite_failure;
+use crate::limits;
+
+/// A round may report this many calls, or [`GROWTH`] times as many as it has results for.
+const CALLS_MIN: usize = 1024;
+const GROWTH: usize = 4;
+/// A round ends when its calls exceed this many bytes.
+const ROUND_BYTES_MAX: usize = 16 << 20;
+/// An incomplete run may take this many progress handler calls without a new call, plus as many as it took before.
+const STALL_MIN: u64 = 2_000;
+/// From this round on, a statement that finds fewer than [`FEW_CALLS`] is probed with other placeholders.
+const SLOW_ROUND: u32 = 4;
+const FEW_CALLS: usize = 4;
+/// The pointer type that marks a NULL as a placeholder. Calls with such an argument wait for a later round.
+const PLACEHOLDER: &CStr = c"d3b placeholder";
+
+type Context = *mut ffi::sqlite3_context;
+type Values = *mut *mut ffi::sqlite3_value;
+type RowCallback = unsafe extern "C" fn(Context, c_int, Values);
+type ResultCallback = unsafe extern "C" fn(Context);
+type Row = Vec<CallValue>;
+
+// Defined by a patch.
+unsafe extern "C" {
+    fn d3b_declare_function(
+        db: *mut ffi::sqlite3,
+        name: *const c_char,
+        arity: c_int,
+        is_deterministic: c_int,
+        data: *mut c_void,
+        step: RowCallback,
+        finalize: Option<ResultCallback>,
+        value: Option<ResultCallback>,
+        inverse: Option<RowCallback>,
+    ) -> *mut c_void;
+    fn d3b_declare_case_sensitive_like(db: *mut ffi::sqlite3, arity: c_int) -> *mut c_void;
+    fn d3b_ignore_constraints(db: *mut ffi::sqlite3);
+    fn d3b_forget_functions(db: *mut ffi::sqlite3);
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Box<Calls>>> = const { RefCell::new(None) };
+}
+
+/// The function calls of one statement.
+#[derive(Default)]
+pub struct Calls {
+    declared: Vec<Declaration>,
+    case_sensitive_like: bool,
+    results: HashMap<CallId, CallOutcome>,
+    is_round: bool,
+    /// Set for a second run that ignores constraints, only to find more calls.
+    probe: Option<Placeholder>,
+    missing: Vec<Call>,
+    missing_ids: HashSet<CallId>,
+    missing_bytes: usize,
+    run: Run,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Placeholder {
+    Null,
+    /// The function's latest result. It helps where NULL ends the statement early.
+    Latest,
+}
+
+#[derive(Default)]
+struct Run {
+    used: HashSet<CallId>,
+    repeats: HashMap<CallId, u64>,
+    latest: HashMap<usize, CallId>,
+    /// The rows of each active aggregate, by the address of its SQLite context. `None` stands for a placeholder.
+    groups: HashMap<usize, VecDeque<Option<Row>>>,
+    group_bytes: usize,
+    /// The message and code of the first error that a function raised.
+    error: Option<(String, i32)>,
+    has_violation: bool,
+    ticks: u64,
+    last_call_tick: u64,
+}
+
+impl Calls {
+    /// Prepares for a round or, unless `is_round` is set, a replay.
+    #[must_use]
+    pub fn new(functions: StepFunctions, is_round: bool) -> Calls {
+        let StepFunctions { declared, results, case_sensitive_like } = functions;
+        let results = results.into_iter().map(|result| (result.call, result.outcome)).collect();
+        Calls { declared, case_sensitive_like, results, is_round, ..Calls::default() }
+    }
+
+    /// Runs `work`, which runs the statement once on this thread.
+    pub fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        struct Leave<'c>(&'c mut Calls);
+
+        impl Drop for Leave<'_> {
+            fn drop(&mut self) {
+                *self.0 = *CURRENT.take().unwrap_or_default();
+            }
+        }
+
+        self.run = Run::default();
+        CURRENT.set(Some(Box::new(std::mem::take(self))));
+        let _leave = Leave(self);
+        work()
+    }
+
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// After an incomplete run in the 0-based `round`, prepares a probe if a placeholder may have ended the run early.
+    pub fn start_probe(&mut self, round: u32) -> bool {
+        // Many unused results show that guessing has failed before, as it does in a recursive query.
+        let is_slow =
+            round >= SLOW_ROUND && self.missing.len() < FEW_CALLS && self.results.len() <= 2 * self.run.used.len();
+        self.probe = match self.probe {
+            None if is_slow => Some(Placeholder::Latest),
+            None if self.run.has_violation => Some(Placeholder::Null),
+            _ => None,
+        };
+        self.probe.is_some()
+    }
+
+    #[must_use]
+    pub fn into_missing(self) -> Vec<Call> {
+        self.missing
+    }
+
+    /// Returns the functions with only the results that the last run used.
+    #[must_use]
+    pub fn into_used(self) -> StepFunctions {
+        let used = self.results.into_iter().filter(|(call, _)| self.run.used.contains(call));
+        let mut results: Vec<_> = used.map(|(call, outcome)| CallResult { call, outcome }).collect();
+        results.sort_unstable_by_key(|result| result.call);
+        StepFunctions { declared: self.declared, results, case_sensitive_like: self.case_sensitive_like }
+    }
+
+    /// Sets the result of a call. `rows` is `None` if an argument is a placeholder.
+    ///
+    /// # Safety
+    ///
+    /// The context must belong to the current call of a declared function.
+    unsafe fn call(&mut self, context: Context, rows: Option<Vec<Row>>) {
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            let function = ffi::sqlite3_user_data(context).addr();
+            match rows.map_or(Ok(None), |rows| self.look_up(function, rows)) {
+                Ok(Some(value)) => set_result(context, value),
+                Ok(None) => ffi::sqlite3_result_pointer(context, context.cast(), PLACEHOLDER.as_ptr(), None),
+                Err((message, code)) => self.fail(context, &message, code),
+            }
+        }
+    }
+
+    fn look_up(&mut self, function: usize, rows: Vec<Row>) -> Result<Option<&Value>, (String, i32)> {
+        let size = rows.iter().map(|row| row_size(row)).sum::<usize>() + size_of::<Call>();
+        limits::count_call();
+        // SQLite also finalizes unfinished aggregates after an error.
+        if !limits::spend(4 * size as u64) || self.run.error.is_some() {
+            return Err(("the function calls exceed the step limit".to_owned(), ffi::SQLITE_TOOBIG));
+        }
+        let mut id = CallId::first(function, &rows);
+        if !self.declared[function].deterministic {
+            let count = self.run.repeats.entry(id).or_default();
+            id = id.after(*count);
+            *count += 1;
+        }
+        let guesses = self.probe == Some(Placeholder::Latest);
+        if self.results.contains_key(&id) {
+            self.run.used.insert(id);
+            self.run.latest.insert(function, id);
+        } else {
+            let calls_max = (GROWTH * self.run.used.len()).max(if guesses { 0 } else { CALLS_MIN });
+            if !self.is_round || self.missing.len() >= calls_max || self.missing_bytes > ROUND_BYTES_MAX {
+                return Err((incomplete().detail, ffi::SQLITE_ERROR));
+            }
+            if self.missing_ids.insert(id) {
+                self.missing.push(Call { id, function, rows });
+                self.missing_bytes += size;
+                self.run.last_call_tick = self.run.ticks;
+            }
+            let Some(latest) = self.run.latest.get(&function).filter(|_| guesses) else { return Ok(None) };
+            id = *latest;
+        }
+        match &self.results[&id] {
+            CallOutcome::Value(value) => Ok(Some(&value.0)),
+            CallOutcome::Error { message, code } => Err((message.clone(), *code)),
+        }
+    }
+
+    /// Raises a plain `SQLITE_ERROR`, because other codes could pass for a local failure. See [`with_error_code`].
+    ///
+    /// # Safety
+    ///
+    /// As for [`Calls::call`].
+    unsafe fn fail(&mut self, context: Context, message: &str, code: i32) {
+        let message = message[..message.floor_char_boundary(4096)].replace('\0', " ");
+        // SAFETY: guaranteed by the caller. SQLite copies the message.
+        unsafe { ffi::sqlite3_result_error(context, message.as_ptr().cast(), message.len() as c_int) };
+        self.run.error.get_or_insert((message, code));
+    }
+}
+
+fn with_current<T>(work: impl FnOnce(&mut Calls) -> T) -> Option<T> {
+    CURRENT.with_borrow_mut(|calls| calls.as_deref_mut().map(work))
+}
+
+/// A guard that keeps the current functions declared. A statement prepared meanwhile must not outlive it or be cached.
+pub struct Declared<'c>(&'c Connection);
+
+impl Drop for Declared<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the connection is open, and no statement refers to the functions.
+        unsafe { d3b_forget_functions(self.0.handle()) };
+    }
+}
+
+/// Declares this thread's current functions, if there are any.
+///
+/// # Errors
+///
+/// Fails if SQLite is out of memory.
+pub fn declare(connection: &Connection) -> rusqlite::Result<Option<Declared<'_>>> {
+    let declared = with_current(|calls| {
+        let guard = Declared(connection);
+        // SAFETY: the connection is open, SQLite copies the names, and the user data is only an index.
+        let has_memory = unsafe {
+            let db = connection.handle();
+            if calls.probe.is_some() {
+                d3b_ignore_constraints(db);
+            }
+            (!calls.case_sensitive_like || (2..=3).all(|arity| !d3b_declare_case_sensitive_like(db, arity).is_null()))
+                && calls.declared.iter().enumerate().all(|(index, it)| {
+                    let name = CString::new(it.name.as_str()).unwrap_or_default();
+                    !d3b_declare_function(
+                        db,
+                        name.as_ptr(),
+                        it.arity.clamp(-1, 1000),
+                        it.deterministic.into(),
+                        std::ptr::without_provenance_mut(index),
+                        if it.aggregate { step as RowCallback } else { scalar },
+                        it.aggregate.then_some(finalize as ResultCallback),
+                        it.aggregate.then_some(value as ResultCallback),
+                        it.aggregate.then_some(inverse as RowCallback),
+                    )
+                    .is_null()
+                })
+        };
+        if has_memory { Ok(guard) } else { Err(sqlite_failure(ffi::SQLITE_NOMEM, None)) }
+    });
+    declared.transpose()
+}
+
+/// The outcome of an incomplete run. It has no SQLite code, so the statement is rolled back.
+#[must_use]
+pub fn incomplete() -> Rejection {
+    Rejection::new(Code::SqlError, "the statement needs results of the client's functions")
+}
+
+/// Checks that the run that ended with `error` had all the results it needed.
+///
+/// # Errors
+///
+/// Returns [`incomplete`] otherwise.
+pub fn check_complete(error: Option<&Rejection>) -> Result<(), Rejection> {
+    let is_complete = with_current(|calls| {
+        calls.run.has_violation = error.is_some_and(|error| error.code == Code::Constraint);
+        calls.is_complete()
+    });
+    if is_complete == Some(false) { Err(incomplete()) } else { Ok(()) }
+}
+
+/// If a function raised this error, restores its result code.
+#[must_use]
+pub fn with_error_code(rejection: Rejection) -> Rejection {
+    match with_current(|calls| calls.run.error.clone()).flatten() {
+        Some((message, code)) if message == rejection.detail && (1..=ffi::SQLITE_NOTADB).contains(&(code & 0xff)) => {
+            Rejection { sqlite_code: Some(code), ..rejection }
+        }
+        _ => rejection,
+    }
+}
+
+/// Called by the progress handler. Ends an incomplete run that finds no more calls: a placeholder may have made it endless.
+pub(crate) fn has_stalled() -> bool {
+    let has_stalled = with_current(|calls| {
+        calls.run.ticks += 1;
+        !calls.is_complete() && calls.run.ticks > STALL_MIN + 2 * calls.run.last_call_tick
+    });
+    has_stalled == Some(true)
+}
+
+/// Copies a call's arguments. Returns `None` if one is a placeholder.
+///
+/// # Safety
+///
+/// The arguments must come from SQLite's current call.
+unsafe fn read_row(count: c_int, values: Values) -> Option<Row> {
+    // SAFETY: guaranteed by the caller. SQLite requires fetching the pointer before the length.
+    let read = |index| unsafe {
+        let value = *values.add(index);
+        let bytes = |start: *const u8| {
+            if start.is_null() {
+                &[][..]
+            } else {
+                std::slice::from_raw_parts(start, ffi::sqlite3_value_bytes(value) as usize)
+            }
+        };
+        Some(CallValue(match ffi::sqlite3_value_type(value) {
+            ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_value_int64(value)),
+            ffi::SQLITE_FLOAT => Value::Real(ffi::sqlite3_value_double(value)),
+            ffi::SQLITE_TEXT => {
+                Value::Text(String::from_utf8_lossy(bytes(ffi::sqlite3_value_text(value))).into_owned())
+            }
+            ffi::SQLITE_BLOB => Value::Blob(bytes(ffi::sqlite3_value_blob(value).cast()).to_vec()),
+            _ if ffi::sqlite3_value_pointer(value, PLACEHOLDER.as_ptr()).is_null() => Value::Null,
+            _ => return None,
+        }))
+    };
+    (0..usize::try_from(count).unwrap_or(0)).map(read).collect()
+}
+
+/// # Safety
+///
+/// The context must belong to SQLite's current call.
+unsafe fn set_result(context: Context, value: &Value) {
+    // SAFETY: guaranteed by the caller. SQLite copies the bytes.
+    unsafe {
+        let copy = ffi::SQLITE_TRANSIENT();
+        match value {
+            Value::Null => ffi::sqlite3_result_null(context),
+            Value::Integer(integer) => ffi::sqlite3_result_int64(context, *integer),
+            Value::Real(real) => ffi::sqlite3_result_double(context, *real),
+            Value::Text(text) => ffi::sqlite3_result_text64(
+                context,
+                text.as_ptr().cast(),
+                text.len() as u64,
+                copy,
+                ffi::SQLITE_UTF8 as u8,
+            ),
+            Value::Blob(blob) => ffi::sqlite3_result_blob64(context, blob.as_ptr().cast(), blob.len() as u64, copy),
+        }
+    }
+}
+
+unsafe extern "C" fn scalar(context: Context, count: c_int, values: Values) {
+    // SAFETY: SQLite calls this for a declared function.
+    with_current(|calls| unsafe { calls.call(context, read_row(count, values).map(|row| vec![row])) });
+}
+
+fn held_size(row: &Option<Row>) -> usize {
+    row_size(row.as_deref().unwrap_or_default())
+}
+
+unsafe extern "C" fn step(context: Context, count: c_int, values: Values) {
+    // SAFETY: SQLite calls this for a declared aggregate.
+    with_current(|calls| unsafe {
+        let group = ffi::sqlite3_aggregate_context(context, 1).addr();
+        let row = read_row(count, values);
+        let size = held_size(&row);
+        limits::spend(size as u64);
+        if group == 0 {
+            ffi::sqlite3_result_error_nomem(context);
+        } else if (calls.run.group_bytes + size) as u64 > limits::result_bytes_max() {
+            calls.fail(context, "the arguments of an aggregate function are too large", ffi::SQLITE_TOOBIG);
+        } else {
+            calls.run.group_bytes += size;
+            calls.run.groups.entry(group).or_default().push_back(row);
+        }
+    });
+}
+
+unsafe extern "C" fn inverse(context: Context, _count: c_int, _values: Values) {
+    // SAFETY: SQLite calls this for a declared aggregate, to remove its oldest row.
+    let group = unsafe { ffi::sqlite3_aggregate_context(context, 0) }.addr();
+    with_current(|calls| {
+        let row = calls.run.groups.get_mut(&group).and_then(VecDeque::pop_front);
+        calls.run.group_bytes -= row.as_ref().map_or(0, held_size);
+    });
+}
+
+unsafe extern "C" fn value(context: Context) {
+    // SAFETY: SQLite calls this for a declared aggregate.
+    with_current(|calls| unsafe {
+        let group = ffi::sqlite3_aggregate_context(context, 0).addr();
+        let rows = calls.run.groups.get(&group).into_iter().flatten().cloned().collect();
+        calls.call(context, rows);
+    });
+}
+
+unsafe extern "C" fn finalize(context: Context) {
+    // SAFETY: SQLite calls this for a declared aggregate.
+    with_current(|calls| unsafe {
+        let group = ffi::sqlite3_aggregate_context(context, 0).addr();
+        let rows = calls.run.groups.remove(&group).unwrap_or_default();
+        calls.run.group_bytes -= rows.iter().map(held_size).sum::<usize>();
+        calls.call(context, rows.into_iter().collect());
+    });
+}
