@@ -12,6 +12,7 @@ mod api {
     pub mod copies;
     pub mod databases;
     pub mod differences;
+    pub mod functions;
     pub mod hrana;
     pub mod http2;
     pub mod locks;

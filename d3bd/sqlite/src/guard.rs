@@ -22,7 +22,8 @@ use crate::time_slice::TimeSlice;
 const STEPS_PER_CALL: i32 = 1_000;
 
 /// The modules whose virtual tables keep all their data in the database.
-pub const MODULES: [&CStr; 7] = [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32"];
+pub const MODULES: [&CStr; 8] =
+    [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32", c"geopoly"];
 
 /// The permissions with which statements are prepared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -626,14 +627,7 @@ fn function(mode: Mode, name: &str) -> Ruling {
             Some("INSERT INTO t(t) VALUES('optimize') has the same effect for a table t"),
         ),
         "fts5_locale" | "fts3_tokenizer" | "sqlite_log" => Ruling::Deny("this function is not available", None),
-        "sqlite_version"
-        | "sqlite_source_id"
-        | "fts5_source_id"
-        | "sqlite_compileoption_get"
-        | "sqlite_compileoption_used"
-        | "sqlite_offset"
-            if mode != Mode::Read =>
-        {
+        "fts5_source_id" | "sqlite_offset" if mode != Mode::Read => {
             Ruling::Deny("this function's result differs between replicas, so it cannot be used in a write", None)
         }
         _ => Ruling::Allow,

@@ -123,7 +123,7 @@ pub fn check_comparisons() -> rusqlite::Result<()> {
 }
 
 /// Registers a stub for each missing function that a statement uses. Stubs return NULL, so the connection must not
-/// serve user queries. Returns everything found missing, such as `function uuid4`.
+/// serve user queries. Returns everything found missing, such as `function title_sort`.
 ///
 /// # Errors
 ///

@@ -3,11 +3,14 @@
 use std::cell::Cell;
 use std::marker::PhantomData;
 
+use d3b::Digest;
 use rusqlite::ffi;
 
 thread_local! {
     /// The generator state while this thread is applying an entry.
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The last argument and result of [`ascending`].
+    static ASCENDING: Cell<Option<(u64, u128)>> = const { Cell::new(None) };
 }
 
 /// A guard during which random values on this thread come from an entry's seed. Otherwise they come from SQLite.
@@ -15,18 +18,20 @@ thread_local! {
 #[must_use]
 pub struct EntryRandom {
     previous: Option<u64>,
+    previous_ascending: Option<(u64, u128)>,
     /// The guard is tied to this thread.
     not_send: PhantomData<*const ()>,
 }
 
 /// Seeds this thread's generator until the guard is dropped.
 pub fn enter_entry(seed: u64) -> EntryRandom {
-    EntryRandom { previous: STATE.replace(Some(seed)), not_send: PhantomData }
+    EntryRandom { previous: STATE.replace(Some(seed)), previous_ascending: ASCENDING.take(), not_send: PhantomData }
 }
 
 impl Drop for EntryRandom {
     fn drop(&mut self) {
         STATE.set(self.previous);
+        ASCENDING.set(self.previous_ascending);
     }
 }
 
@@ -45,6 +50,25 @@ pub fn next() -> u64 {
             u64::from_le_bytes(bytes)
         }
     }
+}
+
+/// Random bits for an ID that is created at `time_ms`. The generator has only 64 bits of state, so hashing in the time
+/// confines collisions to one millisecond. The hash also keeps an ID from revealing that state.
+pub(crate) fn for_id(time_ms: u64) -> u128 {
+    let Digest(bytes) = Digest::of([next(), next(), time_ms].map(u64::to_le_bytes).as_flattened());
+    u128::from_le_bytes(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
+}
+
+/// A random number that exceeds the previous one of this entry or thread if `time_ms` is the same. It fits into 74 bits
+/// for at least 2^33 calls. See method 2 in <https://www.rfc-editor.org/rfc/rfc9562#section-6.2>.
+pub(crate) fn ascending(time_ms: u64) -> u128 {
+    let bits = for_id(time_ms);
+    let value = match ASCENDING.get() {
+        Some((time, last)) if time == time_ms => last + 1 + bits % (1 << 40),
+        _ => bits % (1 << 73),
+    };
+    ASCENDING.set(Some((time_ms, value)));
+    value
 }
 
 #[cfg(test)]

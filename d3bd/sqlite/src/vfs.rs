@@ -123,7 +123,7 @@ pub fn take_time_asked() -> bool {
 }
 
 /// The time that SQLite sees on this thread, in milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     TIME_ASKED.set(true);
     ENTRY_TIME_MS.get().unwrap_or_else(|| {
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -18,6 +18,7 @@ struct sqlite3_context;
 struct sqlite3_value;
 struct Fts5ExtensionApi;
 struct Fts5Context;
+struct Fts5Tokenizer;
 
 /* Returns nonzero while a log entry is being applied on this thread. */
 int d3b_is_entry(void);
@@ -33,9 +34,24 @@ typedef void D3bFunction(struct sqlite3_context*, int, struct sqlite3_value**);
 D3bFunction d3b_changes, d3b_total_changes, d3b_random, d3b_randomblob;
 D3bFunction d3b_instr, d3b_like, d3b_replace, d3b_trim, d3b_unhex;
 
-/* Guards for built-in SQL functions. They return zero, with an error set, if the function must not run. */
+/* Added SQL functions. */
+D3bFunction d3b_regexp, d3b_regexpi, d3b_regexp_like, d3b_regexp_capture, d3b_regexp_replace;
+D3bFunction d3b_text_lower, d3b_text_upper, d3b_text_casefold;
+D3bFunction d3b_sha256, d3b_sha384, d3b_sha512, d3b_encode, d3b_decode, d3b_base64;
+D3bFunction d3b_uuid4, d3b_uuid7, d3b_uuid_str, d3b_uuid_blob, d3b_uuid7_timestamp_ms;
+D3bFunction d3b_spread_step, d3b_spread_inverse;
+typedef void D3bAggregateValue(struct sqlite3_context*);
+D3bAggregateValue d3b_stddev_samp, d3b_stddev_pop, d3b_var_samp, d3b_var_pop;
+
+/* The xTokenize method of the cjk tokenizer, preceded by that of the tokenizer for other scripts. */
+typedef int D3bToken(void*, int, const char*, int, int, int);
+typedef int D3bTokenize(struct Fts5Tokenizer*, void*, int, const char*, int, D3bToken*);
+int d3b_tokenize_cjk(D3bTokenize*, struct Fts5Tokenizer*, void*, int, const char*, int, D3bToken*);
+
+/* Guards for built-in SQL functions. They return zero, with a result or error set, if the function must not run. */
 typedef int D3bGuard(struct sqlite3_context*, int, struct sqlite3_value**);
-D3bGuard d3b_permit_local, d3b_permit_version, d3b_charge_reads, d3b_charge_patch;
+D3bGuard d3b_permit_local, d3b_permit_version, d3b_permit_source_id, d3b_permit_option_used, d3b_permit_option_get;
+D3bGuard d3b_charge_reads, d3b_charge_patch;
 int d3b_charge_snippet(const struct Fts5ExtensionApi*, struct Fts5Context*, struct sqlite3_context*);
 
 /* Charges a full-text query. Returns an SQLite result code. */
@@ -46,6 +62,8 @@ int d3b_insert(uint64_t bytes);
 void d3b_call(void);
 /* Charges bytes that were copied or compared. */
 void d3b_work(uint64_t bytes);
+/* Like d3b_work(), but returns zero if the operation must stop. */
+int d3b_spend(uint64_t bytes);
 
 /*
 ** The system's libm selects its code by CPU model. Functions whose results IEEE 754 does not define exactly come from

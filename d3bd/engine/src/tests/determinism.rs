@@ -77,13 +77,14 @@ const OPERATIONS: &[&[&str]] = &[
     ],
     &["SELECT rowid, x FROM fv WHERE fv MATCH 'x0 OR x1 OR x2'"],
     &["INSERT INTO fv(fv) VALUES('integrity-check')"],
+    &["CREATE TABLE ids AS SELECT uuid4(), uuid7(), sqlite_version() FROM generate_series(1, 3)"],
     // Dropped because a read outside an entry would see different values.
     &["DROP TABLE fv", "DROP VIEW v"],
     // Rejections, and statements that roll back the shared transaction.
     &["SELECT datetime('now', 'localtime')"],
     &["INSERT OR ROLLBACK INTO p VALUES(2)"],
     &["INSERT INTO p VALUES(3)", "INSERT OR FAIL INTO p VALUES(4), (2)"],
-    &["SELECT sqlite_version()"],
+    &["SELECT fts5_source_id()"],
     &["INSERT INTO p(id) VALUES(9223372036854775807)"],
     &["PRAGMA user_version = 7"],
     &["SELECT no_such_function(1)"],

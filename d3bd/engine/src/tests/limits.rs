@@ -123,7 +123,7 @@ fn nested_triggers_do_not_overflow_the_stack() {
 #[test]
 fn denies_replica_dependent_catalogue_reads() {
     let mut lab = Lab::with_database("shop");
-    for text in ["SELECT * FROM dbstat", "PRAGMA page_count", "SELECT sqlite_version()", "PRAGMA freelist_count"] {
+    for text in ["SELECT * FROM dbstat", "PRAGMA page_count", "SELECT fts5_source_id()", "PRAGMA freelist_count"] {
         check_code(&lab.one(sql("schemas", &[text])), Code::StatementDenied);
     }
     results(&lab.one(sql("schemas", &["SELECT name FROM tables"])));

@@ -47,7 +47,6 @@ const VERBS: &[&str] = &[
 /// SQLite source files that are not compiled in, and the options that would enable them.
 const ABSENT: &[(&str, &str)] = &[
     ("carray.c", "ENABLE_CARRAY"),
-    ("geopoly.c", "ENABLE_GEOPOLY"),
     ("os_win.c", "OS_WIN"),
     ("sqlite3rbu.c", "ENABLE_RBU"),
     ("sqlite3session.c", "ENABLE_SESSION"),
@@ -170,7 +169,7 @@ fn alter_table_is_subject_to_work_limit() {
 #[test]
 fn uploaded_constraints_cannot_depend_on_the_replica() {
     let mut lab = Lab::new();
-    let schema = "CREATE TABLE t(a, CHECK(sqlite_version() <> a)); CREATE INDEX i ON t(a); CREATE TABLE r(a CHECK(random() <> a));
+    let schema = "CREATE TABLE t(a, CHECK(fts5_source_id() <> a)); CREATE INDEX i ON t(a); CREATE TABLE r(a CHECK(random() <> a));
         INSERT INTO t VALUES(1), (7), (8), (9); ANALYZE";
     let file = lab.blob(&database_file(schema));
     catalogue_result(&lab.one(upload("shop", Some(file), InsertMode::CreateOnly)));

@@ -26,7 +26,7 @@ unsafe fn length(value: *mut ffi::sqlite3_value) -> u64 {
 }
 
 impl FunctionCall<'_> {
-    fn length(&self, index: usize) -> u64 {
+    pub(super) fn length(&self, index: usize) -> u64 {
         // SAFETY: arguments are valid during the call.
         unsafe { length(self.arguments[index]) }
     }
@@ -120,4 +120,10 @@ unsafe extern "C" fn d3b_charge_search(count: c_int, values: *mut *mut ffi::sqli
         }
     }
     ffi::SQLITE_OK
+}
+
+/// For loops that may take more than linear time. Returns 1 if the loop may continue.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_spend(bytes: u64) -> c_int {
+    c_int::from(limits::spend(bytes))
 }

@@ -10,6 +10,20 @@ use rusqlite::ffi;
 use super::FunctionCall;
 use crate::{limits, random, vfs};
 
+/// What `sqlite_version()` returns in an entry. Like the next two constants, it is part of the execution version and does
+/// not follow the bundled SQLite: a transaction that has read it must still commit when a later build replays the log.
+const VERSION: &str = "3.55.0";
+
+/// What `sqlite_source_id()` returns in an entry.
+const SOURCE_ID: &str = "2026-12-07 14:18:39 c63252be05c68d554991a6c822b67595ea358916c16f2c27d1c611000e56a985";
+
+/// The compile options that an entry sees: those that describe SQL features and are the same on every platform.
+const OPTIONS: &str = "DEFAULT_FOREIGN_KEYS ENABLE_API_ARMOR ENABLE_COLUMN_METADATA ENABLE_DBPAGE_VTAB \
+    ENABLE_DBSTAT_VTAB ENABLE_FTS3 ENABLE_FTS3_PARENTHESIS ENABLE_FTS5 ENABLE_GEOPOLY ENABLE_MATH_FUNCTIONS \
+    ENABLE_PERCENTILE ENABLE_PREUPDATE_HOOK ENABLE_RTREE ENABLE_STAT4 MAX_COLUMN=2000 MAX_COMPOUND_SELECT=500 \
+    MAX_EXPR_DEPTH=1000 MAX_FUNCTION_ARG=1000 MAX_LIKE_PATTERN_LENGTH=50000 MAX_TRIGGER_DEPTH=1000 \
+    MAX_VARIABLE_NUMBER=250000 SOUNDEX THREADSAFE=1 USE_URI";
+
 /// `random()`, seeded by the entry that this thread is applying.
 ///
 /// # Safety
@@ -59,8 +73,8 @@ extern "C" fn d3b_is_entry() -> c_int {
     c_int::from(vfs::is_entry())
 }
 
-/// Guards functions that describe this SQLite build. Returns 1 if the built-in may proceed. The authorizer denies them
-/// in user statements, but does not see CHECK constraints in an uploaded file.
+/// Guards `fts5_source_id()`. Returns 1 if the built-in may proceed. The authorizer denies it in user statements, but
+/// does not see CHECK constraints in an uploaded file.
 ///
 /// # Safety
 ///
@@ -79,18 +93,55 @@ unsafe extern "C" fn d3b_permit_local(
     0
 }
 
-/// Like [`d3b_permit_local`], for `sqlite_version()`. SQLite also uses this function as a placeholder for `coalesce()`
-/// and others that it normally inlines, and may call it while planning. All of those take arguments.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with the function's arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_permit_version(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) -> c_int {
-    // SAFETY: guaranteed by the caller.
-    if count > 0 { 1 } else { unsafe { d3b_permit_local(context, count, arguments) } }
+/// Defines guards that answer in place of a built-in while an entry is applied. They return 1 if the built-in may
+/// proceed.
+macro_rules! describe_build {
+    ($($name:ident($count:literal) = $answer:expr;)+) => {
+        $(
+            /// # Safety
+            ///
+            /// Must only be called by SQLite, with the function's arguments.
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn $name(
+                context: *mut ffi::sqlite3_context,
+                count: c_int,
+                arguments: *mut *mut ffi::sqlite3_value,
+            ) -> c_int {
+                // SQLite also uses `sqlite_version()` as a placeholder for `coalesce()` and others that it normally
+                // inlines, and may call it while planning. All of those take arguments.
+                if count != $count || !vfs::is_entry() {
+                    return 1;
+                }
+                let answer: fn(&FunctionCall<'_>) = $answer;
+                // SAFETY: guaranteed by the caller.
+                answer(&unsafe { FunctionCall::new(context, count, arguments) });
+                0
+            }
+        )+
+    };
+}
+
+describe_build! {
+    d3b_permit_version(0) = |call| call.set_text(VERSION.as_bytes());
+    d3b_permit_source_id(0) = |call| call.set_text(SOURCE_ID.as_bytes());
+    d3b_permit_option_used(1) = option_used;
+    d3b_permit_option_get(1) = option_get;
+}
+
+/// `sqlite_compileoption_used(name)`. The prefix `SQLITE_` and the option's value are optional.
+fn option_used(call: &FunctionCall<'_>) {
+    let Some(name) = call.text_to_nul(0) else { return };
+    let name = match name.split_at_checked(7) {
+        Some((prefix, rest)) if prefix.eq_ignore_ascii_case(b"SQLITE_") => rest,
+        _ => name,
+    };
+    let mut spellings = OPTIONS.split(' ').chain(OPTIONS.split(' ').filter_map(|option| option.split('=').next()));
+    call.set_integer(spellings.any(|option| name.eq_ignore_ascii_case(option.as_bytes())).into());
+}
+
+/// `sqlite_compileoption_get(index)`.
+fn option_get(call: &FunctionCall<'_>) {
+    if let Some(option) = usize::try_from(call.integer(0)).ok().and_then(|index| OPTIONS.split(' ').nth(index)) {
+        call.set_text(option.as_bytes());
+    }
 }

@@ -1,4 +1,4 @@
-//! SQL functions that replace SQLite's built-ins on every connection in the process.
+//! SQL functions that replace or extend SQLite's built-ins on every connection in the process.
 //!
 //! SQLite counts VDBE steps, and a function call is one step no matter how long it takes. Every function must therefore
 //! run in roughly linear time, or charge for its work ([`crate::limits`]). The built-in `LIKE`, `GLOB`, `instr`,
@@ -13,22 +13,53 @@
 //! * `changes` implements per-client `changes()` and `total_changes()`.
 //! * `charges` charges for the remaining expensive built-ins.
 //! * `math` replaces the libm functions whose results differ between CPUs.
+//! * `regexp`, `case`, `encoding`, `uuids` and `spread` add functions of sqlean and the sqlite3 shell, and `cjk` adds
+//!   a full-text tokenizer.
 //!
-//! [`register`] adds the functions that SQLite does not have: [`crate::txid`], libsql's `vector` and
-//! `vector_index`, and the table-valued functions in `tables`.
+//! [`register`] adds the rest to a connection: [`crate::txid`], libsql's `vector` and `vector_index`, and the
+//! table-valued functions in `series` and `tables`.
 
+/// Exports functions of the type `fn(&FunctionCall) -> Result<(), CallError>` to the SQLite patches. The result is NULL
+/// if an argument is NULL.
+macro_rules! export {
+    ($($name:ident = $function:expr;)+) => {
+        $(
+            /// # Safety
+            ///
+            /// Must only be called by SQLite, with the arguments that the patches declare.
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn $name(
+                context: *mut rusqlite::ffi::sqlite3_context,
+                count: std::ffi::c_int,
+                arguments: *mut *mut rusqlite::ffi::sqlite3_value,
+            ) {
+                // SAFETY: guaranteed by the caller.
+                let call = unsafe { FunctionCall::new(context, count, arguments) };
+                call.run($function);
+            }
+        )+
+    };
+}
+
+mod case;
 pub mod changes;
 mod charges;
+mod cjk;
+mod encoding;
 mod local;
 pub mod math;
 mod pattern;
+mod regexp;
 mod search;
+mod series;
 mod sets;
+mod spread;
 mod tables;
+mod uuids;
 mod vector;
 pub mod vector_index;
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, CString, c_char, c_int};
 
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
@@ -61,6 +92,7 @@ pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
         connection.create_scalar_function(name, count, flags, move |_| Err::<bool, _>(message()))?;
     }
     crate::txid::register(connection)?;
+    series::register(connection)?;
     vector::register(connection)?;
     vector_index::TOP_K.register(connection)?;
     tables::DATABASE_LIST.register(connection)
@@ -73,6 +105,22 @@ struct FunctionCall<'c> {
 }
 
 type Bytes<'c> = &'c [u8];
+
+/// Why a function call has no result.
+enum CallError {
+    /// An argument is invalid.
+    Invalid(String),
+    /// The operation has run out of steps or time.
+    Interrupted,
+    OutOfMemory,
+    /// The error has already been passed to SQLite.
+    Reported,
+}
+
+/// Charges work, in bytes of copying.
+fn charge(bytes: u64) -> Result<(), CallError> {
+    if limits::spend(bytes) { Ok(()) } else { Err(CallError::Interrupted) }
+}
 
 impl<'c> FunctionCall<'c> {
     /// Wraps a call and charges its fixed cost.
@@ -90,6 +138,42 @@ impl<'c> FunctionCall<'c> {
         // SAFETY: guaranteed by the caller.
         let arguments = if count == 0 { &[][..] } else { unsafe { std::slice::from_raw_parts(arguments, count) } };
         FunctionCall { context, arguments }
+    }
+
+    /// Runs a function unless an argument is NULL, and reports its error.
+    fn run(&self, function: fn(&FunctionCall<'_>) -> Result<(), CallError>) {
+        if (0..self.arguments.len()).any(|index| self.kind(index) == ffi::SQLITE_NULL) {
+            return;
+        }
+        match function(self) {
+            Ok(()) | Err(CallError::Reported) => {}
+            Err(CallError::Invalid(message)) => {
+                self.fail(&CString::new(message.replace('\0', " ")).unwrap_or_default())
+            }
+            Err(CallError::Interrupted) => self.interrupt(),
+            // SAFETY: the context is valid during the call.
+            Err(CallError::OutOfMemory) => unsafe { ffi::sqlite3_result_error_nomem(self.context) },
+        }
+    }
+
+    fn integer(&self, index: usize) -> i64 {
+        // SAFETY: arguments are valid during the call.
+        unsafe { ffi::sqlite3_value_int64(self.arguments[index]) }
+    }
+
+    /// An argument that is not NULL, as text.
+    fn string(&self, index: usize) -> Result<Bytes<'c>, CallError> {
+        self.text(index).ok_or(CallError::OutOfMemory)
+    }
+
+    /// The content of a blob, or any other argument that is not NULL as UTF-8 text.
+    fn data(&self, index: usize) -> Result<Bytes<'c>, CallError> {
+        if self.kind(index) != ffi::SQLITE_BLOB {
+            return self.string(index);
+        }
+        // Expanding a zeroblob may fail.
+        let is_empty = self.length(index) == 0;
+        Some(self.blob(index)).filter(|blob| blob.is_empty() == is_empty).ok_or(CallError::OutOfMemory)
     }
 
     fn kind(&self, index: usize) -> c_int {
@@ -145,6 +229,30 @@ impl<'c> FunctionCall<'c> {
             let copied = ffi::SQLITE_TRANSIENT();
             ffi::sqlite3_result_text64(self.context, start, length, copied, ffi::SQLITE_UTF8 as u8);
         }
+    }
+
+    /// Sets the result to a copy of `blob`.
+    fn set_blob(&self, blob: &[u8]) {
+        // SAFETY: SQLite copies the bytes before this returns.
+        unsafe {
+            ffi::sqlite3_result_blob64(self.context, blob.as_ptr().cast(), blob.len() as u64, ffi::SQLITE_TRANSIENT())
+        }
+    }
+
+    /// Sets the result to the parts that `write` passes to its argument. It is called twice, first to measure them, so
+    /// that the result is only ever held in memory that counts toward the limit.
+    fn set_parts(
+        &self,
+        is_text: bool,
+        mut write: impl FnMut(&mut dyn FnMut(&[u8])) -> Result<(), CallError>,
+    ) -> Result<(), CallError> {
+        let mut size = 0_usize;
+        write(&mut |part| size = size.saturating_add(part.len()))?;
+        let mut result = self.buffer(size).ok_or(CallError::Reported)?;
+        charge(size as u64)?;
+        write(&mut |part| result.push(part))?;
+        result.finish(self, is_text);
+        Ok(())
     }
 
     /// Allocates a SQLite buffer for a result of at most `size` bytes. If it returns `None`, the error has already been
@@ -217,6 +325,16 @@ impl ResultBuffer {
         self.length += length;
     }
 
+    /// Fills the buffer with zeros, and returns all of it.
+    fn zeroed(&mut self) -> &mut [u8] {
+        self.length = self.size;
+        // SAFETY: the allocation has that size, and is initialized first.
+        unsafe {
+            self.start.write_bytes(0, self.size);
+            std::slice::from_raw_parts_mut(self.start, self.size)
+        }
+    }
+
     fn finish(self, call: &FunctionCall<'_>, is_text: bool) {
         let start = self.start;
         let length = self.length as u64;
@@ -255,6 +373,11 @@ impl Meter {
     fn count(&mut self, iterations: usize) -> bool {
         self.iterations += iterations as u64;
         self.iterations < 1 << 16 || self.report()
+    }
+
+    /// Like [`Meter::count`], for use with `?`.
+    fn check(&mut self, iterations: usize) -> Result<(), CallError> {
+        if self.count(iterations) { Ok(()) } else { Err(CallError::Interrupted) }
     }
 
     /// Reports the counted iterations. Returns `false` if the operation must stop.

@@ -227,7 +227,7 @@ fn math_functions_use_portable_libm() {
 const CHEAP: &[&str] = &[
     "abs", "acos", "acosh", "asin", "asinh", "atan", "atan2", "atanh", "bm25", "ceil", "ceiling", "changes",
     "coalesce", "cos", "cosh", "degrees", "exp", "floor", "fts3_tokenizer", "fts5", "fts5_get_locale",
-    "fts5_insttoken", "fts5_locale", "fts5_source_id", "highlight", "if", "ifnull", "iif", "last_insert_rowid",
+    "fts5_insttoken", "fts5_locale", "fts5_source_id", "geopoly_debug", "highlight", "if", "ifnull", "iif", "last_insert_rowid",
     "likelihood", "likely", "ln", "load_extension", "log", "log10", "log2", "match", "matchinfo", "max", "min",
     "mod", "nullif", "offsets", "optimize", "pi", "pow", "power", "radians", "random", "randomblob", "rtreecheck",
     "rtreedepth", "rtreenode", "sign", "sin", "sinh", "snippet", "sqlite_compileoption_get",

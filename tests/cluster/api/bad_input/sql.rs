@@ -77,8 +77,7 @@ pub fn cases() -> Vec<Case> {
             "ALTER TABLE users RENAME TO sqlite_d3b_users",
             "CREATE INDEX i ON sqlite_d3b_requests(slot)",
             "CREATE VIEW v AS SELECT * FROM sqlite_d3b_requests",
-            "INSERT INTO users(name) VALUES(sqlite_version())",
-            "INSERT INTO users(name) VALUES(sqlite_source_id())",
+            "INSERT INTO users(name) VALUES(fts5_source_id())",
         ]
         .map(|text| sql(text, StatementDenied)),
     );
