@@ -20,7 +20,9 @@ fn main() -> ExitCode {
     CompleteEnv::with_factory(completion::command).complete();
     let cli = cli::parse();
     let interactive = std::io::stderr().is_terminal();
-    signals::install(interactive);
+    if !matches!(cli.command, AnyCommand::Run(_)) {
+        signals::install(interactive);
+    }
     let color = colored(cli.globals.color, interactive);
     let Err(error) = run(&cli) else { return ExitCode::SUCCESS };
     let code = error.exit_code();
@@ -35,6 +37,7 @@ fn run(cli: &Cli) -> Result<()> {
     let command = match &cli.command {
         AnyCommand::Local(command) => return cmd::run_local(command, &cli.globals),
         AnyCommand::Login(command) => return cmd::login::run(command, &cli.globals),
+        AnyCommand::Run(arguments) => return cmd::run::run(arguments, &cli.globals),
         AnyCommand::Remote(command) => command,
     };
     let session = Session::new(Settings::new(&contexts::complete(&cli.globals)?)?)?;

@@ -172,6 +172,26 @@ impl Session {
         self.get(&["v1", "cluster"])
     }
 
+    /// Returns the endpoints for a long-running program. A single endpoint is followed by the other voters that are
+    /// reachable from here, so that the program can fail over.
+    pub fn failover_endpoints(&self) -> Vec<String> {
+        let mut endpoints = self.settings.endpoints.clone();
+        let ask = |client: &HttpClient| -> Option<ClusterInfo> {
+            client.send(&self.quick(Request::get(&["v1", "cluster"]))).ok()?.json().ok()
+        };
+        if let [given] = self.settings.endpoints.as_slice()
+            && let Some(own) = ask(&self.client)
+        {
+            let others = own.replicas.iter().filter(|it| it.id != own.replica && it.role == "voter" && it.reachable);
+            let others = others.filter_map(|replica| replica.http.as_ref()?.parse::<Endpoint>().ok());
+            // Behind a tunnel or a proxy, a member's address may lead to another cluster.
+            let is_same_cluster =
+                |other: &Endpoint| ask(&self.client.only(other)).is_some_and(|it| it.cluster == own.cluster);
+            endpoints.extend(others.filter(|other| other.is_https() == given.is_https() && is_same_cluster(other)));
+        }
+        endpoints.iter().map(ToString::to_string).collect()
+    }
+
     /// Returns the first thousand database names, for suggestions.
     ///
     /// # Errors

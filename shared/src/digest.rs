@@ -69,6 +69,18 @@ impl Hasher {
     }
 }
 
+/// Returns the fingerprint that a database has from its creation until its first write. `file` is the digest of the
+/// uploaded file, or `None` for an empty database.
+pub fn first_fingerprint(file: Option<Digest>) -> [u8; 16] {
+    let mut hasher = Hasher::new();
+    hasher.update(b"d3b fingerprint v1\0");
+    if let Some(file) = file {
+        hasher.update(&file.0);
+    }
+    let Digest(bytes) = hasher.finish();
+    std::array::from_fn(|at| bytes[at])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -44,7 +44,7 @@ mod text;
 
 pub use access::{AccessChange, Author, Identity, Rights, Role};
 pub use command::{Command, Origin, Serial, Ticket};
-pub use digest::{Digest, Hasher};
+pub use digest::{Digest, Hasher, first_fingerprint};
 pub use error::{ApiError, ApiErrorBody, Code, InvalidId, Retry};
 pub use fair_share::Client;
 pub use ids::{

@@ -38,6 +38,7 @@ mod cli {
     pub mod demo;
     pub mod examples;
     pub mod import;
+    pub mod link;
     pub mod login;
     pub mod migrate;
     pub mod scripts;

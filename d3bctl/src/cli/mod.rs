@@ -16,6 +16,7 @@ mod globals;
 mod import;
 mod local;
 mod login;
+mod programs;
 mod sinks;
 
 pub use diagnosis::{DebugCommand, Requests};
@@ -23,6 +24,7 @@ pub use globals::{Color, Format, Globals, LevelName, given};
 pub use import::{ColumnType, Import, ImportFormat, Quote};
 pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use login::{LoginArguments, LoginCommand};
+pub use programs::{Link, Run, Unlink};
 pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
 pub use sql::{Migrate, Query, ShellArguments, Watch};
 
@@ -44,6 +46,8 @@ pub struct Cli {
 pub enum AnyCommand {
     #[command(flatten)]
     Remote(RemoteCommand),
+    /// Run an unmodified SQLite program, so that its linked databases are served by the cluster
+    Run(Run),
     #[command(flatten)]
     Login(LoginCommand),
     #[command(flatten)]
@@ -58,6 +62,10 @@ pub enum RemoteCommand {
     Create(DatabaseArgument),
     /// Download a consistent copy of a database
     Download(Download),
+    /// Replace an SQLite file with a marker that refers programs to a database; see run
+    Link(Link),
+    /// Replace a marker with a current copy of its database
+    Unlink(Unlink),
     /// Drop a database and its media
     Delete(DatabaseArgument),
     /// List databases

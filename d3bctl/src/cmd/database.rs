@@ -6,6 +6,7 @@ use std::time::Duration;
 use d3b::Code;
 use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject};
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
+use d3b::marker::Marker;
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
@@ -16,12 +17,12 @@ use crate::session::Session;
 use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
 
 /// The magic bytes at the start of every SQLite 3 database.
-const HEADER: &[u8] = b"SQLite format 3\0";
+pub(super) const HEADER: &[u8] = b"SQLite format 3\0";
 /// Base timeout for validating an upload and replicating it to a majority. One second is added per 4 MiB.
 const UPLOAD_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
 /// Timeout for a replica to copy a database. Matches d3bd's default.
-const EXPORT_WAIT: Duration = Duration::from_secs(1800);
+pub(super) const EXPORT_WAIT: Duration = Duration::from_secs(1800);
 /// Page size for listing databases.
 const LIST_PAGE: u32 = 500;
 
@@ -44,6 +45,10 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     let source = InputFile::open(file)?;
     let magic = source.prefix(HEADER.len()).map_err(at(file))?;
     if !magic.is_empty() && magic != HEADER {
+        if let Ok(Some(marker)) = Marker::read(file) {
+            let cause = format!("{} is a marker for database {}, not an SQLite file", file.display(), marker.database);
+            return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
+        }
         let cause = format!("{} is not an SQLite 3 database", file.display());
         let hint = "to load a dump or other SQL, run d3bctl create DB, then d3bctl shell DB <FILE";
         return Err(Exit::Rejected.with_hint(cause, hint));
@@ -85,7 +90,7 @@ fn confirm_replacement(session: &Session, what: &str) -> Result<()> {
 }
 
 /// Returns the database's WAL or rollback journal, if a non-empty one exists.
-fn find_journal(file: &Path) -> Option<PathBuf> {
+pub(super) fn find_journal(file: &Path) -> Option<PathBuf> {
     let has_changes = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
     ["-wal", "-journal"].into_iter().map(|suffix| with_suffix(file, suffix)).find(has_changes)
 }
@@ -128,12 +133,23 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<()> {
         let hint = "download to a different file, or remove the old database and its journal";
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
+    download_into(db, OutputFile::create(&path)?, session, || Ok(()))
+}
+
+/// Downloads a database. `confirm` runs after the transfer, and prevents the target from being replaced if it fails.
+pub(super) fn download_into(
+    db: &str,
+    mut target: OutputFile,
+    session: &Session,
+    confirm: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let path = target.path().to_owned();
     let mut client = session.client.clone();
     let mut others = client.endpoints().len() - 1;
-    let mut target = OutputFile::create(&path)?;
     loop {
         match fetch(db, &client, session, &mut target) {
             Ok(response) => {
+                confirm()?;
                 let length = target.finish(&Expected::of(&response))?;
                 let slot = response.number("d3b-slot").map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
                 session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));

@@ -10,6 +10,7 @@ mod debug;
 mod dump;
 mod follow;
 mod import;
+mod link;
 mod log;
 pub mod login;
 mod media;
@@ -17,6 +18,7 @@ mod members;
 mod migrate;
 mod query;
 mod requests;
+pub mod run;
 mod script;
 mod shell;
 mod sinks;
@@ -64,6 +66,8 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Upload(arguments) => database::upload(arguments, session, output),
         RemoteCommand::Create(arguments) => database::create(&arguments.db, session, output),
         RemoteCommand::Download(arguments) => database::download(arguments, session),
+        RemoteCommand::Link(arguments) => link::link(arguments, session, output),
+        RemoteCommand::Unlink(arguments) => link::unlink(arguments, session, output),
         RemoteCommand::Delete(arguments) => database::delete(&arguments.db, session, output),
         RemoteCommand::List => database::list(session, output),
         RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),

@@ -6,13 +6,14 @@
 pub(crate) mod names;
 
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek as _, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use d3b::client::{Body, Response};
+use d3b::fs::parent_directory;
 use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
@@ -65,6 +66,11 @@ pub struct InputFile {
 }
 
 impl InputFile {
+    /// Wraps a regular file of `length` bytes.
+    pub fn new(file: File, length: u64) -> InputFile {
+        InputFile { file, length }
+    }
+
     /// Opens a file. Standard input (`-`) and pipes are first copied to a temporary file, so that the upload can be
     /// retried.
     ///
@@ -206,7 +212,7 @@ impl OutputFile {
         } else {
             let mut builder = tempfile::Builder::new();
             builder.prefix(".d3bctl-").permissions(Permissions::from_mode(0o666));
-            let (file, part) = builder.tempfile_in(directory(&target)).map_err(at(path))?.into_parts();
+            let (file, part) = builder.tempfile_in(parent_directory(&target)).map_err(at(path))?.into_parts();
             (file, OutputKind::Part { _unfinished: Some(Unfinished::new(&part)), part, target })
         };
         Ok(OutputFile { file, kind, path: path.to_owned(), hasher: Hasher::new() })
@@ -229,6 +235,19 @@ impl OutputFile {
             path,
             hasher,
         })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Gives the download the owner and permissions of another file.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`d3b::fs::copy_access`].
+    pub fn copy_access(&self, original: &Metadata) -> Result<()> {
+        d3b::fs::copy_access(original, &self.file).map_err(at(&self.path))
     }
 
     /// Returns the number of bytes written so far.
@@ -302,14 +321,9 @@ impl OutputFile {
         }
         self.file.sync_all().map_err(at(&self.path))?;
         part.persist(&target).map_err(|error| at(&target)(error.error))?;
-        File::open(directory(&target)).and_then(|directory| directory.sync_all()).map_err(at(&target))?;
+        d3b::fs::sync_directory(parent_directory(&target)).map_err(at(&target))?;
         Ok(length)
     }
-}
-
-/// Returns a file's parent directory.
-fn directory(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Appends `suffix` to a path.

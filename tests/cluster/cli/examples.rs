@@ -37,6 +37,7 @@ const SKIPPED: &[&str] = &[
     "sink resume",
     "sink remove",
     "token delete",
+    "manage.py",
     "--join",
     "--s3-endpoint",
     "--duration 30s",

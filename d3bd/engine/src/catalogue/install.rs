@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{BlobReference, DatabaseId, Digest, Hasher, Slot};
+use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
 use d3b_sqlite::{checksum, connection, indexes};
@@ -262,13 +262,7 @@ fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
 
 /// The initial fingerprint of a new database, derived from the file it was created from.
 fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
-    let mut hasher = Hasher::new();
-    hasher.update(b"d3b fingerprint v1\0");
-    if let Some(image) = image {
-        hasher.update(&image.digest.0);
-    }
-    let Digest(bytes) = hasher.finish();
-    Fingerprint(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
+    Fingerprint(d3b::first_fingerprint(image.map(|image| image.digest)))
 }
 
 /// Copies an uploaded file. `io::copy` uses a reflink if the file system supports it.

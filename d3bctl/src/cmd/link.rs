@@ -1,0 +1,276 @@
+//! The `link` and `unlink` commands, which replace a database file with a [`Marker`] and back.
+//!
+//! Each replaces the file with a single rename, so after a crash the path holds either a complete database or a marker,
+//! and the command can be repeated.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use d3b::api::DatabaseInfo;
+use d3b::client::Request;
+use d3b::fs::{if_exists, parent_directory, sync_directory};
+use d3b::marker::{Marker, MarkerError};
+use d3b::{Code, DatabaseName, first_fingerprint, time};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
+
+use super::database::{EXPORT_WAIT, HEADER, download_into, find_journal};
+use crate::cli::{Globals, Link, Unlink, given};
+use crate::config::settings::Settings;
+use crate::error::{CliError, Exit, Result, at, rejected, usage};
+use crate::output::progress::Indicator;
+use crate::output::{Output, cell, json};
+use crate::session::{Session, print_error};
+use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, with_suffix};
+
+/// Appended to the name of the file that a marker replaces.
+const KEPT_SUFFIX: &str = ".before-d3b";
+/// Maximum number of kept files per path.
+const KEPT_MAX: u32 = 1000;
+
+pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> Result<()> {
+    let Link { db, path, force } = arguments;
+    let info = describe(db, session).map_err(|error| {
+        let hint = format!("upload it first: d3bctl upload {db} {}", path.display());
+        if error.is(Code::DatabaseNotFound) { Exit::NotFound.with_hint(error, &hint) } else { error }
+    })?;
+    let ca_file = given(&session.settings.flags.ca).map(|ca| std::path::absolute(&ca).map_err(at(ca))).transpose()?;
+    let database = DatabaseName::new(db.as_str()).map_err(usage)?;
+    let marker = Marker { database, endpoints: session.failover_endpoints(), ca_file };
+
+    let target = resolve(path)?;
+    let original = match Marker::read(&target).map_err(rejected)? {
+        Some(old) if old.database != marker.database && !force => {
+            let cause = format!("{} is already linked to database {}", path.display(), old.database);
+            return Err(Exit::Conflict.with_hint(cause, &format!("pass --force to link it to {db} instead")));
+        }
+        Some(_) => None,
+        None => Original::lock(&target)?,
+    };
+    if let Some(original) = original.as_ref().filter(|_| !force) {
+        original.check_uploaded(&info, session)?;
+    }
+    if session.settings.flags.dry_run {
+        return output.line(format!("would link {} to database {db}", path.display()).as_bytes());
+    }
+
+    let kept = original.as_ref().filter(|original| original.file.length > 0).map(Original::keep).transpose()?;
+    marker.write(&target).map_err(rejected)?;
+    remove_journals(&target)?;
+    if let (Some(original), Some(kept)) = (&original, &kept)
+        && let Some(process) = find_user(&original.metadata)
+    {
+        let cause = format!("{} is linked, but {process} has just opened the old file", path.display());
+        let hint = format!("restart it with d3bctl run; anything that it writes goes to {}", kept.display());
+        return Err(Exit::Conflict.with_hint(cause, &hint));
+    }
+
+    let path = path.display().to_string();
+    let kept = kept.map(|kept| kept.display().to_string());
+    let suffix = kept.as_ref().map(|kept| format!("; the old file is {kept}")).unwrap_or_default();
+    output.change(
+        &json(&serde_json::json!({ "path": path, "database": db, "kept": kept })),
+        &format!("{path} linked to database {db}{suffix}"),
+        vec![("path", cell(&path)), ("database", cell(db)), ("kept", cell(&kept))],
+    )
+}
+
+pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output) -> Result<()> {
+    let Unlink { path, force } = arguments;
+    let target = resolve(path)?;
+    let metadata = fs::metadata(&target).map_err(at(path))?;
+    let Some(marker) = Marker::read(&target).map_err(rejected)? else {
+        return Err(rejected(format!("{} is not a d3b marker, so there is nothing to unlink", path.display())));
+    };
+    let db = marker.database.as_str();
+    let session = &session_for(&marker, session)?;
+    let before = describe(db, session)?;
+    if session.settings.flags.dry_run {
+        return output.line(format!("would replace {} with a copy of database {db}", path.display()).as_bytes());
+    }
+
+    remove_journals(&target)?;
+    let file = OutputFile::create(&target)?;
+    file.copy_access(&metadata)?;
+    download_into(db, file, session, || {
+        let after = describe(db, session)?;
+        if *force || (&after.id, &after.fingerprint) == (&before.id, &before.fingerprint) {
+            return Ok(());
+        }
+        let hint = "stop the programs that write to it and try again, or pass --force to accept an outdated copy";
+        Err(Exit::Conflict.with_hint(format!("database {db} changed during the download"), hint))
+    })?;
+
+    let path = path.display().to_string();
+    output.change(
+        &json(&serde_json::json!({ "path": path, "database": db })),
+        &format!("{path} is an ordinary SQLite file again; database {db} remains in the cluster"),
+        vec![("path", cell(&path)), ("database", cell(db))],
+    )
+}
+
+fn describe(db: &str, session: &Session) -> Result<DatabaseInfo> {
+    Ok(session.send(&session.read(&["v1", "db", db]))?.json()?)
+}
+
+/// Returns a session for the marker's cluster. As in [`Marker::client`], a marker cannot redirect credentials.
+fn session_for(marker: &Marker, session: &Session) -> Result<Session> {
+    let Settings { flags, endpoints, credentials, .. } = &session.settings;
+    if marker.endpoints.is_empty() {
+        return Err(rejected(MarkerError::NoEndpoints));
+    }
+    if credentials.is_none() && given(&flags.cert).is_none() {
+        let ca = given(&flags.ca).or_else(|| marker.ca_file.clone());
+        return Session::new(Settings::anonymous(&Globals {
+            endpoints: marker.endpoints.clone(),
+            ca,
+            ..flags.clone()
+        })?);
+    }
+    if endpoints.iter().any(|endpoint| marker.endpoints.iter().any(|listed| listed == endpoint.as_str())) {
+        return Ok(session.clone());
+    }
+    Err(usage(MarkerError::UntrustedEndpoints(marker.endpoints.join(","))))
+}
+
+/// Follows a symbolic link, as SQLite does to locate a database's journal.
+fn resolve(path: &Path) -> Result<PathBuf> {
+    if path.is_symlink() { fs::canonicalize(path).map_err(at(path)) } else { Ok(path.to_owned()) }
+}
+
+/// The database file that a marker will replace. SQLite programs cannot read or write it while this value exists.
+struct Original<'a> {
+    path: &'a Path,
+    /// Holds a POSIX lock, which closing any other descriptor of this file would release.
+    file: InputFile,
+    metadata: Metadata,
+}
+
+impl Original<'_> {
+    /// Locks a database that no other program has open. Returns `None` if the file does not exist.
+    fn lock(path: &Path) -> Result<Option<Original<'_>>> {
+        let opened = if_exists(File::options().read(true).write(true).open(path));
+        let Some(file) = opened.map_err(at(path))? else { return Ok(None) };
+        let is_locked = match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => false,
+            Err(Errno::AGAIN | Errno::ACCESS) => true,
+            Err(error) => return Err(at(path)(error.into())),
+        };
+        let metadata = file.metadata().map_err(at(path))?;
+        // An idle connection holds a lock only in WAL mode.
+        if let Some(user) = find_user(&metadata).or_else(|| is_locked.then(|| "another program".to_owned())) {
+            let hint = "stop it first, because it would keep using the old file";
+            return Err(Exit::Conflict.with_hint(format!("{user} has {} open", path.display()), hint));
+        }
+        let file = InputFile::new(file, metadata.len());
+        let magic = file.prefix(HEADER.len()).map_err(at(path))?;
+        if !metadata.is_file() || !(magic.is_empty() || magic == HEADER) {
+            return Err(rejected(format!("{} is not an SQLite 3 database", path.display())));
+        }
+        Ok(Some(Original { path, file, metadata }))
+    }
+
+    /// Fails if the file has changes that the database lacks.
+    fn check_uploaded(&self, info: &DatabaseInfo, session: &Session) -> Result<()> {
+        let db = &info.name;
+        let path = self.path.display();
+        let outdated = |cause: String| -> CliError {
+            let hint = format!(
+                "run d3bctl upload --replace {db} {path} to replace the database, or pass --force to use it as it is"
+            );
+            Exit::Conflict.with_hint(cause, &hint)
+        };
+        if self.file.length == 0 {
+            return Ok(());
+        }
+        if let Some(journal) = find_journal(self.path) {
+            return Err(outdated(format!("{} contains changes that are not in database {db}", journal.display())));
+        }
+        let progress = Indicator::bytes(&session.settings, format!("reading {path}"), Some(self.file.length));
+        let digest = self.file.digest(&progress).map_err(at(self.path))?;
+        drop(progress);
+        let is_unchanged_since =
+            |upload| info.fingerprint == data_encoding::HEXLOWER.encode(&first_fingerprint(upload));
+        if is_unchanged_since(Some(digest)) {
+            return Ok(());
+        }
+        if is_unchanged_since(None) {
+            return Err(outdated(format!("database {db} is empty, but {path} is not")));
+        }
+        // Either side may have changed since the upload. Only the timestamps can tell which.
+        let modified_ms = time::milliseconds(self.metadata.modified().map_err(at(self.path))?);
+        if time::parse(&info.created).is_some_and(|created_ms| modified_ms < created_ms) {
+            print_error(&format!("notice: database {db} differs from {path}, and is newer"));
+            return Ok(());
+        }
+        // The file may be the result of an earlier unlink.
+        let mut copy = session.send(&session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT))?;
+        let progress = Indicator::bytes(&session.settings, format!("comparing {db}"), Some(self.file.length));
+        if Expected::of(&copy).size == Some(self.file.length)
+            && digest_rest(&mut copy, &progress).map_err(|error| copy.interrupted(&error))?.finish() == digest
+        {
+            return Ok(());
+        }
+        Err(outdated(format!("{path} was modified after database {db} was uploaded")))
+    }
+
+    /// Gives the file and its journal a second, unused name, and returns it.
+    fn keep(&self) -> Result<PathBuf> {
+        let first = with_suffix(self.path, KEPT_SUFFIX);
+        let others = (2..=KEPT_MAX).map(|number| with_suffix(&first, &format!(".{number}")));
+        let is_usable = |kept: &PathBuf| {
+            ["", "-wal", "-journal"].into_iter().all(|suffix| {
+                let kept = with_suffix(kept, suffix);
+                kept.symlink_metadata().is_err() || is_same_file(&with_suffix(self.path, suffix), &kept)
+            })
+        };
+        let kept = std::iter::once(first.clone()).chain(others).find(is_usable);
+        let kept = kept.ok_or_else(|| at(&first)(io::ErrorKind::AlreadyExists.into()))?;
+        for suffix in ["", "-wal", "-journal"] {
+            let from = with_suffix(self.path, suffix);
+            let to = with_suffix(&kept, suffix);
+            // An interrupted run may have linked it already.
+            if !is_same_file(&from, &to) {
+                if_exists(fs::hard_link(&from, &to)).map_err(at(&to))?;
+            }
+        }
+        sync_directory(parent_directory(&kept)).map_err(at(&kept))?;
+        Ok(kept)
+    }
+}
+
+fn identity(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    matches!((a.symlink_metadata(), b.symlink_metadata()), (Ok(a), Ok(b)) if identity(&a) == identity(&b))
+}
+
+/// Removes the journal files next to a marker, which SQLite would apply to whatever file has the marker's name. Fails
+/// instead of removing the only copy of any changes.
+fn remove_journals(marker: &Path) -> Result<()> {
+    for suffix in ["-wal", "-journal", "-shm"] {
+        let path = with_suffix(marker, suffix);
+        let Some(metadata) = if_exists(fs::metadata(&path)).map_err(at(&path))? else { continue };
+        if suffix != "-shm" && metadata.len() > 0 && metadata.nlink() == 1 {
+            let cause = format!("{} belongs to an earlier database at this path", path.display());
+            return Err(Exit::Conflict.with_hint(cause, "move it away, and run this command again"));
+        }
+        fs::remove_file(&path).map_err(at(&path))?;
+    }
+    sync_directory(parent_directory(marker)).map_err(at(marker))
+}
+
+/// Names another process that has the file open. Sees only the processes that `/proc` shows to this user.
+fn find_user(file: &Metadata) -> Option<String> {
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid: u32 = process.file_name().to_str()?.parse().ok().filter(|pid| *pid != std::process::id())?;
+        let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+        descriptors.find(|fd| fs::metadata(fd.path()).is_ok_and(|open| identity(&open) == identity(file)))?;
+        let name = fs::read_to_string(process.path().join("comm")).ok()?;
+        Some(format!("process {pid} ({})", name.trim().escape_debug()))
+    })
+}
