@@ -70,8 +70,11 @@ impl Run {
         let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
         let form = self.form;
         let options = ReadOptions { level, deadline, result_bytes_max: None };
-        let (sink, receiver) = StreamSink::new(form, memory);
-        let work: StatementWork = Box::pin(async move { self.execute(&handle, options, sink).await });
+        let (mut sink, receiver) = StreamSink::new(form, memory);
+        let work: StatementWork = match sink.try_inline(|sink| handle.read_now(&self.db, &self.statement, sink)) {
+            Some(slot) => Box::pin(std::future::ready(Ok(Executed::Read { sink, slot }))),
+            None => Box::pin(async move { self.execute(&handle, options, sink).await }),
+        };
         Ok(StreamedResult { receiver, work, form })
     }
 

@@ -5,6 +5,8 @@ use hyper::header::USER_AGENT;
 
 /// Sent by the Go and Rust libsql clients, and by clients built on them, such as Python's.
 pub(crate) const CLIENT_VERSION: &str = "x-libsql-client-version";
+/// Selects [`Dialect::Extended`].
+const EXTENSIONS: &str = "d3b-extensions";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
@@ -13,12 +15,18 @@ pub(crate) enum Dialect {
     /// The Go and Rust parsers reject a response containing `1e999`, so infinity is clamped to the largest finite
     /// number.
     FiniteJson,
+    /// JSON with the additions that the SQLite-compatible library needs: infinity as a string, unabridged errors, the
+    /// connection state and idempotent writes.
+    Extended,
     Protobuf,
 }
 
 impl Dialect {
     /// Selects the JSON variant that the requesting client can parse.
     pub(crate) fn json_for(headers: &HeaderMap) -> Dialect {
+        if headers.get(EXTENSIONS).is_some_and(|value| value == "library") {
+            return Dialect::Extended;
+        }
         let is_go = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-client"));
         if is_go || headers.contains_key(CLIENT_VERSION) { Dialect::FiniteJson } else { Dialect::Json }
     }

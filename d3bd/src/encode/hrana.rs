@@ -35,6 +35,8 @@ fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, dialect: Dialect) {
             out.extend_from_slice(b"{\"type\":\"float\",\"value\":");
             if real.is_finite() || dialect == Dialect::FiniteJson {
                 json::write(out, &real.clamp(f64::MIN, f64::MAX));
+            } else if dialect == Dialect::Extended {
+                write_string(out, &real.to_string());
             } else {
                 out.extend_from_slice(if *real > 0.0 { b"1e999" } else { b"-1e999" });
             }

@@ -16,6 +16,15 @@ pub(crate) struct Error {
     extended_code: Option<String>,
     #[serde(flatten)]
     missing_results: Option<Box<d3b::functions::MissingResults>>,
+    /// The error as the REST API reports it, in [`Dialect::Extended`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<serde_json::Value>,
+}
+
+impl Error {
+    pub(crate) fn new(source: &ApiError, dialect: Dialect) -> Error {
+        Error { problem: (dialect == Dialect::Extended).then(|| source.to_json()), ..Error::from(source) }
+    }
 }
 
 impl From<&ApiError> for Error {
@@ -38,13 +47,14 @@ impl From<&ApiError> for Error {
             code,
             missing_results: source.missing_results.clone(),
             extended_code: source.sqlite_code.and_then(constraint_name),
+            problem: None,
         }
     }
 }
 
 pub(crate) fn encode_error(source: &ApiError, dialect: Dialect) -> Vec<u8> {
     let mut out = Vec::new();
-    let error = Error::from(source);
+    let error = Error::new(source, dialect);
     if dialect.is_protobuf() {
         write_bytes(&mut out, 1, error.message);
         write_bytes(&mut out, 2, error.code);

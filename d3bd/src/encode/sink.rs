@@ -113,6 +113,8 @@ pub(crate) struct StreamSink {
     chunks: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
     memory: Memory,
+    /// Whether the read runs on an async thread, where the sink must fail rather than wait.
+    is_inline: bool,
 }
 
 impl StreamSink {
@@ -120,7 +122,23 @@ impl StreamSink {
     pub(crate) fn new(form: Form, memory: Memory) -> (StreamSink, mpsc::Receiver<Bytes>) {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let runtime = tokio::runtime::Handle::current();
-        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), chunks, runtime, memory }, receiver)
+        (
+            StreamSink { encoder: Encoder::new(form), out: Vec::new(), chunks, runtime, memory, is_inline: false },
+            receiver,
+        )
+    }
+
+    /// Tries a read on the current async thread. It fails if the result does not fit in one chunk, and the sink is then empty
+    /// again.
+    pub(crate) fn try_inline<T>(&mut self, read: impl FnOnce(&mut StreamSink) -> Option<T>) -> Option<T> {
+        self.is_inline = true;
+        let outcome = read(self);
+        self.is_inline = false;
+        if outcome.is_none() {
+            self.encoder = Encoder::new(self.encoder.form);
+            self.out.clear();
+        }
+        outcome
     }
 
     fn flush(&mut self, memory: Option<Memory>) -> Result<(), SinkClosed> {
@@ -144,10 +162,13 @@ impl RowSink for StreamSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        let bytes = values.iter().map(size_bound).sum();
+        let bytes: usize = values.iter().map(size_bound).sum();
+        if self.is_inline && self.out.len() + bytes >= CHUNK_BYTES {
+            return Err(SinkClosed);
+        }
         let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_TIMEOUT));
         let memory = (bytes > LARGE_ROW).then(wait).transpose().map_err(|_| SinkClosed)?;
         self.encoder.row(&mut self.out, values);
-        if self.out.len() >= CHUNK_BYTES { self.flush(memory) } else { Ok(()) }
+        if self.out.len() >= CHUNK_BYTES && !self.is_inline { self.flush(memory) } else { Ok(()) }
     }
 }

@@ -1,6 +1,7 @@
 //! Cursors: batches whose response is the baton followed by a stream of entries, one per row.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::{DatabaseName, StatementResult};
@@ -12,14 +13,18 @@ use super::decode;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
 use crate::Result;
-use crate::api::context::{RequestContext, json_line, set_header};
+use crate::api::context::{RequestContext, json_line, request_digest, respond, set_header};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::step_error;
 use crate::encode::protobuf::{write_bytes, write_delimited};
 use crate::encode::{self, RowCounts};
+use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 use crate::server::streams;
+
+/// How long the baton is held back, so that a small result can be sent with it in one write.
+const FIRST_ROWS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// `POST /v1/db/{db}/v3/cursor` and its `v3-protobuf` variant.
 ///
@@ -29,6 +34,14 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let (body, dialect) = decode::body(ctx, decode::cursor).await?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
     let steps = steps::from_batch(&mut stream, body.batch)?;
+    if dialect == Dialect::Extended
+        && let Some(key) = ctx.idempotency_key()?
+    {
+        if steps.len() != 1 {
+            return Err(bad_request(format!("an idempotency key covers one statement, not {}", steps.len())));
+        }
+        stream.request = Some((key, request_digest(&[b"cursor", ctx.json.get().map_or(&[], |body| body)])));
+    }
     let mut outcomes = Vec::new();
     loop {
         let must_run = |step: &Step| {
@@ -42,6 +55,11 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let mut out = Vec::new();
     if dialect.is_protobuf() {
         write_delimited(&mut out, |out| write_bytes(out, 1, stream.baton()));
+    } else if dialect == Dialect::Extended {
+        let state = serde_json::json!({
+            "baton": stream.baton(), "is_autocommit": stream.is_autocommit(), "counters": stream.counters(),
+        });
+        out = json_line(&state);
     } else {
         out = json_line(&serde_json::json!({"baton": stream.baton(), "base_url": null}));
     }
@@ -54,7 +72,17 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
     let reads = CursorReads { stream, steps, outcomes, dialect, running: None, _body };
-    let rest = futures_util::stream::unfold(reads, |mut reads| async { Some((reads.next().await?, reads)) });
+    let is_single = reads.steps.len() == 1;
+    let rest = futures_util::stream::unfold(reads, |mut reads| async {
+        let chunk = reads.next().await?;
+        Some(((chunk, reads.running.is_none()), reads))
+    });
+    let mut rest = Box::pin(rest.peekable());
+    if is_single && let Ok(Some((chunk, true))) = tokio::time::timeout(FIRST_ROWS_TIMEOUT, rest.as_mut().peek()).await {
+        out.extend_from_slice(chunk);
+        return Ok(respond(dialect.cursor_type(), out));
+    }
+    let rest = rest.map(|(chunk, _)| chunk);
     let mut response = streams::response(futures_util::stream::iter([out.into()]).chain(rest).map(Ok));
     set_header(&mut response, "content-type", dialect.cursor_type());
     Ok(response)

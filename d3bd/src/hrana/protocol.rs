@@ -187,6 +187,8 @@ impl TryFrom<ValueBody> for Argument {
             (ValueKind::Float, Some(Scalar::Real(real))) => Value::Real(real),
             #[expect(clippy::cast_precision_loss, reason = "the client declared it as a float")]
             (ValueKind::Float, Some(Scalar::Integer(integer))) => Value::Real(integer as f64),
+            (ValueKind::Float, Some(Scalar::Text(text))) if text == "inf" => Value::Real(f64::INFINITY),
+            (ValueKind::Float, Some(Scalar::Text(text))) if text == "-inf" => Value::Real(f64::NEG_INFINITY),
             (ValueKind::Text, Some(Scalar::Text(text))) => Value::Text(text),
             (ValueKind::Blob, _) => {
                 let text = body.base64.ok_or("the blob is missing the field base64")?;

@@ -9,8 +9,8 @@ use d3b::functions::{Functions, StepFunctions, row_size};
 use d3b::pragma::{self, PRAGMAS, Pragma, PragmaRule, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
-    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection,
-    ResultParts, Statement, StatementResult, Value, sql,
+    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
+    OperationResult, Rejection, ResultParts, Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
 
@@ -65,6 +65,8 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
+    /// The idempotency key and digest of a request that the client may retry. It has a single statement.
+    pub request: Option<(IdempotencyKey, Digest)>,
     /// Total size of this request's results, covered by `memory`.
     result_bytes: usize,
     memory: Memory,
@@ -94,6 +96,7 @@ impl Stream {
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
+            request: None,
             result_bytes: 0,
             memory,
             copied_bytes: 0,
@@ -120,6 +123,11 @@ impl Stream {
     /// Returns the baton for the next request.
     pub fn baton(&self) -> String {
         self.state.to_baton()
+    }
+
+    /// Returns what `changes()` and similar functions would report.
+    pub fn counters(&self) -> Counters {
+        self.state.counters
     }
 
     /// Returns the memory reservation for this request's results.
@@ -377,11 +385,11 @@ impl Stream {
     fn write_options(&self) -> WriteOptions {
         // The digest can be constant: without an idempotency key, requests are never deduplicated.
         static REQUEST: LazyLock<Digest> = LazyLock::new(|| request_digest(&[b"hrana"]));
-        let request = *REQUEST;
+        let (key, request) = self.request.clone().unzip();
         let author = self.author.clone();
         WriteOptions {
-            key: None,
-            request,
+            key,
+            request: request.unwrap_or(*REQUEST),
             author,
             busy_timeout: self.busy_timeout(),
             deadline: self.deadline(),
@@ -611,6 +619,9 @@ impl Stream {
     }
 
     /// Runs an autocommit statement for which [`Stream::needs_transaction`] is true.
+    ///
+    /// If the client may retry the request, a write stays uncommitted and the client sends COMMIT. Only then does it know the
+    /// transaction ID, which makes the retry safe.
     async fn run_in_own_transaction(
         &mut self,
         statement: Statement,
@@ -629,6 +640,10 @@ impl Stream {
                 return Err(error);
             }
             Ok(result) if !writes => Ok(result),
+            Ok(result) if self.request.is_some() => return Ok(result),
+            Err(error) if self.request.is_some() && error.hint.as_deref() == Some(Rejection::KEPT_HINT) => {
+                return Err(error);
+            }
             Ok(result) => self.commit().await.map(|()| result),
             Err(error) if error.hint.as_deref() == Some(Rejection::KEPT_HINT) => self.commit().await.and(Err(error)),
             Err(error) => Err(error),

@@ -158,6 +158,12 @@ impl Handle {
         .await
     }
 
+    /// Runs a read on the calling thread if it is known to take only microseconds. Call [`Handle::wait_until_fresh`] first.
+    /// On `None`, the sink may hold part of the result.
+    pub fn read_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut impl RowSink) -> Option<Slot> {
+        self.parts().readers.query_now(db, statement, sink).filter(|_| self.check_release().is_ok())
+    }
+
     async fn query<S: RowSink + 'static>(
         &self,
         db: DatabaseName,
@@ -172,9 +178,9 @@ impl Handle {
                 let level = self.wait_until_fresh(options, Some(&db)).await?;
                 // Most reads finish faster than another thread could be woken.
                 if sink.restart()
-                    && let Some(slot) = self.parts().readers.query_now(&db, &statement, &mut sink)
+                    && let Some(slot) = self.read_now(&db, &statement, &mut sink)
                 {
-                    return self.check_release().map(|()| (sink, slot));
+                    return Ok((sink, slot));
                 }
                 // The attempt may have left rows in the sink.
                 sink.restart();
