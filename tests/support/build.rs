@@ -33,7 +33,8 @@ fn build() -> Programs {
     };
     let target = directory.parent().expect("the profile's directory lies in the target directory");
     let mut command = Command::new(env!("CARGO"));
-    command.args(["build", "--quiet", "--workspace", "--bin", "d3bd", "--bin", "d3bctl", "--profile", profile]);
+    command.args(["build", "--quiet", "--workspace", "--lib", "--bin", "d3bd", "--bin", "d3bctl"]);
+    command.args(["--profile", profile]);
     command.arg("--target-dir").arg(target).current_dir(workspace());
     if profile == "dev" {
         // Selecting a test enables the same features as `cargo test`, which has already built everything.

@@ -1,0 +1,200 @@
+//! Opening and closing connections.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString, OsStr, c_int, c_void};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::ptr::{null, null_mut};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use d3b::client::Body;
+use d3b::marker::{Marker, MarkerError};
+use d3b::{DatabaseName, lock};
+use libsqlite3_sys as ffi;
+
+use super::forwarded::pass_temp_directory;
+use super::handles::{Db, Filename, Linked, Locked, Shared, Text, export, register, unregister, utf16};
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::local::library::real;
+use crate::local::prepared::string;
+use crate::local::schema::SchemaCopy;
+use crate::remote::cluster::{Cluster, unique_id};
+
+/// For test suites: if set, new databases are created in the cluster, with this prefix in their names.
+const LINK_ALL: &str = "D3B_LINK_ALL";
+
+/// Automatic extensions call the real SQLite directly, so they would see the empty schema copy.
+static HAS_AUTO_EXTENSION: AtomicBool = AtomicBool::new(false);
+
+export! {
+    fn sqlite3_open(name: Text, db: *mut Db) -> c_int = |real| link(real(), db, &string(name), 0);
+    fn sqlite3_open16(name: *const c_void, db: *mut Db) -> c_int = |real| link(real(), db, &utf16(name, -1), 0);
+    fn sqlite3_open_v2(name: Text, db: *mut Db, flags: c_int, vfs: Text) -> c_int = |real| {
+        link(real(), db, &string(name), flags)
+    };
+
+    fn sqlite3_close(handle: Db) -> c_int = |db, real| {
+        // Otherwise the real function fails with SQLITE_BUSY.
+        let is_idle = db.linked().statements.borrow().is_empty();
+        let _state = close(db, is_idle);
+        real()
+    };
+    fn sqlite3_close_v2(handle: Db) -> c_int = |db, real| {
+        let _state = close(db, true);
+        real()
+    };
+
+    fn sqlite3_auto_extension(entry: *const c_void) -> c_int = |real| {
+        HAS_AUTO_EXTENSION.store(true, Ordering::Relaxed);
+        real()
+    };
+    fn sqlite3_reset_auto_extension() -> () = |real| {
+        HAS_AUTO_EXTENSION.store(false, Ordering::Relaxed);
+        real();
+    };
+}
+
+fn close(db: Locked, can_close: bool) -> impl Sized {
+    db.linked().tracing.get().emit(ffi::SQLITE_TRACE_CLOSE, db.schema.handle().cast(), null_mut());
+    db.linked().is_closed.set(can_close);
+    release_if_closed(db)
+}
+
+/// Ends a closed connection once it has no statements. This unlocks it, because the next call of the real SQLite may free the
+/// mutex. Keep the result until after that call.
+pub(super) fn release_if_closed(db: Locked) -> impl Sized {
+    if db.linked().is_closed.get() && db.linked().statements.borrow().is_empty() {
+        db.stream.abandon();
+        unregister(db.schema.handle());
+    }
+    db.unlock()
+}
+
+/// Replaces a connection that the real SQLite has just opened, if its file is a marker. That way, the real SQLite interprets
+/// URIs and flags. It does not reject a marker until the first statement.
+unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
+    if opened != ffi::SQLITE_OK {
+        return opened;
+    }
+    pass_temp_directory();
+    unsafe {
+        let filename = real!(sqlite3_db_filename(*db, c"main".as_ptr()));
+        let path = if filename.is_null() { CString::default() } else { CStr::from_ptr(filename).to_owned() };
+        // File permissions do not count: a marker may well be on a read-only mount.
+        let is_readonly = flags & ffi::SQLITE_OPEN_READONLY != 0
+            || !path.is_empty()
+                && (string(real!(sqlite3_uri_parameter(filename, c"mode".as_ptr()))) == "ro"
+                    || real!(sqlite3_uri_boolean(filename, c"immutable".as_ptr(), 0)) != 0);
+        let Some(target) = find_target(Path::new(OsStr::from_bytes(path.to_bytes())), name, is_readonly).transpose()
+        else {
+            return opened;
+        };
+        real!(sqlite3_close(*db));
+        let kept = ffi::SQLITE_OPEN_NOMUTEX | ffi::SQLITE_OPEN_FULLMUTEX | ffi::SQLITE_OPEN_EXRESCODE;
+        match real!(sqlite3_open_v2(c":memory:".as_ptr(), db, flags & kept | ffi::SQLITE_OPEN_READWRITE, null())) {
+            ffi::SQLITE_OK => {}
+            failed => return failed,
+        }
+        let linked = target.and_then(|Target { marker, lease }| {
+            if HAS_AUTO_EXTENSION.load(Ordering::Relaxed) {
+                return Err(Error::unsupported("sqlite3_auto_extension"));
+            }
+            Ok(Linked {
+                connection: Connection::new(SchemaCopy::new(*db), Cluster::new(&marker)?, is_readonly)?,
+                mutex: real!(sqlite3_db_mutex(*db)),
+                path: Filename::new(&path),
+                statements: RefCell::default(),
+                tracing: Cell::default(),
+                is_closed: Cell::new(false),
+                rowid_override: Cell::new(None),
+                _lease: lease,
+            })
+        });
+        match linked {
+            Ok(linked) => {
+                register(*db, Arc::new(Shared(linked)));
+                ffi::SQLITE_OK
+            }
+            Err(error) => {
+                // A program that ignores the error must not write to memory.
+                let copy = SchemaCopy::new(*db);
+                let _ = copy.execute("PRAGMA query_only=1");
+                copy.report(Err(Error { code: ffi::SQLITE_CANTOPEN, ..error }))
+            }
+        }
+    }
+}
+
+/// The cluster database that a connection uses.
+struct Target {
+    marker: Marker,
+    lease: Option<Arc<dyn Any>>,
+}
+
+/// `path` is empty for an in-memory or temporary database, and `name` is what the program passed.
+fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Target>> {
+    match Marker::read(path) {
+        Ok(Some(marker)) => return Ok(Some(Target { marker, lease: None })),
+        Ok(None) | Err(MarkerError::File { .. }) => {}
+        Err(error) => return Err(cannot_open(error)),
+    }
+    let Some(prefix) = std::env::var(LINK_ALL).ok().filter(|_| !is_readonly) else { return Ok(None) };
+    if path.as_os_str().is_empty() {
+        let temporary = TemporaryDatabase::open(&prefix, name)?;
+        return Ok(Some(Target { marker: temporary.marker.clone(), lease: Some(temporary) }));
+    }
+    if !path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0) {
+        return Ok(None);
+    }
+    let marker = create_database(&prefix)?;
+    marker.write(path).map_err(cannot_open)?;
+    Ok(Some(Target { marker, lease: None }))
+}
+
+fn cannot_open(cause: impl std::fmt::Display) -> Error {
+    Error::d3b(ffi::SQLITE_CANTOPEN, cause)
+}
+
+fn create_database(prefix: &str) -> Result<Marker> {
+    let endpoints = std::env::var("D3B_ENDPOINTS").map_err(|_| cannot_open("D3B_LINK_ALL requires D3B_ENDPOINTS"))?;
+    let marker = Marker {
+        database: DatabaseName::new(format!("{prefix}{}", unique_id().simple())).map_err(cannot_open)?,
+        endpoints: endpoints.split(',').map(str::to_owned).collect(),
+        ca_file: None,
+    };
+    Cluster::new(&marker)?.upload(Body::default())?;
+    Ok(marker)
+}
+
+/// The substitute for an in-memory database under [`LINK_ALL`]. Deleted on drop.
+struct TemporaryDatabase {
+    marker: Marker,
+    process: u32,
+}
+
+impl TemporaryDatabase {
+    fn open(prefix: &str, name: &str) -> Result<Arc<TemporaryDatabase>> {
+        static SHARED: Mutex<BTreeMap<String, Weak<TemporaryDatabase>>> = Mutex::new(BTreeMap::new());
+        let create =
+            || Ok(Arc::new(TemporaryDatabase { marker: create_database(prefix)?, process: std::process::id() }));
+        let Some((name, _)) = name.split_once('?').filter(|(_, query)| query.contains("cache=shared")) else {
+            return create();
+        };
+        let mut shared = lock(&SHARED);
+        let database = shared.get(name).and_then(Weak::upgrade).map_or_else(create, Ok)?;
+        shared.insert(name.to_owned(), Arc::downgrade(&database));
+        Ok(database)
+    }
+}
+
+impl Drop for TemporaryDatabase {
+    fn drop(&mut self) {
+        if self.process == std::process::id() {
+            let _ = Cluster::new(&self.marker).and_then(|cluster| cluster.delete());
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The state of a linked connection.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::ffi::{c_int, c_void};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use d3b::functions::{CallValue, Declaration, Functions};
+use d3b::{Code, Value};
+use libsqlite3_sys as ffi;
+
+use crate::error::{Error, Result};
+use crate::local::functions;
+use crate::local::schema::{OBJECTS, SchemaCopy, SchemaObject, called_functions};
+use crate::local::values::ValueFactory;
+use crate::remote::cluster::Cluster;
+use crate::remote::rows::{Failure, Rows};
+use crate::remote::stream::{Stmt, Stream, may_write};
+
+/// How often a statement starts over because the transaction between its rounds of function calls was lost.
+const RESTARTS_MAX: u32 = 3;
+
+pub(crate) type BusyHandler = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
+pub(crate) type ProgressHandler = unsafe extern "C" fn(*mut c_void) -> c_int;
+
+pub(crate) struct Connection {
+    pub schema: SchemaCopy,
+    pub values: ValueFactory,
+    pub stream: Stream,
+    pub is_readonly: bool,
+    /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
+    settings: RefCell<VecDeque<String>>,
+    /// The program's functions, with lowercase names.
+    functions: RefCell<Vec<Declaration>>,
+    pub busy_handler: Cell<Option<(BusyHandler, *mut c_void)>>,
+    pub progress_handler: Cell<Option<(ProgressHandler, *mut c_void)>>,
+    /// The installed hooks, by function name. The cluster cannot call them, so writes fail while there are any.
+    pub hooks: RefCell<BTreeSet<&'static str>>,
+    /// The only field that may be used without the connection's mutex.
+    pub is_interrupted: AtomicBool,
+}
+
+impl Connection {
+    pub fn new(schema: SchemaCopy, cluster: Cluster, is_readonly: bool) -> Result<Connection> {
+        functions::install(&schema);
+        let foreign_keys = schema.prepare("PRAGMA foreign_keys")?;
+        foreign_keys.step()?;
+        // The server enforces them by default, but most builds of SQLite do not.
+        let setting = (foreign_keys.value(0)? == Value::Integer(0)).then(|| "PRAGMA foreign_keys=0".to_owned());
+        Ok(Connection {
+            schema,
+            values: ValueFactory::new()?,
+            stream: Stream::new(cluster),
+            is_readonly,
+            settings: RefCell::new(setting.into_iter().collect()),
+            functions: RefCell::default(),
+            busy_handler: Cell::new(None),
+            progress_handler: Cell::new(None),
+            hooks: RefCell::default(),
+            is_interrupted: AtomicBool::new(false),
+        })
+    }
+
+    /// Sets a PRAGMA before the next statement.
+    pub fn configure(&self, name: &str, value: c_int) {
+        let prefix = format!("PRAGMA {name}=");
+        let mut settings = self.settings.borrow_mut();
+        settings.retain(|setting| !setting.starts_with(&prefix));
+        settings.push_back(format!("{prefix}{value}"));
+    }
+
+    /// Records that the program has created a function or, unless `is_defined`, deleted it.
+    pub fn declare(&self, mut function: Declaration, is_defined: bool) {
+        function.name.make_ascii_lowercase();
+        let mut functions = self.functions.borrow_mut();
+        functions.retain(|other| other.name != function.name || other.arity != function.arity);
+        functions.extend(is_defined.then_some(function));
+    }
+
+    /// Returns the program's functions that a statement may call, directly or through the schema.
+    pub fn functions_for(&self, sql: &str) -> Vec<Declaration> {
+        let functions = self.functions.borrow();
+        let called = if functions.is_empty() { HashSet::new() } else { called_functions(sql) };
+        functions.iter().filter(|it| called.contains(&it.name) || self.schema.calls(&it.name)).cloned().collect()
+    }
+
+    /// Whether `sqlite3_interrupt` or the progress handler stops the current statement.
+    pub fn should_stop(&self) -> bool {
+        // SAFETY: the program registered this callback and context.
+        let handler_stops = |(handler, context): (ProgressHandler, _)| unsafe { handler(context) } != 0;
+        self.is_interrupted.load(Ordering::Relaxed) || self.progress_handler.get().is_some_and(handler_stops)
+    }
+
+    /// Fetches the cluster's schema.
+    pub fn refresh_schema(&self) -> Result<()> {
+        let objects: Vec<_> = self.query(OBJECTS)?.into_iter().filter_map(SchemaObject::from_row).collect();
+        self.schema.update(&objects, self.stream.has_written())
+    }
+
+    /// Runs one of the library's own queries on the cluster.
+    pub fn query(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
+        let mut rows = self.send(&Stmt::new(sql), &|| false)?;
+        Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
+    }
+
+    fn send(&self, stmt: &Stmt<'_>, poll: &dyn Fn() -> bool) -> Result<Rows, Failure> {
+        let next_setting = || self.settings.borrow().front().cloned();
+        while let Some(setting) = next_setting() {
+            self.stream.execute(&Stmt::new(&setting), poll)?;
+            self.settings.borrow_mut().pop_front();
+        }
+        self.stream.execute(stmt, poll)
+    }
+
+    /// Fails if this connection must not change the database.
+    pub fn check_writable(&self) -> Result<()> {
+        if self.is_readonly {
+            return Err(Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database"));
+        }
+        self.hooks.borrow().first().map_or(Ok(()), |hook| Err(Error::unsupported(&format!("writing with {hook}"))))
+    }
+
+    /// Runs one of the program's statements on the cluster.
+    pub fn execute(&self, sql: &str, args: &[CallValue]) -> Result<Rows> {
+        if may_write(sql) {
+            self.check_writable()?;
+        }
+        let was_in_transaction = !self.stream.is_autocommit();
+        let outcome = self.execute_rounds(sql, args);
+        let is_in_transaction = !self.stream.is_autocommit();
+        match &outcome {
+            Ok(_) => self.schema.follow(sql, is_in_transaction),
+            Err(_) if was_in_transaction && !is_in_transaction => self.schema.follow_rollback(),
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Repeats a statement until the cluster has the results of all its function calls, and the write lock.
+    fn execute_rounds(&self, sql: &str, args: &[CallValue]) -> Result<Rows> {
+        let first_round = || {
+            let declared = self.functions_for(sql);
+            Stmt {
+                sql,
+                args,
+                functions: (!declared.is_empty()).then(|| Functions { declared, ..Functions::default() }),
+            }
+        };
+        let mut stmt = first_round();
+        let mut restarts = 0;
+        let mut busy_count = 0;
+        let mut is_refreshed = false;
+        // The server limits the rounds, and the program its busy handler.
+        loop {
+            let error = match (self.send(&stmt, &|| self.should_stop()), &mut stmt.functions) {
+                (Err(Failure::Calls(missing)), Some(Functions { declared, results, context })) => {
+                    results.extend(functions::evaluate(&self.schema, &self.values, declared, &missing.calls));
+                    *context = Some(missing.context);
+                    continue;
+                }
+                (Err(Failure::Server(error)), _) => error,
+                (outcome, _) => return Ok(outcome?),
+            };
+            match (error.code, self.busy_handler.get()) {
+                // SAFETY: the program registered this callback and context.
+                (Code::Busy, Some((handler, context))) if unsafe { handler(context, busy_count) } != 0 => {
+                    busy_count += 1
+                }
+                (Code::TransactionNotFound, _) if self.stream.is_autocommit() && restarts < RESTARTS_MAX => {
+                    restarts += 1
+                }
+                // Another client may have added a trigger or view that calls one of the program's functions.
+                (Code::SqlError, _) if !is_refreshed && self.names_own_function(&error.detail) => {
+                    self.refresh_schema()?;
+                    is_refreshed = true;
+                }
+                _ => return Err(Error::from(*error)),
+            }
+            stmt = first_round();
+        }
+    }
+
+    fn names_own_function(&self, message: &str) -> bool {
+        let name = message.rsplit_once(" function: ").map(|(_, name)| name.trim_end_matches("()"));
+        name.is_some_and(|name| self.functions.borrow().iter().any(|it| it.name.eq_ignore_ascii_case(name)))
+    }
+}

@@ -1,0 +1,77 @@
+//! Errors in SQLite's terms.
+
+use std::ffi::c_int;
+use std::fmt::Display;
+
+use d3b::client::ClientError;
+use d3b::{ApiError, Code};
+use libsqlite3_sys as ffi;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// What `sqlite3_extended_errcode` and `sqlite3_errmsg` report.
+#[derive(Debug, Clone)]
+pub(crate) struct Error {
+    pub code: c_int,
+    pub message: String,
+}
+
+impl Error {
+    /// An error with SQLite's own message.
+    pub fn new(code: c_int, message: impl Into<String>) -> Error {
+        Error { code, message: message.into() }
+    }
+
+    /// An error that a local file would not cause. The prefix tells the program's user where it comes from.
+    pub fn d3b(code: c_int, message: impl Display) -> Error {
+        Error::new(code, format!("d3b: {message}"))
+    }
+
+    pub fn io(cause: impl Display) -> Error {
+        Error::d3b(ffi::SQLITE_IOERR, cause)
+    }
+
+    pub fn unsupported(feature: &str) -> Error {
+        Error::d3b(ffi::SQLITE_ERROR, format_args!("{feature} is not supported on a linked database"))
+    }
+
+    pub fn interrupted() -> Error {
+        Error::new(ffi::SQLITE_INTERRUPT, "interrupted")
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Error {
+        let code = error.sqlite_code.unwrap_or(match error.code {
+            Code::SqlError | Code::BadRequest | Code::StatementDenied => ffi::SQLITE_ERROR,
+            Code::Constraint => ffi::SQLITE_CONSTRAINT,
+            Code::Busy | Code::Overloaded => ffi::SQLITE_BUSY,
+            Code::Conflict | Code::TransactionNotFound => ffi::SQLITE_BUSY_SNAPSHOT,
+            Code::Unauthorized | Code::Forbidden => ffi::SQLITE_PERM,
+            Code::DatabaseNotFound => ffi::SQLITE_CANTOPEN,
+            Code::TooLarge => ffi::SQLITE_TOOBIG,
+            Code::DiskFull => ffi::SQLITE_FULL,
+            Code::Cancelled => ffi::SQLITE_INTERRUPT,
+            _ => ffi::SQLITE_IOERR,
+        });
+        match (error.code, error.hint) {
+            (Code::SqlError, _) if error.detail.starts_with("no such collation sequence") => {
+                Error::d3b(code, format_args!("{} (a linked database cannot use custom collations)", error.detail))
+            }
+            // Programs match on these messages.
+            (Code::SqlError | Code::Constraint, _) => Error::new(code, error.detail),
+            (Code::Busy, _) => Error::new(code, "database is locked"),
+            (_, Some(hint)) => Error::d3b(code, format_args!("{} ({hint})", error.detail)),
+            (_, None) => Error::d3b(code, error.detail),
+        }
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        match error {
+            ClientError::ApiError { error, .. } => Error::from(*error),
+            other => Error::io(other),
+        }
+    }
+}

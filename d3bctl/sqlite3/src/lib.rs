@@ -1,0 +1,24 @@
+//! A replacement for `libsqlite3.so.0` that implements [SQLite's C API](https://www.sqlite.org/c3ref/intro.html) on a d3b
+//! cluster.
+//!
+//! Opening a [marker](d3b::marker) creates a *linked* connection. Calls on all other connections go to the real SQLite.
+//!
+//! The handle of a linked connection is a real in-memory database that holds a copy of the schema. It prepares statements,
+//! provides their metadata, stores the last error and runs the program's functions. It never executes the program's
+//! statements: those go to the cluster.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `api` | The exported functions |
+//! | `connection`, `statement` | The state behind linked handles |
+//! | `local` | The real SQLite: loading it, values, the schema copy and user-defined functions |
+//! | `remote` | The Hrana stream: retries, transaction replay and result streaming |
+
+#![cfg(all(target_os = "linux", target_env = "gnu", any(target_arch = "x86_64", target_arch = "aarch64")))]
+
+mod api;
+mod connection;
+mod error;
+mod local;
+mod remote;
+mod statement;

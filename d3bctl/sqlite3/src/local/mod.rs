@@ -1,0 +1,7 @@
+//! The real SQLite, and what a linked connection uses it for.
+
+pub(crate) mod functions;
+pub(crate) mod library;
+pub(crate) mod prepared;
+pub(crate) mod schema;
+pub(crate) mod values;

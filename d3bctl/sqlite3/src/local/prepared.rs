@@ -1,0 +1,168 @@
+//! Statements that the library runs on the real SQLite for its own purposes.
+
+use std::ffi::{CStr, c_char, c_int};
+use std::ptr::null_mut;
+
+use d3b::Value;
+use libsqlite3_sys as ffi;
+
+use super::library::real;
+use crate::error::{Error, Result};
+
+/// Copies a C string. NULL becomes the empty string.
+///
+/// # Safety
+///
+/// `text` must be NULL or terminated.
+pub(crate) unsafe fn string(text: *const c_char) -> String {
+    // SAFETY: guaranteed by the caller.
+    if text.is_null() { String::new() } else { unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned() }
+}
+
+/// Returns a connection's last error.
+///
+/// # Safety
+///
+/// `db` must be a connection of the real SQLite, or NULL.
+pub(crate) unsafe fn last_error(db: *mut ffi::sqlite3) -> Error {
+    // SAFETY: guaranteed by the caller.
+    unsafe { Error::new(real!(sqlite3_extended_errcode(db)), string(real!(sqlite3_errmsg(db)))) }
+}
+
+/// Validates text for the cluster, whose protocols carry only UTF-8.
+pub(crate) fn utf8(bytes: &[u8]) -> Result<&str> {
+    str::from_utf8(bytes).map_err(|_| Error::d3b(ffi::SQLITE_MISMATCH, "text must be valid UTF-8; use a BLOB instead"))
+}
+
+/// Copies a value out of SQLite.
+///
+/// # Safety
+///
+/// `value` must be valid, and no other thread may use it.
+pub(crate) unsafe fn read_value(value: *mut ffi::sqlite3_value) -> Result<Value> {
+    // SAFETY: SQLite returns either NULL or a pointer to `sqlite3_value_bytes` bytes.
+    unsafe {
+        let bytes = |data: *const u8| match usize::try_from(real!(sqlite3_value_bytes(value))) {
+            Ok(length) if !data.is_null() => std::slice::from_raw_parts(data, length),
+            _ => &[],
+        };
+        Ok(match real!(sqlite3_value_type(value)) {
+            ffi::SQLITE_INTEGER => Value::Integer(real!(sqlite3_value_int64(value))),
+            ffi::SQLITE_FLOAT => Value::Real(real!(sqlite3_value_double(value))),
+            ffi::SQLITE_TEXT => Value::Text(utf8(bytes(real!(sqlite3_value_text(value))))?.to_owned()),
+            ffi::SQLITE_BLOB => Value::Blob(bytes(real!(sqlite3_value_blob(value)).cast()).to_vec()),
+            _ => Value::Null,
+        })
+    }
+}
+
+/// A prepared statement. Finalized on drop.
+pub(crate) struct Prepared(*mut ffi::sqlite3_stmt);
+
+impl Prepared {
+    /// Prepares the first statement in `sql`.
+    ///
+    /// # Safety
+    ///
+    /// `db` must be a connection of the real SQLite that outlives the statement.
+    pub unsafe fn new(db: *mut ffi::sqlite3, sql: &str) -> Result<Prepared> {
+        let length = c_int::try_from(sql.len()).map_err(|_| Error::new(ffi::SQLITE_TOOBIG, "statement too long"))?;
+        let mut handle = null_mut();
+        // SAFETY: `sql` has `length` bytes.
+        unsafe {
+            match real!(sqlite3_prepare_v2(db, sql.as_ptr().cast(), length, &raw mut handle, null_mut())) {
+                ffi::SQLITE_OK => Ok(Prepared(handle)),
+                _ => Err(last_error(db)),
+            }
+        }
+    }
+
+    pub fn handle(&self) -> *mut ffi::sqlite3_stmt {
+        self.0
+    }
+
+    /// Passes ownership to the caller.
+    pub fn into_handle(self) -> *mut ffi::sqlite3_stmt {
+        std::mem::ManuallyDrop::new(self).0
+    }
+
+    /// Resets the statement and binds its first parameters.
+    pub fn start<'v>(&self, arguments: impl IntoIterator<Item = &'v Value>) -> Result<()> {
+        const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
+        let copy = ffi::SQLITE_TRANSIENT();
+        // SAFETY: the handle is valid, and SQLite copies text and blobs.
+        unsafe {
+            real!(sqlite3_reset(self.0));
+            for (index, argument) in (1..).zip(arguments) {
+                self.check(match argument {
+                    Value::Null => real!(sqlite3_bind_null(self.0, index)),
+                    Value::Integer(integer) => real!(sqlite3_bind_int64(self.0, index, *integer)),
+                    Value::Real(real) => real!(sqlite3_bind_double(self.0, index, *real)),
+                    Value::Text(text) => {
+                        real!(sqlite3_bind_text64(self.0, index, text.as_ptr().cast(), text.len() as u64, copy, UTF8))
+                    }
+                    Value::Blob(bytes) => {
+                        real!(sqlite3_bind_blob64(self.0, index, bytes.as_ptr().cast(), bytes.len() as u64, copy))
+                    }
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances to the next row. Returns false at the end.
+    pub fn step(&self) -> Result<bool> {
+        // SAFETY: the handle is valid.
+        match unsafe { real!(sqlite3_step(self.0)) } {
+            ffi::SQLITE_ROW => Ok(true),
+            ffi::SQLITE_DONE => Ok(false),
+            code => self.check(code).map(|()| false),
+        }
+    }
+
+    /// Returns a column of the current row.
+    pub fn value(&self, column: c_int) -> Result<Value> {
+        // SAFETY: the value stays valid until the next step.
+        unsafe { read_value(real!(sqlite3_column_value(self.0, column))) }
+    }
+
+    fn check(&self, code: c_int) -> Result<()> {
+        // SAFETY: the handle is valid.
+        if code == ffi::SQLITE_OK { Ok(()) } else { Err(unsafe { last_error(real!(sqlite3_db_handle(self.0))) }) }
+    }
+}
+
+impl Drop for Prepared {
+    fn drop(&mut self) {
+        // SAFETY: the handle is not used again.
+        unsafe { real!(sqlite3_finalize(self.0)) };
+    }
+}
+
+/// A connection that only the library uses. Closed on drop.
+pub(crate) struct PrivateDatabase(*mut ffi::sqlite3);
+
+impl PrivateDatabase {
+    pub fn open(path: &CStr) -> Result<PrivateDatabase> {
+        let mut db = PrivateDatabase(null_mut());
+        let flags = ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_NOMUTEX;
+        // SAFETY: the path is terminated.
+        unsafe {
+            match real!(sqlite3_open_v2(path.as_ptr(), &raw mut db.0, flags, std::ptr::null())) {
+                ffi::SQLITE_OK => Ok(db),
+                _ => Err(last_error(db.0)),
+            }
+        }
+    }
+
+    pub fn handle(&self) -> *mut ffi::sqlite3 {
+        self.0
+    }
+}
+
+impl Drop for PrivateDatabase {
+    fn drop(&mut self) {
+        // SAFETY: the handle is not used again.
+        unsafe { real!(sqlite3_close(self.0)) };
+    }
+}

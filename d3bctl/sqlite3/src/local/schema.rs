@@ -1,0 +1,254 @@
+//! The in-memory database behind a linked connection's handle. It has the cluster's schema and no rows.
+//!
+//! The copy is only a cache. If it is out of date, a statement either fails to prepare, which refreshes it, or is corrected
+//! by the cluster when it runs.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
+use std::ffi::{c_char, c_int, c_void};
+use std::ptr::null_mut;
+
+use d3b::Value;
+use d3b::sql::{self, TokenKind};
+use libsqlite3_sys as ffi;
+
+use super::library::real;
+use super::prepared::Prepared;
+use crate::error::{Error, Result};
+
+/// Lists the objects that [`SchemaCopy::update`] compares. Virtual tables come first, because they create shadow tables.
+pub(crate) const OBJECTS: &str = "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL \
+    AND name NOT GLOB 'sqlite_*' ORDER BY sql NOT GLOB 'CREATE VIRTUAL *', type <> 'table', type <> 'view'";
+
+pub(crate) type Authorizer =
+    unsafe extern "C" fn(*mut c_void, c_int, *const c_char, *const c_char, *const c_char, *const c_char) -> c_int;
+
+/// A row of [`OBJECTS`].
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct SchemaObject {
+    kind: String,
+    name: String,
+    sql: String,
+}
+
+impl SchemaObject {
+    pub fn from_row(row: Vec<Value>) -> Option<SchemaObject> {
+        let Ok([Value::Text(kind), Value::Text(name), Value::Text(sql)]) = <[Value; 3]>::try_from(row) else {
+            return None;
+        };
+        Some(SchemaObject { kind, name, sql })
+    }
+}
+
+pub(crate) struct SchemaCopy {
+    db: *mut ffi::sqlite3,
+    /// Whether it must be refreshed before the next statement is prepared.
+    pub is_stale: Cell<bool>,
+    /// Whether it has changes that the open transaction may still roll back.
+    is_provisional: Cell<bool>,
+    /// The functions that views, triggers, indexes and constraints may call.
+    called: RefCell<HashSet<String>>,
+    authorizer: Cell<Option<(Authorizer, *mut c_void)>>,
+    /// Whether the library is preparing its own SQL, which the program's authorizer must not see.
+    is_internal: Cell<bool>,
+    /// Whether the authorizer has returned `SQLITE_IGNORE`.
+    pub has_ignored: Cell<bool>,
+}
+
+impl SchemaCopy {
+    /// # Safety
+    ///
+    /// `db` must be an empty in-memory database of the real SQLite. It must stay open while the copy is used.
+    pub unsafe fn new(db: *mut ffi::sqlite3) -> SchemaCopy {
+        // SAFETY: guaranteed by the caller.
+        unsafe { create_function(db, c"d3b_raise", 2, raise) };
+        SchemaCopy {
+            db,
+            is_stale: Cell::new(true),
+            is_provisional: Cell::new(false),
+            called: RefCell::default(),
+            authorizer: Cell::new(None),
+            is_internal: Cell::new(false),
+            has_ignored: Cell::new(false),
+        }
+    }
+
+    pub fn handle(&self) -> *mut ffi::sqlite3 {
+        self.db
+    }
+
+    fn internally<T>(&self, work: impl FnOnce() -> T) -> T {
+        let was_internal = self.is_internal.replace(true);
+        let result = work();
+        self.is_internal.set(was_internal);
+        result
+    }
+
+    /// Prepares one of the library's own statements.
+    pub fn prepare(&self, sql: &str) -> Result<Prepared> {
+        // SAFETY: the connection is open.
+        self.internally(|| unsafe { Prepared::new(self.db, sql) })
+    }
+
+    /// Runs one of the library's own statements.
+    pub fn execute(&self, sql: &str) -> Result<()> {
+        self.internally(|| self.prepare(sql)?.step().map(drop))
+    }
+
+    /// Stores a result where `sqlite3_errmsg` and similar functions find it, and returns its result code.
+    pub fn report(&self, result: Result<()>) -> c_int {
+        let Err(Error { code, message }) = result else {
+            // SAFETY: the connection is open. Executing nothing clears the error.
+            unsafe { real!(sqlite3_exec(self.db, c"".as_ptr(), None, null_mut(), null_mut())) };
+            return ffi::SQLITE_OK;
+        };
+        // Before 3.51, only a failing statement can set an error. Its result code also respects
+        // `sqlite3_extended_result_codes`.
+        let raised = self.prepare("SELECT d3b_raise(?, ?)").and_then(|raise| {
+            raise.start(&[Value::Integer(code.into()), Value::Text(message)])?;
+            // SAFETY: the statement is valid.
+            Ok(unsafe { real!(sqlite3_step(raise.handle())) })
+        });
+        raised.ok().filter(|raised| *raised == code).unwrap_or(code & 0xff)
+    }
+
+    /// Installs the program's authorizer. `self` must not move afterwards.
+    pub fn set_authorizer(&self, callback: Option<Authorizer>, context: *mut c_void) -> c_int {
+        self.authorizer.set(callback.map(|callback| (callback, context)));
+        let this = std::ptr::from_ref(self).cast_mut().cast();
+        // SAFETY: the copy lives as long as its connection.
+        unsafe { real!(sqlite3_set_authorizer(self.db, callback.and(Some(authorize as Authorizer)), this)) }
+    }
+
+    pub fn has_authorizer(&self) -> bool {
+        self.authorizer.get().is_some()
+    }
+
+    /// Whether a schema object may call the function with this lowercase name.
+    pub fn calls(&self, function: &str) -> bool {
+        self.called.borrow().contains(function)
+    }
+
+    fn objects(&self) -> Result<Vec<SchemaObject>> {
+        let query = self.prepare(OBJECTS)?;
+        let mut objects = Vec::new();
+        while query.step()? {
+            objects.extend(SchemaObject::from_row((0..3).map(|column| query.value(column)).collect::<Result<_>>()?));
+        }
+        Ok(objects)
+    }
+
+    /// Makes the copy equal to the cluster's schema. Skips objects that the local SQLite cannot create.
+    pub fn update(&self, current: &[SchemaObject], is_provisional: bool) -> Result<()> {
+        let wanted: HashSet<_> = current.iter().collect();
+        for outdated in self.objects()?.iter().filter(|object| !wanted.contains(object)) {
+            let _ = self.execute(&format!("DROP {} main.{}", outdated.kind, quoted_name(&outdated.name)));
+        }
+        // Dropping a table has also dropped its indexes and triggers.
+        let present: HashSet<_> = self.objects()?.into_iter().collect();
+        for object in current.iter().filter(|object| !present.contains(object) && is_plain_create(&object.sql)) {
+            let _ = self.execute(&object.sql);
+            self.called.borrow_mut().extend(called_functions(&object.sql));
+        }
+        self.is_stale.set(false);
+        self.is_provisional.set(is_provisional);
+        Ok(())
+    }
+
+    /// Follows a statement that has succeeded in the cluster.
+    pub fn follow(&self, sql: &str, is_in_transaction: bool) {
+        if sql::begins_with(sql, &["CREATE", "DROP", "ALTER"]) {
+            let can_repeat = !sql::begins_with(sql, &["CREATE"]) || is_plain_create(sql);
+            if !can_repeat || self.execute(sql).is_err() {
+                self.is_stale.set(true);
+            }
+            self.called.borrow_mut().extend(called_functions(sql));
+            self.is_provisional.set(true);
+        } else if sql::begins_with(sql, &["UPDATE"])
+            && sql::tokens(sql).any(|it| it.names("sqlite_master") || it.names("sqlite_schema"))
+        {
+            self.is_stale.set(true);
+        } else if sql::begins_with(sql, &["ROLLBACK"]) {
+            self.follow_rollback();
+        }
+        if !is_in_transaction {
+            self.is_provisional.set(false);
+        }
+    }
+
+    pub fn follow_rollback(&self) {
+        self.is_stale.set(self.is_stale.get() || self.is_provisional.get());
+    }
+}
+
+/// Whether a statement is a `CREATE` that runs no query, unlike `CREATE TABLE ... AS`.
+fn is_plain_create(sql: &str) -> bool {
+    let head = || sql::significant_tokens(sql).take_while(|token| token.text != "(");
+    let has = |keyword| head().any(|token| token.is(keyword));
+    sql::begins_with(sql, &["CREATE"]) && !(head().take(3).any(|token| token.is("TABLE")) && has("AS"))
+}
+
+pub(crate) fn quoted_name(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+/// Returns the lowercase names of the functions that SQL may call, including those behind operators.
+pub(crate) fn called_functions(sql: &str) -> HashSet<String> {
+    const KEYWORDS: [&str; 7] =
+        ["like", "glob", "regexp", "match", "current_date", "current_time", "current_timestamp"];
+    let mut names = HashSet::new();
+    let mut tokens = sql::significant_tokens(sql).peekable();
+    while let Some(token) = tokens.next() {
+        let next = tokens.peek().filter(|next| next.kind == TokenKind::Other).map(|next| next.text);
+        if next == Some("(") || KEYWORDS.iter().any(|keyword| token.is(keyword)) {
+            names.extend(token.name().map(|name| name.to_ascii_lowercase()));
+        } else if token.text == "-" && next == Some(">") {
+            names.extend(["->".to_owned(), "->>".to_owned()]);
+        }
+    }
+    names
+}
+
+pub(crate) type ScalarFunction = unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, *mut *mut ffi::sqlite3_value);
+
+/// Registers one of the library's own functions.
+///
+/// # Safety
+///
+/// `db` must be a connection of the real SQLite.
+pub(crate) unsafe fn create_function(db: *mut ffi::sqlite3, name: &std::ffi::CStr, arity: c_int, body: ScalarFunction) {
+    let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DIRECTONLY;
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        real!(sqlite3_create_function_v2(db, name.as_ptr(), arity, flags, null_mut(), Some(body), None, None, None))
+    };
+}
+
+/// `d3b_raise(code, message)`
+unsafe extern "C" fn raise(context: *mut ffi::sqlite3_context, _: c_int, arguments: *mut *mut ffi::sqlite3_value) {
+    // SAFETY: SQLite passes two arguments.
+    unsafe {
+        let message = real!(sqlite3_value_text(*arguments.add(1))).cast::<c_char>();
+        real!(sqlite3_result_error(context, if message.is_null() { c"".as_ptr() } else { message }, -1));
+        real!(sqlite3_result_error_code(context, real!(sqlite3_value_int(*arguments))));
+    }
+}
+
+unsafe extern "C" fn authorize(
+    this: *mut c_void,
+    action: c_int,
+    first: *const c_char,
+    second: *const c_char,
+    database: *const c_char,
+    trigger: *const c_char,
+) -> c_int {
+    // SAFETY: `set_authorizer` registered this pointer.
+    let copy = unsafe { &*this.cast::<SchemaCopy>() };
+    let Some((callback, context)) = copy.authorizer.get().filter(|_| !copy.is_internal.get()) else {
+        return ffi::SQLITE_OK;
+    };
+    // SAFETY: the program registered this callback and context.
+    let verdict = unsafe { callback(context, action, first, second, database, trigger) };
+    copy.has_ignored.set(copy.has_ignored.get() || verdict == ffi::SQLITE_IGNORE);
+    verdict
+}

@@ -1,0 +1,129 @@
+//! HTTP requests for one database.
+
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::time::Duration;
+
+use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
+use d3b::marker::Marker;
+use d3b::{DatabaseName, IdempotencyKey};
+use libsqlite3_sys as ffi;
+use uuid::{NoContext, Timestamp, Uuid};
+
+use super::spool::Spool;
+use crate::error::{Error, Result};
+
+/// How long a replica may take to respond before it is presumed dead. This exceeds the server's default request timeout.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a request that is known to be slow.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Which replicas a request may go to, and how long each has to respond.
+#[derive(Clone, Copy)]
+pub(super) struct Delivery {
+    /// Whether it is safe to repeat the request on other replicas.
+    pub may_repeat: bool,
+    pub is_slow: bool,
+}
+
+/// Returns a unique ID. Unlike `Uuid::now_v7`, it takes no lock that a forked process could inherit.
+pub(crate) fn unique_id() -> Uuid {
+    Uuid::new_v7(Timestamp::now(NoContext))
+}
+
+pub(super) fn new_key() -> IdempotencyKey {
+    IdempotencyKey::new(unique_id().to_string()).expect("a UUID is a valid key")
+}
+
+pub(crate) struct Cluster {
+    database: DatabaseName,
+    /// The replica that responded last comes first.
+    client: RefCell<HttpClient>,
+    /// The process that owns the client's sockets.
+    process: Cell<u32>,
+}
+
+impl Cluster {
+    /// Reads the credentials. Does not connect yet.
+    pub fn new(marker: &Marker) -> Result<Cluster> {
+        let client = marker.client().map_err(|error| Error::d3b(ffi::SQLITE_CANTOPEN, error))?;
+        let process = Cell::new(std::process::id());
+        Ok(Cluster { database: marker.database.clone(), client: RefCell::new(client), process })
+    }
+
+    fn client(&self) -> HttpClient {
+        if self.process.replace(std::process::id()) != self.process.get() {
+            // The parent still uses the old sockets.
+            std::mem::forget(self.client.replace_with(|client| client.renewed()));
+        }
+        self.client.borrow().clone()
+    }
+
+    /// Makes the next request start with another replica.
+    pub(super) fn rotate(&self) {
+        self.client.replace_with(|client| client.avoiding(&client.endpoints()[0]));
+    }
+
+    pub(super) fn request(&self, method: Method, route: &[&str]) -> Request {
+        Request::new(method, &[&["v1", "db", self.database.as_str()], route].concat())
+    }
+
+    /// Builds a request for a Hrana 3 endpoint.
+    pub(super) fn hrana(&self, endpoint: &str, json: String, key: Option<&IdempotencyKey>) -> Request {
+        let request = self.request(Method::POST, &["v3", endpoint]).header("d3b-extensions", "library");
+        let request = request.body("application/json", Body::bytes(json));
+        match key {
+            Some(key) => request.write(key, self.database.as_str()),
+            None => request,
+        }
+    }
+
+    pub(super) fn send(&self, request: Request, delivery: Delivery) -> Result<Response, ClientError> {
+        let mut client = self.client();
+        let mut request = request;
+        if !delivery.may_repeat {
+            client = client.only(&client.endpoints()[0]);
+            request = request.once();
+        }
+        let request = if delivery.is_slow {
+            request.waiting(SLOW_TIMEOUT, false).probing("readyz").once()
+        } else {
+            request.waiting(RESPONSE_TIMEOUT * client.endpoints().len() as u32, false)
+        };
+        let response = client.send(&request)?;
+        while self.client.borrow().endpoints()[0] != *response.endpoint() {
+            self.rotate();
+        }
+        Ok(response)
+    }
+
+    /// Returns a reader for a response of unknown length. Later requests use other connections, so dropping the reader can
+    /// cancel the query by closing its own.
+    pub(super) fn spool(&self, response: Response) -> io::Result<Box<dyn BufRead>> {
+        let spool = Spool::start(response, self.client.replace_with(|client| client.renewed()))?;
+        Ok(Box::new(BufReader::with_capacity(64 << 10, spool)))
+    }
+
+    /// Writes a current copy of the database to `file`.
+    pub fn download(&self, file: &mut File) -> Result<()> {
+        let request = self.request(Method::GET, &["file"]);
+        let mut response = self.send(request, Delivery { may_repeat: true, is_slow: true })?;
+        io::copy(&mut response, file).map(drop).map_err(|error| Error::io(format_args!("download failed: {error}")))
+    }
+
+    /// Creates or replaces the database. An empty body creates an empty one.
+    pub fn upload(&self, body: Body) -> Result<()> {
+        self.change(self.request(Method::PUT, &["file"]).body("application/octet-stream", body))
+    }
+
+    pub fn delete(&self) -> Result<()> {
+        self.change(self.request(Method::DELETE, &[]))
+    }
+
+    fn change(&self, request: Request) -> Result<()> {
+        let request = request.write(&new_key(), DatabaseName::catalogue().as_str());
+        self.send(request, Delivery { may_repeat: true, is_slow: true })?;
+        Ok(())
+    }
+}

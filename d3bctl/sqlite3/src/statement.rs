@@ -1,0 +1,319 @@
+//! The state of a statement on a linked connection.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ffi::{CString, c_int, c_uint};
+use std::ptr::null_mut;
+use std::time::Instant;
+
+use d3b::Value;
+use d3b::functions::CallValue;
+use d3b::sql::{self, TokenKind};
+use libsqlite3_sys as ffi;
+
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::local::library::real;
+use crate::local::prepared::{last_error, string, utf8};
+use crate::local::values::OwnedValue;
+use crate::remote::rows::{Column, Failure, Rows};
+use crate::remote::stream::Description;
+
+/// Messages with which the local SQLite rejects SQL that the cluster may have, because of its version or extensions.
+const NOT_LOCAL: [&str; 8] = [
+    "no such function",
+    "no such table",
+    "no such module",
+    "no such tokenizer",
+    "wrong number of arguments",
+    "syntax error",
+    "unrecognized token",
+    "already exists",
+];
+
+/// Separates the parameters of a placeholder statement.
+const SEPARATOR: &str = "/**/";
+
+/// Result columns that differ from what the handle reports.
+struct ColumnOverride {
+    columns: Vec<Column>,
+    /// The name and declared type of each.
+    values: Vec<[OwnedValue; 2]>,
+}
+
+/// A running statement.
+struct Run {
+    rows: Rows,
+    row: Vec<OwnedValue>,
+}
+
+pub(crate) struct Statement {
+    /// A statement on the schema copy, which is never stepped.
+    pub handle: *mut ffi::sqlite3_stmt,
+    pub sql: CString,
+    /// Set if only the cluster could prepare the SQL. The handle is then a placeholder with the same parameters.
+    pub description: Option<Description>,
+    arguments: RefCell<Vec<CallValue>>,
+    /// The parameters whose values the cluster cannot take, by index.
+    unbound: RefCell<BTreeMap<c_int, Error>>,
+    columns: RefCell<Option<ColumnOverride>>,
+    /// Whether the columns come from a `*`, and the cluster has not confirmed them yet.
+    is_unconfirmed: Cell<bool>,
+    run: RefCell<Option<Run>>,
+    /// When the current execution started.
+    pub started: Cell<Option<Instant>>,
+    /// The error of the last step, which `sqlite3_reset` reports again.
+    error: RefCell<Option<Error>>,
+}
+
+impl Statement {
+    /// Prepares the first statement in `text`. Returns it, unless it is empty, and its length in bytes.
+    pub fn prepare(connection: &Connection, text: &[u8], flags: c_uint) -> Result<(Option<Statement>, usize)> {
+        let schema = &connection.schema;
+        let was_stale = schema.is_stale.get();
+        if was_stale {
+            connection.refresh_schema()?;
+        }
+        let mut prepared = Self::prepare_locally(connection, text, flags);
+        let is_about_schema = |error: &Error| {
+            error.code == ffi::SQLITE_ERROR
+                && !error.message.starts_with("no such function")
+                && !error.message.contains("syntax")
+        };
+        if !was_stale && prepared.as_ref().is_err_and(is_about_schema) {
+            connection.refresh_schema()?;
+            prepared = Self::prepare_locally(connection, text, flags);
+        }
+        match prepared {
+            // The authorizer sees only what is prepared locally.
+            Err(error) if NOT_LOCAL.iter().any(|part| error.message.contains(part)) && !schema.has_authorizer() => {
+                Self::prepare_remotely(connection, text, error)
+            }
+            prepared => prepared,
+        }
+    }
+
+    fn prepare_locally(connection: &Connection, text: &[u8], flags: c_uint) -> Result<(Option<Statement>, usize)> {
+        let schema = &connection.schema;
+        let db = schema.handle();
+        let length = c_int::try_from(text.len()).map_err(|_| Error::new(ffi::SQLITE_TOOBIG, "statement too long"))?;
+        let start = text.as_ptr().cast();
+        let mut handle = null_mut();
+        let mut tail = start;
+        schema.has_ignored.set(false);
+        // SAFETY: the text has `length` bytes, and SQLite points `tail` into it.
+        let used = unsafe {
+            if real!(sqlite3_prepare_v3(db, start, length, flags, &raw mut handle, &raw mut tail)) != ffi::SQLITE_OK {
+                return Err(last_error(db));
+            }
+            tail.offset_from_unsigned(start)
+        };
+        if handle.is_null() {
+            return Ok((None, used));
+        }
+        let sql = match utf8(&text[..used]) {
+            Ok(_) if schema.has_ignored.get() => Err(Error::unsupported("SQLITE_IGNORE from an authorizer")),
+            sql => sql,
+        };
+        // SAFETY: the handle is not used again.
+        let sql = sql.inspect_err(|_| _ = unsafe { real!(sqlite3_finalize(handle)) })?;
+        if sql::is_pragma(sql) {
+            // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
+            let _ = schema.execute("PRAGMA query_only=0");
+        }
+        Ok((Some(Statement::new(handle, sql, None)), used))
+    }
+
+    fn prepare_remotely(connection: &Connection, text: &[u8], local: Error) -> Result<(Option<Statement>, usize)> {
+        let text = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        let first = sql::statements(text).next().ok_or_else(|| local.clone())?;
+        let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
+        let sql = &text[..end + sql::first_complete(&text[end..]).unwrap_or(0)];
+        let description = match connection.stream.describe(sql) {
+            Ok(description) => description,
+            // A description cannot include the program's functions. Executing it will tell.
+            Err(Failure::Server(error))
+                if error.detail.contains("no such function") && !connection.functions_for(sql).is_empty() =>
+            {
+                Description { is_readonly: sql::only_reads(sql), ..Description::default() }
+            }
+            // The local error is more familiar, and has an offset.
+            Err(Failure::Server(error)) if error.detail == local.message => return Err(local),
+            Err(failure) => return Err(failure.into()),
+        };
+        let parameters = sql::tokens(sql).filter(|token| token.kind == TokenKind::Parameter);
+        let list: String = parameters.map(|token| format!(",{SEPARATOR}{}{SEPARATOR}", token.text)).collect();
+        let placeholder = connection.schema.prepare(&format!("SELECT 0 IN (0{list})"))?;
+        let columns = ColumnOverride::new(connection, description.cols.clone())?;
+        let statement = Statement::new(placeholder.into_handle(), sql, Some(description));
+        statement.columns.replace(Some(columns));
+        Ok((Some(statement), sql.len()))
+    }
+
+    fn new(handle: *mut ffi::sqlite3_stmt, sql: &str, description: Option<Description>) -> Statement {
+        // SAFETY: the handle is valid.
+        let count = unsafe { real!(sqlite3_bind_parameter_count(handle)) };
+        Statement {
+            handle,
+            sql: CString::new(sql).unwrap_or_default(),
+            is_unconfirmed: Cell::new(description.is_none() && expands_star(sql)),
+            description,
+            arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
+            unbound: RefCell::default(),
+            columns: RefCell::new(None),
+            run: RefCell::new(None),
+            started: Cell::new(None),
+            error: RefCell::new(None),
+        }
+    }
+
+    fn text(&self) -> &str {
+        self.sql.to_str().unwrap_or_default()
+    }
+
+    /// Returns the SQL with the bound values in place of its parameters.
+    pub fn expanded_sql(&self) -> Option<CString> {
+        // SAFETY: the handle is valid, and SQLite has allocated the string.
+        let expanded = unsafe {
+            let expanded = Some(real!(sqlite3_expanded_sql(self.handle))).filter(|it| !it.is_null())?;
+            let copy = string(expanded);
+            real!(sqlite3_free(expanded.cast()));
+            copy
+        };
+        if self.description.is_none() {
+            return CString::new(expanded).ok();
+        }
+        let tokens: Vec<_> = sql::tokens(&expanded).map(|token| token.text).collect();
+        let mut literals = tokens.split(|text| *text == SEPARATOR).skip(1).step_by(2).map(<[_]>::concat);
+        let replace = |token: sql::SqlToken<'_>| match token.kind {
+            TokenKind::Parameter => literals.next(),
+            _ => Some(token.text.to_owned()),
+        };
+        CString::new(sql::tokens(self.text()).map(replace).collect::<Option<String>>()?).ok()
+    }
+
+    /// Records the value of a parameter. Indexes start at 1.
+    pub fn bind(&self, index: c_int, value: Result<Value>) {
+        self.unbound.borrow_mut().remove(&index);
+        let value = value.unwrap_or_else(|error| {
+            self.unbound.borrow_mut().insert(index, error);
+            Value::Null
+        });
+        let mut arguments = self.arguments.borrow_mut();
+        if let Some(argument) = usize::try_from(index - 1).ok().and_then(|index| arguments.get_mut(index)) {
+            *argument = CallValue(value);
+        }
+    }
+
+    pub fn clear_bindings(&self) {
+        self.unbound.take();
+        self.arguments.borrow_mut().fill(CallValue(Value::Null));
+    }
+
+    /// Advances to the next row. Returns false at the end. After that, or after an error, the next step starts over.
+    pub fn step(&self, connection: &Connection) -> Result<bool> {
+        let stepped = self.advance(connection);
+        self.error.replace(stepped.as_ref().err().cloned());
+        stepped
+    }
+
+    fn advance(&self, connection: &Connection) -> Result<bool> {
+        let run = self.run.take();
+        // A write has already committed when its first row arrives, so it can only be stopped before it starts.
+        if (run.is_none() || sql::only_reads(self.text())) && connection.should_stop() {
+            return Err(Error::interrupted());
+        }
+        let mut rows = match run {
+            Some(run) => run.rows,
+            None => {
+                if let Some(error) = self.unbound.borrow().values().next() {
+                    return Err(error.clone());
+                }
+                let arguments = self.arguments.take();
+                let rows = connection.execute(self.text(), &arguments);
+                self.arguments.replace(arguments);
+                let rows = rows?;
+                self.confirm_columns(connection, &rows.columns)?;
+                rows
+            }
+        };
+        let Some(row) = rows.next(&|| connection.should_stop())? else { return Ok(false) };
+        let row = row.iter().map(|value| connection.values.create(value)).collect::<Result<_>>()?;
+        self.run.replace(Some(Run { rows, row }));
+        Ok(true)
+    }
+
+    /// Abandons the current execution, and returns the error of its last step.
+    pub fn reset(&self) -> Result<()> {
+        self.run.take();
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Returns the number of values in the current row, if there is one.
+    pub fn row_length(&self) -> Option<usize> {
+        self.run.borrow().as_ref().map(|run| run.row.len())
+    }
+
+    /// Returns a value of the current row.
+    pub fn value(&self, column: c_int) -> Option<*mut ffi::sqlite3_value> {
+        Some(self.run.borrow().as_ref()?.row.get(usize::try_from(column).ok()?)?.handle())
+    }
+
+    /// Adopts the cluster's result columns if the handle has others.
+    fn confirm_columns(&self, connection: &Connection, columns: &[Column]) -> Result<()> {
+        self.is_unconfirmed.set(false);
+        let is_equal = match &*self.columns.borrow() {
+            Some(current) => current.columns == columns,
+            None => self.local_columns() == columns,
+        };
+        if !is_equal {
+            self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec())?));
+            if self.description.is_none() && expands_star(self.text()) {
+                connection.schema.is_stale.set(true);
+            }
+        }
+        Ok(())
+    }
+
+    fn local_columns(&self) -> Vec<Column> {
+        // SAFETY: the handle is valid, and the indexes are in range.
+        unsafe {
+            let column = |index| Column {
+                name: string(real!(sqlite3_column_name(self.handle, index))),
+                decltype: Some(string(real!(sqlite3_column_decltype(self.handle, index)))).filter(|it| !it.is_empty()),
+            };
+            (0..real!(sqlite3_column_count(self.handle))).map(column).collect()
+        }
+    }
+
+    /// Passes each column's name and declared type to `read`, unless the handle reports them correctly.
+    pub fn read_override<T>(&self, connection: &Connection, read: impl FnOnce(&[[OwnedValue; 2]]) -> T) -> Option<T> {
+        // Some drivers label all rows with the names that they read before the first step. Another client may have altered
+        // the table since the schema was copied.
+        if self.is_unconfirmed.replace(false)
+            && let Ok(description) = connection.stream.describe(self.text())
+        {
+            let _ = self.confirm_columns(connection, &description.cols);
+        }
+        self.columns.borrow().as_ref().map(|columns| read(&columns.values))
+    }
+}
+
+impl ColumnOverride {
+    fn new(connection: &Connection, columns: Vec<Column>) -> Result<ColumnOverride> {
+        let create = |text: Option<&String>| connection.values.create(&text.cloned().map_or(Value::Null, Value::Text));
+        let values = columns.iter().map(|column| Ok([create(Some(&column.name))?, create(column.decltype.as_ref())?]));
+        Ok(ColumnOverride { values: values.collect::<Result<_>>()?, columns })
+    }
+}
+
+/// Whether a statement's result columns may depend on the schema.
+fn expands_star(sql: &str) -> bool {
+    let tokens = || sql::significant_tokens(sql);
+    let starts_column = |token: sql::SqlToken<'_>| {
+        matches!(token.text, "," | ".") || ["SELECT", "DISTINCT", "ALL", "RETURNING"].iter().any(|word| token.is(word))
+    };
+    sql.contains('*')
+        && !sql::begins_with(sql, &["CREATE"])
+        && tokens().zip(tokens().skip(1)).any(|(before, token)| token.text == "*" && starts_column(before))
+}
