@@ -5,8 +5,8 @@
 FROM docker.io/library/rust:1.95-slim-trixie AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --locked --release --bin d3bd --bin d3bctl \
-    && install -D --strip -t /out target/release/d3bd target/release/d3bctl \
+RUN cargo build --locked --release -p d3bd -p d3bctl -p d3b-sqlite3 \
+    && install -D --strip -t /out target/release/d3bd target/release/d3bctl target/release/libd3b_sqlite3.so \
     && rm -r target
 
 # To package existing binaries instead, replace this stage: --build-context binaries=DIRECTORY
@@ -23,6 +23,7 @@ RUN apt-get update \
     && install -d -o d3b -g d3b /var/lib/d3b
 COPY LICENSE /usr/share/doc/d3b/copyright
 COPY --from=binaries /d3bd /d3bctl /usr/local/bin/
+COPY --from=binaries /libd3b_sqlite3.so /usr/local/lib/d3b/libsqlite3.so.0
 
 LABEL org.opencontainers.image.title="d3b" \
       org.opencontainers.image.description="Distributed SQLite server with an HTTP API" \

@@ -22,11 +22,14 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: cargo build --locked --release --bin d3bd --bin d3bctl
+      - run: cargo build --locked --release -p d3bd -p d3bctl -p d3b-sqlite3
+        if: runner.os == 'Linux'
       - run: target/release/d3bd demo --once
       - name: Create the archive
         run: |
           mkdir -p dist "$NAME/man"
           cp target/release/d3bd target/release/d3bctl LICENSE README.md CHANGELOG.md "$NAME"
+          if [ "$RUNNER_OS" = Linux ]; then cp target/release/libd3b_sqlite3.so "$NAME"; fi
           cp man/*.[1-9] "$NAME/man"
           tar -czf "dist/$NAME.tar.gz" "$NAME"
       - name: Create the Debian package
