@@ -41,6 +41,7 @@ mod cli {
     pub mod link;
     pub mod login;
     pub mod migrate;
+    pub mod run;
     pub mod scripts;
     pub mod shell;
 }

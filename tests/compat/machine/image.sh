@@ -42,7 +42,7 @@ END
 }
 
 image_build() {
-  install -D -t "$MACHINE_DIR/share/binaries" "$D3B_BUILT"/{d3bd,d3bctl} &&
+  install -D -t "$MACHINE_DIR/share/binaries" "$D3B_BUILT"/{d3bd,d3bctl,libd3b_sqlite3.so} &&
     machine "$1" podman build --quiet --format docker --build-context binaries=/share/binaries \
       -f /share/source/packaging/Dockerfile -t d3b /share/source >/dev/null
 }

@@ -1,0 +1,55 @@
+# Shared by the checks that are shell scripts.
+set -Eeuo pipefail
+here=$(dirname "$0")
+trap 'echo "$0: line $LINENO failed" >&2' ERR
+trap 'status=$?; jobs -p | xargs -r kill 2>/dev/null || true; [ $status = 0 ] || tail -n 20 server.log 2>/dev/null || true' EXIT
+
+need() { # need PACKAGE...: installs missing Debian packages
+  dpkg -s "$@" &>/dev/null || DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null
+}
+
+expect() { # expect EXPECTED ACTUAL
+  [ "$1" = "$2" ] || { printf 'expected:\n%s\ngot:\n%s\n' "$1" "$2" >&2; return 1; }
+}
+
+new_database() { d3bctl create app >/dev/null && d3bctl link app "$1" >/dev/null; } # new_database PATH
+
+# Reads from the cluster without the library.
+query() { d3bctl query -o csv --no-header app "$1" | tr -d '\r'; }
+
+free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+
+http() { curl -sSf --max-time 120 "$@"; }
+
+wait_for() { # wait_for COMMAND...
+  local deadline=$((SECONDS + 120))
+  until "$@" &>/dev/null; do
+    [ $SECONDS -lt $deadline ] || { echo "timed out: $*" >&2; return 1; }
+    sleep 0.1
+  done
+}
+
+# write_during_failover FUNCTION SQL: calls FUNCTION with 1, 2, 3... and kills the leader meanwhile. A call may fail, but
+# SQL must return each number at most once, and every number that was acknowledged.
+write_during_failover() {
+  local writer
+  : >acknowledged
+  (
+    after=0
+    for number in {1..500}; do
+      [ ! -e killed ] || after=$((after + 1))
+      if "$1" "$number"; then echo "$number" >>acknowledged; else after=0; fi
+      [ $after != 10 ] || exit 0
+    done
+    exit 1
+  ) &
+  writer=$!
+  wait_for awk 'END { exit NR < 5 }' acknowledged
+  kill -9 "$LEADER_PID"
+  touch killed
+  wait $writer
+  query "$2" | sort >stored
+  expect '' "$(sort acknowledged | comm -23 - stored)"
+  expect '' "$(uniq -d stored)"
+  echo "$(wc -l <acknowledged) of $(tail -n 1 acknowledged) writes acknowledged, none lost"
+}
