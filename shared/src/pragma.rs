@@ -9,7 +9,7 @@ use crate::sql::{SqlToken, words};
 pub enum PragmaRule {
     /// Executed by SQLite. The result depends only on the schema and rows.
     Deterministic,
-    /// Executed by SQLite in reads only. The result is replica-specific, so writes and transactions cannot use it.
+    /// Executed by SQLite, but never replicated, because the result is replica-specific. Batches and scripts cannot use it.
     Local,
     /// A number stored in the database file. Setting it is a write.
     Stored,
@@ -17,7 +17,8 @@ pub enum PragmaRule {
     Fixed,
     /// Changes the behavior of writes until the end of the batch, transaction or stream.
     Switch,
-    /// A tuning setting, which cannot change any result. Querying returns this SQL value, and setting it has no effect.
+    /// A setting that cannot change the result of a successful statement. Querying returns this SQL value, and setting it
+    /// has no effect.
     Setting(&'static str),
     /// A setting that promises behavior. Querying returns this SQL value, and another value is rejected with the reason.
     Pinned(&'static str, &'static str),
@@ -87,7 +88,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("read_uncommitted", Setting("0")),
     ("recursive_triggers", Switch),
     ("reverse_unordered_selects", Pinned("0", "use ORDER BY to choose the order of rows")),
-    ("schema_version", Fixed),
+    ("schema_version", Stored),
     ("secure_delete", Setting("2")),
     ("short_column_names", Only(true, DEPRECATED)),
     ("shrink_memory", Command(NO_OPERATION)),
@@ -99,11 +100,11 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("temp_store", Setting("0")),
     ("temp_store_directory", Denied("it refers to a directory on the server")),
     ("threads", Setting("0")),
-    ("trusted_schema", Pinned("0", "a schema may come from another client, so it is never trusted")),
+    ("trusted_schema", Setting("0")),
     ("user_version", Stored),
     ("wal_autocheckpoint", Setting("1000")),
     ("wal_checkpoint", Command("SELECT 0 AS busy, -1 AS log, -1 AS checkpointed")),
-    ("writable_schema", Only(false, "a mistake in the schema would corrupt the database; use ALTER TABLE")),
+    ("writable_schema", Switch),
 ];
 
 /// Settings for which SQLite also returns a row when they are set.
@@ -170,6 +171,11 @@ impl Pragma {
     /// Returns true if the PRAGMA modifies the database.
     pub fn writes(&self) -> bool {
         self.value.is_some() && rule(&self.name) == Some(Stored)
+    }
+
+    /// Returns true if the PRAGMA's result is specific to a replica.
+    pub fn is_local(&self) -> bool {
+        rule(&self.name) == Some(Local)
     }
 
     /// For a PRAGMA that has no effect, returns a deterministic statement that produces its result.

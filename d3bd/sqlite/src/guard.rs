@@ -5,7 +5,7 @@
 //! a reason.
 
 use std::collections::HashSet;
-use std::ffi::CStr;
+use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -24,6 +24,21 @@ const STEPS_PER_CALL: i32 = 1_000;
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 8] =
     [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32", c"geopoly"];
+
+fn is_replicable(module: &[u8]) -> bool {
+    MODULES.iter().any(|known| module.eq_ignore_ascii_case(known.to_bytes()))
+}
+
+/// Called by SQLite before it opens a virtual table of the schema. An uploaded file may name any module.
+///
+/// # Safety
+///
+/// `module` must be a valid C string.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn d3b_permit_module(module: *const c_char) -> c_int {
+    // SAFETY: guaranteed by the caller.
+    is_replicable(unsafe { CStr::from_ptr(module) }.to_bytes()).into()
+}
 
 /// The permissions with which statements are prepared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +96,10 @@ struct HookState {
     may_write_statistics: AtomicBool,
     /// Whether a script is loading statistics from a dump.
     loads_statistics: AtomicBool,
+    /// Whether `PRAGMA writable_schema` is on. SQLite's own flag stays off.
+    writable_schema: AtomicBool,
+    /// Whether the statement is a replica-local PRAGMA in a transaction, which the commit does not replay.
+    unreplicated: AtomicBool,
     /// Whether only temporary tables may be written.
     temporary_only: AtomicBool,
     /// Whether the connection is read-only.
@@ -156,6 +175,9 @@ impl Guard {
                 if lock(&shared.slice).as_ref().is_some_and(|slice| slice.is_over()) {
                     return true;
                 }
+                if shared.unreplicated.load(Ordering::Relaxed) {
+                    return false;
+                }
                 let running = shared.running.load(Ordering::Relaxed);
                 if running && crate::client_functions::has_stalled() {
                     return true;
@@ -228,6 +250,20 @@ impl Guard {
     /// Sets whether subsequently prepared statements may write only temporary tables.
     pub fn set_temporary_only(&self, only: bool) {
         self.shared.temporary_only.store(only, Ordering::Relaxed);
+    }
+
+    /// Sets whether the client may edit table definitions in `sqlite_schema`.
+    pub fn set_writable_schema(&self, writable: bool) {
+        self.shared.writable_schema.store(writable, Ordering::Relaxed);
+    }
+
+    pub fn is_schema_writable(&self) -> bool {
+        self.shared.writable_schema.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether replica-local PRAGMAs are allowed. Their steps are not counted, so only the time slice limits them.
+    pub fn set_unreplicated(&self, unreplicated: bool) {
+        self.shared.unreplicated.store(unreplicated, Ordering::Relaxed);
     }
 
     /// Resets the step count for a new operation.
@@ -551,7 +587,7 @@ impl HookState {
 
     fn pragma(&self, mode: Mode, name: &str, value: Option<&str>) -> Ruling {
         if value.is_some_and(is_hidden) {
-            // Tools run such pragmas for every table they find. Return nothing for internal tables.
+            // As for a table that does not exist. A SQLite patch also asks this, and then hides their schema rows.
             return Ruling::Ignore;
         }
         let name = name.to_ascii_lowercase();
@@ -569,6 +605,11 @@ impl HookState {
                 Some("send it together with its statements, using d3bctl query @FILE or POST /v1/db/DB/script"),
             ),
             ("foreign_keys", _, Some(_)) => Ruling::Ignore,
+            ("writable_schema", _, Some(on)) if mode == Mode::Write && !is(&self.read_only) => {
+                self.writable_schema.store(on, Ordering::Relaxed);
+                Ruling::Ignore
+            }
+            (_, PragmaRule::Local, _) if is(&self.unreplicated) => Ruling::Allow,
             (_, PragmaRule::Deterministic, _)
             | (_, PragmaRule::Stored | PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..), None) => {
                 Ruling::Allow
@@ -583,9 +624,6 @@ impl HookState {
             }
             (_, PragmaRule::Pinned(_, reason), _) if value.is_some_and(|it| !pragma::keeps_pinned(&name, it)) => {
                 Ruling::Deny("this PRAGMA cannot be changed", Some(reason))
-            }
-            ("schema_version", _, Some(_)) => {
-                Ruling::Deny("this PRAGMA cannot be changed", Some("use PRAGMA user_version to number your schemas"))
             }
             (_, PragmaRule::Denied(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
             // A setting only gets here as a table-valued function, such as `pragma_journal_mode`. See
@@ -647,7 +685,7 @@ fn ddl(mode: Mode, names: &[&str]) -> Ruling {
 }
 
 fn virtual_table(mode: Mode, table: &str, module: &str) -> Ruling {
-    if MODULES.iter().any(|known| module.as_bytes().eq_ignore_ascii_case(known.to_bytes())) {
+    if is_replicable(module.as_bytes()) {
         ddl(mode, &[table])
     } else {
         Ruling::Deny(

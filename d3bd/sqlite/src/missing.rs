@@ -146,7 +146,11 @@ pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec
 }
 
 /// Runs a CREATE TABLE, with stubs for its missing functions and collations.
-pub(crate) fn create_table(connection: &Connection, definition: &str) -> rusqlite::Result<()> {
+///
+/// # Errors
+///
+/// Fails if the definition is invalid.
+pub fn create_table(connection: &Connection, definition: &str) -> rusqlite::Result<()> {
     for _ in 0..STUBS_MAX {
         let missing = add_functions(connection, definition)?;
         let Some(collation) = missing.last().and_then(|last| last.strip_prefix("collation ")) else { break };

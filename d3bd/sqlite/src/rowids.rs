@@ -50,3 +50,9 @@ unsafe extern "C" fn d3b_new_rowid(table: *const c_char, next: i64, is_retry: c_
     let (chooser, table) = unsafe { (chooser.as_mut(), CStr::from_ptr(table)) };
     chooser(NewRowid { table: &table.to_string_lossy(), next, is_retry: is_retry != 0 })
 }
+
+/// Called by SQLite for a new row in a table that contains the maximum rowid.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_random_rowid() -> i64 {
+    crate::random::next().cast_signed()
+}

@@ -209,6 +209,36 @@ impl<'a> ColumnChange<'a> {
     }
 }
 
+/// If a statement is `UPDATE sqlite_schema SET sql = value [WHERE condition]`, returns a query for the rowid and the new value
+/// of each matching row. It has the same parameters.
+pub fn schema_edit_query(sql: &str) -> Option<String> {
+    let words = sql::words(sql, "UPDATE", 100_000)?;
+    let words = match &words[..] {
+        [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
+        rest => rest,
+    };
+    let [table, set, column, equals, rest @ ..] = words else { return None };
+    let is_schema = table.names("sqlite_master") || table.names("sqlite_schema");
+    if !(is_schema && set.is("SET") && column.names("sql") && equals.text == "=") {
+        return None;
+    }
+    let mut depth = 0;
+    let end = rest.iter().position(|token| {
+        depth += i32::from(token.text == "(") - i32::from(token.text == ")");
+        depth == 0 && token.is("WHERE")
+    });
+    let (value, condition) = rest.split_at(end.unwrap_or(rest.len()));
+    let value = &sql[span(sql, value).filter(|_| list_item(value) == value)?];
+    let condition = span(sql, condition).map_or("", |span| &sql[span]);
+    Some(format!("SELECT rowid, CAST(({value}) AS TEXT) FROM main.{} {condition}", table.text))
+}
+
+/// The name of the table that a DROP TABLE statement drops, without its schema.
+pub fn dropped_table(sql: &str) -> Option<String> {
+    let words = sql::words(sql, "DROP", 6)?;
+    words.last().filter(|_| words[0].is("TABLE"))?.name()
+}
+
 /// The tokens up to the comma or parenthesis that ends a list item.
 fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
     let mut depth = 0;

@@ -28,6 +28,10 @@ void d3b_undone(void);
 void d3b_kept(void);
 /* Chooses the rowid of a new row. `next` is SQLite's choice. `is_retry` is set if the previous result was in use. */
 int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
+/* Returns random bits for a rowid, from the entry's seed. */
+int64_t d3b_random_rowid(void);
+/* Returns nonzero if the virtual tables of a module can be replicated. */
+int d3b_permit_module(const char *module);
 
 /* Replacements for built-in SQL functions. */
 typedef void D3bFunction(struct sqlite3_context*, int, struct sqlite3_value**);

@@ -11,6 +11,7 @@ use d3b::{ApiError, Code, Counters, DatabaseName};
 use d3b_replica::TransactionId;
 use serde::{Deserialize, Serialize};
 
+use super::tuning::Tuning;
 use crate::Result;
 use crate::server::error::bad_request;
 
@@ -30,6 +31,7 @@ pub(super) struct Baton {
     pub foreign_keys: bool,
     /// Other boolean PRAGMAs that are enabled.
     pub switches: BTreeSet<String>,
+    pub tuning: Tuning,
     /// The counters that a SQLite connection would keep, such as the last insert rowid.
     pub counters: Counters,
     /// `PRAGMA busy_timeout`, in milliseconds. Defaults to the request timeout.

@@ -5,6 +5,8 @@ use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
 
+use super::tuning::Tuning;
+
 /// A statement handled by the stream rather than the database.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Control {
@@ -23,6 +25,8 @@ pub(super) enum Control {
     CaseSensitiveLike(bool),
     /// Sets or queries another per-stream boolean PRAGMA. All default to off.
     Switch(String, Option<bool>),
+    /// Sets or queries a PRAGMA that [`Tuning`] covers.
+    Tuning(Pragma),
 }
 
 impl Control {
@@ -111,6 +115,7 @@ fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
         // SQLite resets it at the end of each transaction.
         "defer_foreign_keys" => None,
         "case_sensitive_like" => on.map(Control::CaseSensitiveLike),
+        _ if Tuning::covers(&name) => Some(Control::Tuning(Pragma { name, value })),
         "query_only" => Some(Control::Switch(name, on)),
         _ => (pragma::rule(&name) == Some(PragmaRule::Switch)).then_some(Control::Switch(name, on)),
     }
@@ -173,7 +178,6 @@ mod tests {
             "ROLLBACK TO",
             "SAVEPOINT",
             "PRAGMA user_version",
-            "PRAGMA writable_schema=1",
             "PRAGMA other.foreign_keys",
             "EXPLAIN COMMIT",
         ] {

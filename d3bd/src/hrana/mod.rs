@@ -17,6 +17,7 @@ mod response;
 pub(crate) mod socket;
 mod steps;
 mod stream;
+mod tuning;
 
 use std::iter::Peekable;
 

@@ -10,7 +10,7 @@ use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult, sq
 use super::control::Control;
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
-use super::stream::{Encoding, Stream, only_reads};
+use super::stream::{Encoding, Stream, is_local, only_reads};
 use crate::Result;
 
 /// A statement with its condition.
@@ -183,7 +183,8 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
             step if step < at => StepStatus::Ok,
             _ => StepStatus::None,
         };
-        if step.statement.is_err()
+        let is_replicable = step.statement.as_ref().is_ok_and(|statement| !is_local(&statement.sql));
+        if !is_replicable
             || step.functions.is_some()
             || step.creates_temporary()
             || !step.condition_holds(&status_of, false)

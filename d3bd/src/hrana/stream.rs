@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
 use d3b::functions::{Functions, StepFunctions, row_size};
-use d3b::pragma::{self, PRAGMAS, Pragma, PragmaRule, is_true};
+use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
@@ -156,8 +156,7 @@ impl Stream {
     fn needs_transaction(&self, sql: &str, has_functions: bool) -> bool {
         let has_pragmas = !self.state.foreign_keys || !self.state.switches.is_empty();
         let has_functions = has_functions || self.state.case_sensitive_like && !sql::is_pragma(sql);
-        let is_local = || Pragma::parse(sql).is_some_and(|it| pragma::rule(&it.name) == Some(PragmaRule::Local));
-        (has_pragmas && !only_reads(sql) || (has_functions || self.uses_temporary(sql)) && !is_local())
+        (has_pragmas && !only_reads(sql) || (has_functions || self.uses_temporary(sql)) && !is_local(sql))
             && !sql::is_vacuum(sql)
     }
 
@@ -229,7 +228,7 @@ impl Stream {
     ///
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
     pub async fn describe(&mut self, sql: String) -> Result<Inspection> {
-        let is_readonly = Control::of(&sql).is_some();
+        let is_readonly = Control::of(&sql).is_some_and(|control| !matches!(control, Control::Tuning(_)));
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
         if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
@@ -437,6 +436,10 @@ impl Stream {
                 self.state.busy_timeout_ms = ms.or(self.state.busy_timeout_ms);
                 let timeout = self.busy_timeout().unwrap_or(self.options.timeout.duration());
                 return Ok(row("timeout", Value::Integer(timeout.as_millis() as i64)));
+            }
+            Control::Tuning(pragma) => {
+                let value = self.state.tuning.apply(pragma);
+                return Ok(value.map(|value| row(&pragma.name, value)).unwrap_or_default());
             }
             Control::Switch(name, None) => {
                 return Ok(row(name, Value::Integer(self.state.switches.contains(name).into())));
@@ -711,6 +714,11 @@ fn too_large() -> ApiError {
 /// Returns the value that a statement assigns to [`DEFER`], if any.
 fn defers(sql: &str) -> Option<bool> {
     Pragma::parse(sql).filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
+}
+
+/// Whether a statement is a PRAGMA that cannot be part of a replicated write.
+pub(super) fn is_local(sql: &str) -> bool {
+    Pragma::parse(sql).is_some_and(|pragma| pragma.is_local())
 }
 
 fn writes(sql: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Conflict clauses, temporary objects and virtual table modules, compared with a plain SQLite connection.
+//! Conflict clauses, temporary objects, the schema table, PRAGMAs and virtual table modules, compared with a plain SQLite connection.
 
 use d3b::Code;
 use d3b_tests::{Cluster, ClusterOptions, TestResponse};
@@ -373,4 +373,163 @@ fn earlier_use_of_a_virtual_table_does_not_change_outcomes() {
             assert_eq!(outcome(), fresh, "{query} after {earlier}");
         }
     }
+}
+
+const SCHEMA_QUERIES: &str = "
+    SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY rowid
+    SELECT count(*) FROM main.sqlite_schema
+    SELECT name FROM sqlite_schema WHERE rowid = (SELECT min(rowid) FROM sqlite_schema)
+    SELECT EXISTS(SELECT 1 FROM sqlite_schema WHERE name GLOB '*d3b*' OR rowid = -1)
+    SELECT a.name, b.name FROM sqlite_schema a LEFT JOIN sqlite_schema b ON a.type = b.type ORDER BY 1, 2
+    SELECT a.name, b.name FROM sqlite_schema a FULL JOIN sqlite_schema b ON a.name = b.sql ORDER BY 1, 2
+    SELECT schema, name FROM pragma_table_list WHERE schema = 'main' ORDER BY 2
+    SELECT count(*) FROM pragma_table_list('sqlite_' || 'd3b_state')
+    SELECT count(*) FROM pragma_index_list('sqlite_' || 'd3b_requests')";
+
+#[test]
+fn internal_tables_are_invisible() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create("shop");
+    let utf16 = "PRAGMA encoding = 'UTF-16le'; CREATE TABLE first(a)";
+    cluster.replica(1).put("/v1/db/wide/file", &d3b_tests::sample::database_bytes(utf16)).expect(201);
+    for (db, setup) in [("shop", ""), ("wide", utf16)] {
+        let plain = Connection::open_in_memory().unwrap();
+        plain.execute_batch(setup).unwrap();
+        let script = format!(
+            "{SCHEMA_QUERIES}
+             PRAGMA schema_version
+             CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE)
+             CREATE TABLE copy(type text, name text, tbl_name text, rootpage int, sql text)
+             CREATE VIEW v AS SELECT name FROM sqlite_schema
+             CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO copy(name) SELECT name FROM v; END
+             INSERT INTO copy SELECT * FROM sqlite_schema
+             INSERT INTO t(a) VALUES(1)
+             ANALYZE
+             SELECT name FROM copy UNION ALL SELECT name FROM v UNION ALL SELECT name FROM sqlite_sequence
+             SELECT tbl FROM sqlite_stat1 UNION SELECT tbl FROM sqlite_stat4
+             SELECT DISTINCT name FROM dbstat
+             {SCHEMA_QUERIES}
+             BEGIN
+             ALTER TABLE t RENAME TO u
+             {SCHEMA_QUERIES}
+             COMMIT"
+        );
+        compare(&mut Stream::new(&cluster, db), &plain, &script);
+    }
+}
+
+#[test]
+fn table_definitions_can_be_edited_in_the_schema_table() {
+    let cluster = Cluster::start();
+    cluster.create("shop");
+    let plain = Connection::open_in_memory().unwrap();
+    let mut stream = Stream::new(&cluster, "shop");
+    let edit = "
+        CREATE TABLE t(id INTEGER PRIMARY KEY, a bytea NOT NULL CHECK(a > 0), b DEFAULT 1, g AS (1) STORED)
+        CREATE INDEX i ON t(g, a)
+        INSERT INTO t(a) VALUES('x')
+        UPDATE sqlite_master SET sql = ''
+        BEGIN
+        PRAGMA writable_schema = ON
+        PRAGMA writable_schema
+        UPDATE sqlite_master SET sql = replace(sql, 'bytea NOT NULL CHECK(a > 0)', 'TEXT')
+        SELECT changes()
+        UPDATE main.sqlite_schema SET sql = replace(sql, 'DEFAULT 1', 'DEFAULT 2') WHERE type = 'table' AND name = 't';
+        PRAGMA schema_version = 900
+        PRAGMA writable_schema = OFF
+        PRAGMA integrity_check
+        COMMIT
+        PRAGMA schema_version
+        INSERT INTO t(a) VALUES(NULL), (5)
+        SELECT *, typeof(a) FROM t
+        SELECT sql FROM sqlite_master
+        PRAGMA writable_schema = ON";
+    compare(&mut stream, &plain, edit);
+
+    let before = stream.run("SELECT sql FROM sqlite_master");
+    stream.run("BEGIN").unwrap();
+    for (value, expected) in [
+        ("replace(sql, 'TEXT', 'TEXT NOT NULL')", "NOT NULL constraint failed"),
+        ("replace(sql, 'TEXT', 'TEXT UNIQUE')", "with the same name, columns"),
+        ("replace(sql, 'TABLE t', 'TABLE u')", "with the same name, columns"),
+        ("replace(sql, ', b DEFAULT 2', '')", "with the same name, columns"),
+        ("replace(sql, 'TEXT', 'REFERENCES sqlite_' || 'd3b_state')", "reserved"),
+        ("sql || '; SELECT 1' WHERE name = 't'", "with the same name, columns"),
+        ("sql || ')' WHERE name = 't'", "syntax error"),
+        ("NULL", "with the same name, columns"),
+        ("replace(replace(sql, 'TEXT', 'BLOB'), 'g, a', 'a')", "only the definitions of ordinary tables"),
+        ("sql, rootpage = 2", "may not be modified"),
+    ] {
+        let error = stream.run(&format!("UPDATE sqlite_master SET sql = {value}")).unwrap_err();
+        assert!(error.contains(expected), "{value}: {error}");
+        assert_eq!(stream.run("SELECT sql FROM sqlite_master"), before, "{value}");
+    }
+    stream.run("DELETE FROM sqlite_master").unwrap_err();
+    stream.run("PRAGMA schema_version = 1").unwrap();
+    stream.run("COMMIT").unwrap();
+    assert_eq!(stream.run("PRAGMA schema_version"), Ok(vec![json!("900")]));
+
+    // The setting ends with its batch.
+    let update = "UPDATE sqlite_master SET sql = replace(sql, 'AS (1)', 'AS (2)')";
+    batch(&cluster, &["PRAGMA writable_schema = ON", update]).expect(200);
+    batch(&cluster, &["DELETE FROM t WHERE 0", update]).expect_error(Code::SqlError);
+    assert_eq!(cluster.replica(2).run("shop", "SELECT count(*) FROM t INDEXED BY i WHERE g = 2"), json!([[3]]));
+    cluster.assert_same_everywhere();
+}
+
+/// What Django, Rails, SQLAlchemy, MediaWiki, JDBC and Home Assistant send when they connect or migrate.
+const SETTINGS: &str = "cache_size=-16384 mmap_size=134217728 journal_size_limit=67108864 read_uncommitted=true \
+    read_uncommitted=0 locking_mode=NORMAL busy_timeout=5000 query_only=1 query_only=0 legacy_alter_table=ON \
+    legacy_alter_table=OFF user_version=7 encoding='UTF-8' page_size=4096 wal_autocheckpoint=100 analysis_limit=400 \
+    fullfsync=ON automatic_index=OFF recursive_triggers=ON";
+
+#[test]
+fn pragmas_of_programs_work_inside_and_outside_transactions() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create("shop");
+    let directory = tempfile::TempDir::new().unwrap();
+    let plain = Connection::open(directory.path().join("plain")).unwrap();
+    let mut stream = Stream::new(&cluster, "shop");
+    let set_and_get = |settings: &str| -> String {
+        let get = |setting: &str| setting.split('=').next().unwrap().to_owned();
+        settings.split(' ').map(|setting| format!("PRAGMA {setting}\nPRAGMA main.{}\n", get(setting))).collect()
+    };
+    let outside =
+        set_and_get("journal_mode=TRUNCATE journal_mode=wal synchronous=NORMAL synchronous=3 temp_store=MEMORY");
+    let anywhere = set_and_get(SETTINGS);
+    let script = format!(
+        "CREATE TABLE t(a CHECK(a > 0), b REFERENCES t(c), c UNIQUE)
+         CREATE INDEX partial ON t(a) WHERE a < 5
+         {outside}{anywhere}
+         BEGIN
+         {anywhere}
+         PRAGMA journal_mode
+         PRAGMA defer_foreign_keys = ON
+         PRAGMA defer_foreign_keys
+         PRAGMA ignore_check_constraints = ON
+         INSERT INTO t VALUES(1, NULL, 1), (-1, 9, 2)
+         PRAGMA ignore_check_constraints = OFF
+         PRAGMA quick_check
+         PRAGMA integrity_check(t)
+         PRAGMA integrity_check(nowhere)
+         PRAGMA foreign_key_check
+         DELETE FROM t WHERE a < 0
+         PRAGMA integrity_check
+         COMMIT
+         SELECT * FROM t"
+    );
+    compare(&mut stream, &plain, &script);
+    let others = "data_version page_count freelist_count compile_options function_list collation_list database_list \
+                  wal_checkpoint(TRUNCATE) secure_delete=ON";
+    for end in ["BEGIN", "COMMIT"] {
+        for pragma in others.split(' ') {
+            assert_ne!(stream.run(&format!("PRAGMA {pragma}")).unwrap().len(), 0, "{pragma}");
+        }
+        for sql in ["PRAGMA optimize", "PRAGMA trusted_schema = ON", end] {
+            stream.run(sql).unwrap();
+        }
+    }
+    let in_one_request = ["BEGIN", "DELETE FROM t", "PRAGMA quick_check", "COMMIT"].map(execute);
+    let results = Stream::new(&cluster, "shop").send(&json!(in_one_request));
+    assert!(results.as_array().unwrap().iter().all(|result| result["type"] == "ok"), "{results}");
 }

@@ -6,6 +6,7 @@ use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions};
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
+use serde_json::json;
 
 /// Creates a file in an application whose `lower()` and NOCASE know all letters, and whose `upper()` changes nothing.
 fn application_file(sql: &str) -> Vec<u8> {
@@ -60,12 +61,67 @@ fn refusals_name_the_cause() {
         (application_file("CREATE UNIQUE INDEX i ON t(upper(x))"), "index i cannot be rebuilt"),
         (application_file("CREATE INDEX i ON t(json(x))"), "fails for a stored row: malformed JSON"),
         (application_file("CREATE INDEX i ON t(x COLLATE NOCASE)"), "redefines a built-in collation"),
-        (application_file("CREATE VIRTUAL TABLE pages USING dbstat"), "dbstat, which cannot be replicated"),
         (application_file(fork), "cannot parse the schema"),
-        ([database_bytes(SHOP), b"\n".to_vec()].concat(), "ends with a partial page"),
         ([0x1f, 0x8b].repeat(100), "it is compressed"),
     ] {
         let error = cluster.replica(1).put("/v1/db/x/file", &file).expect_error(Code::NotADatabase);
         assert!(error.detail.contains(expected), "{expected}: {}", error.detail);
     }
+}
+
+#[test]
+fn irregular_but_intact_files_are_served() {
+    let cluster = Cluster::start();
+    let mut file = database_bytes(
+        "CREATE TABLE hashes(x); INSERT INTO hashes(rowid, x) VALUES(9223372036854775807, 1);
+         CREATE TABLE cafQ(id INTEGER PRIMARY KEY AUTOINCREMENT, x UNIQUE DEFAULT 'cafQ');
+         INSERT INTO cafQ VALUES(7, 1); DELETE FROM cafQ",
+    );
+    for at in 3..file.len() {
+        if &file[at - 3..=at] == b"cafQ" {
+            file[at] = 0xe9;
+        }
+    }
+    file.extend(b"trailing bytes");
+    let notices = cluster.replica(1).put("/v1/db/x/file", &file).expect(201).json::<DatabaseChange>().notices;
+    assert_eq!(notices, ["the definition of café was not valid UTF-8, and has been converted from Latin-1"]);
+    let run = |sql: &str| cluster.replica(2).run("x", sql);
+    assert_eq!(run("INSERT INTO café DEFAULT VALUES RETURNING *"), json!([[8, "café"]]));
+    run("INSERT INTO hashes VALUES(2), (3)");
+    run("UPDATE hashes SET x = x + 1");
+    assert_eq!(run("SELECT sum(x) FROM hashes"), json!([[9]]));
+    assert_eq!(run("PRAGMA integrity_check"), json!([["ok"]]));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn unusable_objects_can_be_removed() {
+    let cluster = Cluster::start();
+    let file = application_file(
+        "DROP TABLE t; PRAGMA auto_vacuum = FULL; VACUUM;
+         CREATE VIRTUAL TABLE pages USING dbstat; CREATE VIRTUAL TABLE f4 USING fts4(x, tokenize=porter);
+         CREATE TABLE f5_content(x); CREATE VIRTUAL TABLE f5 USING fts5(x, content=f5_content, tokenize=porter);
+         CREATE TABLE gone(x); CREATE VIRTUAL TABLE stale USING fts4(content=gone); DROP TABLE gone;
+         CREATE TABLE sorted(k PRIMARY KEY COLLATE RTRIM) WITHOUT ROWID; INSERT INTO sorted VALUES('a');
+         CREATE TABLE books(x CHECK(title_sort(x) > '')); CREATE INDEX i ON books(title_sort(x));
+         PRAGMA writable_schema = ON;
+         UPDATE sqlite_schema SET sql = replace(replace(sql, 'porter', 'mozporter'), 'RTRIM', 'unicase');
+         INSERT INTO sqlite_schema VALUES('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING vec0(a float[8])')",
+    );
+    let replica = cluster.replica(1);
+    let notices = replica.put("/v1/db/x/file", &file).expect(201).json::<DatabaseChange>().notices.join("\n");
+    assert!(notices.contains("module dbstat is not") && notices.contains("table stale cannot be used"), "{notices}");
+    for sql in ["SELECT * FROM pages", "INSERT INTO f5_content SELECT pageno FROM pages"] {
+        assert_eq!(replica.try_sql("x", sql, json!([])).expect_error(Code::SqlError).detail, "no such module: dbstat");
+    }
+    for sql in ["DROP TABLE v", "DROP TABLE IF EXISTS main.F4", "DROP TABLE sorted", "DROP INDEX i"] {
+        replica.run("x", sql);
+    }
+    let script = "DROP TABLE pages; DROP TABLE stale; CREATE TEMP TABLE f5(x); DROP TABLE f5; DROP TABLE f5;
+                  PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE books(x)' WHERE name = 'books';
+                  INSERT INTO books VALUES(1)";
+    cluster.http.send("POST", &replica.url("/v1/db/x/script"), &[], script.as_bytes()).expect(200);
+    assert_eq!(replica.run("x", "SELECT name FROM sqlite_schema"), json!([["f5_content"], ["books"]]));
+    assert_eq!(replica.run("x", "PRAGMA integrity_check"), json!([["ok"]]));
+    cluster.assert_same_everywhere();
 }

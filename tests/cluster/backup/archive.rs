@@ -341,7 +341,8 @@ fn corrupt_database_does_not_block_backup_of_others() {
     let mut cluster = Cluster::with(with_fast_scrubber());
     for db in ["odd", "gone", "ledger"] {
         cluster.create_with(db, "t(x)");
-        cluster.replica(1).run(db, "CREATE TABLE big AS SELECT zeroblob(3000) AS x FROM sqlite_schema, sqlite_schema");
+        let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 49) SELECT zeroblob(3000) AS x FROM n";
+        cluster.replica(1).run(db, &format!("CREATE TABLE big AS {rows}"));
     }
     cluster.assert_same_everywhere();
     let file_id = |db: &str| cluster.replica(1).get(&format!("/v1/db/{db}")).expect(200).json::<Value>()["id"].clone();

@@ -12,6 +12,7 @@ pub(crate) mod change;
 pub(crate) mod check;
 pub(crate) mod file_task;
 pub(crate) mod install;
+mod latin1;
 mod notices;
 mod restore;
 pub(crate) mod revoked;

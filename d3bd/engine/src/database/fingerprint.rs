@@ -263,7 +263,8 @@ unsafe extern "C" fn preupdate(
     {
         return;
     }
-    if operation != ffi::SQLITE_DELETE && new_rowid == i64::MAX {
+    // An uploaded row may already have the maximum rowid.
+    if new_rowid == i64::MAX && (operation == ffi::SQLITE_INSERT || old_rowid != new_rowid) {
         effects.greatest_rowid.set(true);
     }
     effects.rows.set(effects.rows.get() + 1);

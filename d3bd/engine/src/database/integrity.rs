@@ -1,7 +1,6 @@
 //! Runs `PRAGMA integrity_check` or `PRAGMA quick_check` and classifies the findings by cause.
 
 use std::collections::BTreeMap;
-use std::ffi::CStr;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
@@ -94,7 +93,7 @@ pub(crate) fn find_each(
     // A virtual table's tokenizer or backing table may be missing. Without the modules, SQLite checks everything else.
     if let Some(error) = checked.as_ref().err().filter(|error| is_sql_error(error)) {
         worst = worst.or_else(|| missing::of(error).is_none().then(|| (Cause::Contents, error.to_string())));
-        keep_modules(connection, &[]);
+        drop_modules(connection);
         checked = run_check(&mut worst);
     }
     match checked {
@@ -107,11 +106,10 @@ pub(crate) fn find_each(
     }
 }
 
-/// Drops all virtual table modules from a connection except `modules`.
-pub(crate) fn keep_modules(connection: &Connection, modules: &[&CStr]) {
-    let mut names: Vec<_> = modules.iter().map(|name| name.as_ptr()).chain([std::ptr::null()]).collect();
-    // SAFETY: the handle belongs to an open connection, and the array of C strings is null-terminated.
-    unsafe { ffi::sqlite3_drop_modules(connection.handle(), names.as_mut_ptr()) };
+/// Drops all virtual table modules from a connection.
+fn drop_modules(connection: &Connection) {
+    // SAFETY: the handle belongs to an open connection. A null list keeps no module.
+    unsafe { ffi::sqlite3_drop_modules(connection.handle(), std::ptr::null_mut()) };
 }
 
 /// Describes a finding for the database's users, with a hint on how to fix it.

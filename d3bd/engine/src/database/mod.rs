@@ -48,8 +48,8 @@ use crate::mutants;
 /// Format version of the internal tables.
 const FORMAT: u32 = 1;
 
-/// d3b's internal tables, present in every database file including the catalogue. SQLite tools hide tables whose names
-/// start with `sqlite_`.
+/// d3b's internal tables, present in every database file including the catalogue. A SQLite patch hides them from user
+/// statements.
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
 ///   it, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
@@ -170,7 +170,8 @@ pub(crate) fn create_tables(
     created: Slot,
     fingerprint: Fingerprint,
 ) -> rusqlite::Result<()> {
-    create_reserved(connection, TABLES)?;
+    let version: i32 = connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
+    create_reserved(connection, &format!("{TABLES} PRAGMA schema_version={version}"))?;
     connection
         .execute(
             "INSERT INTO sqlite_d3b_state(id, format, database, created, slot, fingerprint) VALUES(1, ?, ?, ?, ?, ?)",
@@ -501,6 +502,7 @@ impl Database {
     ///
     /// Fails if a PRAGMA or the length limit cannot be reset.
     pub fn end_operation(&mut self) -> rusqlite::Result<()> {
+        self.guard.set_writable_schema(false);
         if self.guard.take_switched() {
             self.guard.set(Mode::Internal);
             for (name, _) in PRAGMAS.iter().filter(|it| it.1 == PragmaRule::Switch && it.0 != "foreign_keys") {

@@ -1,5 +1,6 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
+use d3b::pragma::Pragma;
 use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::error::{OperationError, take_kept};
 use d3b_sqlite::functions::vector_index;
@@ -9,11 +10,11 @@ use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::text::{self, ColumnChange, Kind};
 use d3b_sqlite::{arguments, client_functions};
-use rusqlite::StatementStatus;
 use rusqlite::types::ValueRef;
+use rusqlite::{OptionalExtension as _, StatementStatus};
 
 use crate::database::Database;
-use crate::database::{alter_column, changes, create_reserved, temporary};
+use crate::database::{alter_column, changes, create_reserved, shadow_tables, temporary};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -35,14 +36,18 @@ pub(crate) fn run(
     mode: Mode,
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
-    let kind = Kind::of(&statement.sql);
+    let may_edit = mode == Mode::Write && database.guard.is_schema_writable();
+    let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
+    let kind = if edit.is_some() { Kind::Other } else { Kind::of(&statement.sql) };
     let mut before = None;
+    let mut shadows = Vec::new();
     take_kept();
     database.has_virtual_tables()?;
     if kind == Kind::Other {
         database.touched_schema = true;
         database.has_temporary |= d3b::sql::creates_temporary(&statement.sql);
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
+        shadows = shadows_of_dropped(database, &statement.sql)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.guard.set(Mode::Internal);
@@ -54,16 +59,19 @@ pub(crate) fn run(
         result
     };
     let may_alter = kind == Kind::Other && mode == Mode::Write;
-    let result = match may_alter.then(|| ColumnChange::parse(&statement.sql)).flatten() {
-        None => as_user(database, statement),
-        Some(change) => {
-            let run = |database: &mut Database, sql| {
-                let result = as_user(database, &Statement { sql, arguments: Arguments::default(), expect: None })?;
-                Ok(if let [Value::Integer(count)] = result.rows.concat()[..] { count } else { 0 })
-            };
-            let altered = alter_column::execute(database, &change, run).and_then(|()| check_vectors(database));
-            altered.map(|()| StatementResult::default())
-        }
+    let result = if let Some(query) = edit {
+        let edited = alter_column::edit_schema(database, query, &statement.arguments, &mut as_user);
+        edited.and_then(|result| check_vectors(database).map(|()| result))
+    } else if let Some(change) = may_alter.then(|| ColumnChange::parse(&statement.sql)).flatten() {
+        let altered = alter_column::execute(database, &change, &mut as_user).and_then(|()| check_vectors(database));
+        altered.map(|()| StatementResult::default())
+    } else if may_alter {
+        as_user(database, statement).and_then(|result| {
+            drop_orphans(database, &shadows, &mut as_user)?;
+            raise_schema_version(database, &statement.sql).map(|()| result)
+        })
+    } else {
+        as_user(database, statement)
     };
     if kind == Kind::Other {
         database.schema_changed();
@@ -114,13 +122,61 @@ pub(crate) fn keeps_changes(rejection: &Rejection) -> bool {
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
 /// reopen a pooled connection.
 pub(super) fn publish_statistics(database: &mut Database) -> Result<(), OperationError> {
-    database.guard.set(Mode::Internal);
     // The schema version is a 32-bit field in the file header.
-    let version = (database.schema_version()? as i32).wrapping_add(1);
+    set_schema_version(database, (database.schema_version()? as i32).wrapping_add(1))
+}
+
+/// Applies `PRAGMA schema_version = N`, which SQLite ignores on a defensive connection. The version never decreases: a
+/// pooled connection that has seen the number before would keep its old schema.
+fn raise_schema_version(database: &Database, sql: &str) -> Result<(), OperationError> {
+    let value = Pragma::parse(sql).filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value);
+    let Some(version) = value.and_then(|value| value.parse::<i32>().ok()) else { return Ok(()) };
+    let is_higher = (0..i64::from(version)).contains(&database.schema_version()?);
+    if is_higher { set_schema_version(database, version) } else { Ok(()) }
+}
+
+fn set_schema_version(database: &Database, version: i32) -> Result<(), OperationError> {
+    database.guard.set(Mode::Internal);
     match create_reserved(&database.connection, &format!("PRAGMA schema_version={version}")) {
         Ok(()) => Ok(()),
         Err(error) => Err(rejection(error, &database.guard)?.into()),
     }
+}
+
+/// If a statement drops a virtual table, returns the shadow tables that its module would drop with it.
+fn shadows_of_dropped(database: &Database, sql: &str) -> rusqlite::Result<Vec<String>> {
+    let Some(table) = text::dropped_table(sql).filter(|_| !database.shadow_tables.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let sql = "/*d3b*/SELECT sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 AND name = ? COLLATE NOCASE";
+    let create: Option<String> = database.own(sql)?.query_row([&table], |row| row.get(0)).optional()?;
+    Ok(create.map_or_else(Vec::new, |create| shadow_tables::owned(&table, &create)))
+}
+
+/// Drops the shadow tables of a virtual table that was dropped without its module, because it could not be opened.
+fn drop_orphans(
+    database: &mut Database,
+    shadows: &[String],
+    as_user: &mut alter_column::AsUser<'_>,
+) -> Result<(), OperationError> {
+    let Some(first) = shadows.first() else { return Ok(()) };
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
+    if !database.own(sql)?.exists([first])? {
+        return Ok(());
+    }
+    // SQLite still marks them as shadow tables.
+    database.reload_schema()?;
+    database.has_virtual_tables()?;
+    // The statement may have dropped a temporary table of the same name.
+    if database.shadow_tables.contains(first) {
+        return Ok(());
+    }
+    for table in shadows {
+        let sql = format!("DROP TABLE IF EXISTS main.{}", text::quoted_name(table));
+        let statement = Statement { sql, arguments: Arguments::default(), expect: None };
+        as_user(database, &statement).map_err(alter_column::undoing)?;
+    }
+    Ok(())
 }
 
 fn step(

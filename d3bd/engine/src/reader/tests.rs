@@ -151,7 +151,6 @@ fn statements_are_classified() {
     for (text, code) in [
         ("BEGIN", Code::StatementDenied),
         ("ATTACH 'x' AS y", Code::StatementDenied),
-        ("PRAGMA writable_schema = ON", Code::StatementDenied),
         ("WITH a AS (SELECT 1) DELETE FROM sqlite_d3b_state", Code::StatementDenied),
         ("SELEC", Code::SqlError),
         ("SELECT * FROM nowhere", Code::SqlError),

@@ -58,11 +58,6 @@ fn uploads_are_checked() {
     check_rejected(&page_size, "page size");
     check_rejected(&database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)"), "sqlite_d3b_state");
     check_rejected(&database_file("PRAGMA writable_schema=ON; CREATE VIEW SQLITE_D3B_v AS SELECT 1"), "SQLITE_D3B_v");
-    check_rejected(&database_file("CREATE TABLE t(x); INSERT INTO t(rowid) VALUES(9223372036854775807)"), "random");
-    check_rejected(
-        &database_file("CREATE TABLE t(rowid, x); INSERT INTO t(_rowid_) VALUES(9223372036854775807)"),
-        "random",
-    );
 }
 
 #[test]
@@ -90,17 +85,6 @@ fn upload_check_can_be_cancelled() {
     assert!(matches!(error, CheckError::TimedOut), "{error}");
 }
 
-/// A database file with every occurrence of `from` replaced by `to`.
-fn patched(schema: &str, from: &[u8], to: &[u8]) -> Vec<u8> {
-    let mut bytes = database_file(schema);
-    let offsets: Vec<usize> = (0..bytes.len() - from.len()).filter(|at| bytes[*at..].starts_with(from)).collect();
-    assert!(!offsets.is_empty());
-    for at in offsets {
-        bytes[at..at + to.len()].copy_from_slice(to);
-    }
-    bytes
-}
-
 #[test]
 fn rejects_hostile_schemas() {
     for schema in [
@@ -112,15 +96,9 @@ fn rejects_hostile_schemas() {
     ] {
         check_rejected(&database_file(schema), "sqlite_d3b_");
     }
-    // This table would expose a replica's pages under an innocuous name.
-    check_rejected(&database_file("CREATE VIRTUAL TABLE pages USING dbstat"), "pages");
     let mut newer = database_file("CREATE TABLE t(x)");
     newer[18] = 3;
     check_rejected(&newer, "newer SQLite");
-    let odd = [0xff, 0xfe, 0xff];
-    check_rejected(&patched("CREATE TABLE ordinary(zqz)", b"zqz", &odd), "UTF-8");
-    check_rejected(&patched("CREATE TABLE zqz(x)", b"zqz", &odd), "UTF-8");
-    check_rejected(&patched("CREATE TABLE t(x zqz)", b"zqz", &odd), "UTF-8");
 }
 
 #[test]

@@ -63,7 +63,6 @@ fn statements_that_cannot_be_replicated_are_denied() {
             "SELECT fts5_locale('en', 'x')",
             "INSERT INTO t(x) VALUES(fts5_source_id())",
             "PRAGMA foreign_keys=OFF",
-            "PRAGMA writable_schema=ON",
             "PRAGMA data_version",
             "SELECT * FROM pragma_data_version",
             "SELECT * FROM dbstat",
@@ -194,19 +193,4 @@ fn long_statements_are_interrupted() {
     let long =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000000) SELECT i FROM n WHERE i < 0";
     check(Mode::Write, Some(Code::TooLarge), &[long]);
-}
-
-/// Tools query the columns of every table they find.
-#[test]
-fn internal_tables_appear_to_have_no_columns() {
-    let directory = tempfile::TempDir::new().unwrap();
-    let (connection, guard) = writer(&directory);
-    for text in [
-        "SELECT name, (SELECT count(*) FROM pragma_table_xinfo(m.name)) FROM sqlite_master AS m WHERE name = 'sqlite_d3b_state'",
-        "SELECT m.name, count(i.name) FROM sqlite_master AS m LEFT JOIN pragma_index_list(m.name) AS i WHERE m.name = 'sqlite_d3b_state'",
-    ] {
-        guard.set(Mode::Read);
-        let found: (String, i64) = connection.query_row(text, [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
-        assert_eq!(found, ("sqlite_d3b_state".to_owned(), 0), "{text}");
-    }
 }

@@ -58,11 +58,6 @@ pub fn cases() -> Vec<Case> {
             database_bytes("PRAGMA writable_schema=ON; CREATE VIEW SQLITE_D3B_v AS SELECT 1"),
             NotADatabase,
         ),
-        upload(
-            "contains the maximum rowid",
-            database_bytes("CREATE TABLE t(n); INSERT INTO t(rowid, n) VALUES(9223372036854775807, 1)"),
-            NotADatabase,
-        ),
         upload("is too large", vec![0; (4 << 20) + 1], TooLarge),
         Case::new("upload with a wrong digest", "PUT", "/v1/db/fresh/file", DigestMismatch)
             .header("repr-digest", &d3b::Digest::of(b"another").to_repr_digest())

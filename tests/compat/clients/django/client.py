@@ -49,8 +49,7 @@ check.assertEqual(dict(Group.objects.values_list("name", Count("user"))), {"staf
 
 call_command("inspectdb", stdout=(models := io.StringIO()))
 check.assertIn("group = models.ForeignKey(AuthGroup", models.getvalue())
-# Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables.
-others = ["django_migrations", "sqlite_d3b_changes", "sqlite_d3b_media", "sqlite_d3b_requests", "sqlite_d3b_state"]
+others = ["django_migrations"]
 check.assertCountEqual(connection.introspection.table_names(), connection.introspection.django_table_names() + others)
 call_command("flush", interactive=False, verbosity=0)
 User.objects.create_user("bob")

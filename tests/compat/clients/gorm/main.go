@@ -102,6 +102,5 @@ func main() {
 	must(db.Migrator().DropTable(&Author{}, &Book{}))
 	tables, err := db.Migrator().GetTables()
 	must(err)
-	// Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables.
-	equal(tables, "[sqlite_d3b_state sqlite_d3b_requests sqlite_d3b_media sqlite_d3b_changes sqlite_sequence]")
+	equal(tables, "[sqlite_sequence]")
 }

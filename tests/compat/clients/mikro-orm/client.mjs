@@ -8,10 +8,7 @@ async function connect(isNameOptional) {
   const Author = new EntitySchema({ name: "Author", properties: { id: { ...id }, name, facts: { type: "json", nullable: true } } });
   const author = { kind: "m:1", entity: () => Author, deleteRule: "cascade" };
   const Book = new EntitySchema({ name: "Book", properties: { id: { ...id }, price: { type: "double" }, author } });
-  // Known limitation (see docs/getting-started/clients.md): sqlite_schema also lists d3b's internal tables, which
-  // MikroORM fails on.
-  const schemaGenerator = { skipTables: [/^sqlite_/] };
-  const orm = await MikroORM.init({ dbName: process.argv[2], entities: [Author, Book], schemaGenerator });
+  const orm = await MikroORM.init({ dbName: process.argv[2], entities: [Author, Book] });
   // schema.update() would delete child rows: libsql closes its stream after `PRAGMA foreign_keys = off`. A script is one request.
   await orm.em.getConnection().executeDump(await orm.schema.getUpdateSchemaSQL());
   assert.equal(await orm.schema.getUpdateSchemaSQL({ wrap: false }), "");

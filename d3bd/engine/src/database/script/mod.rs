@@ -141,8 +141,9 @@ impl ScriptRun {
             Some(ScriptControl::Get(ScriptSetting::QueryOnly)) => {
                 self.execute(database, format!("SELECT {} AS query_only", self.only_reads))?
             }
-            // The schema never becomes writable, see `reserved`.
-            Some(ScriptControl::Set(ScriptSetting::WritableSchema, _)) => {
+            // User SQL never writes to the schema table itself, see `reserved` and `alter_column`.
+            Some(ScriptControl::Set(ScriptSetting::WritableSchema, on)) => {
+                database.guard.set_writable_schema(on);
                 if sql::plain_words(&sql).any(|word| word == "reset") {
                     self.virtual_tables.create(database)?;
                 }

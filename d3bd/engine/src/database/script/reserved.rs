@@ -144,7 +144,7 @@ impl VirtualTables {
         for (name, create) in &self.0 {
             insert(database, name, create).map_err(|error| for_table(name, error))?;
         }
-        // A table that cannot be opened could not be dropped either.
+        // A table that cannot be opened means that the dump is incomplete.
         for (name, _) in self.0.drain(..) {
             query(database, format!("SELECT 1 FROM main.{} LIMIT 0", quoted_name(&name)))
                 .map_err(|error| for_table(&name, error))?;

@@ -21,8 +21,9 @@ use d3b::{
     StatementResult, Transaction, TransactionStep, command, mutant,
 };
 use d3b_sqlite::client_functions::{self, Calls};
+use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::{Limited, Stamped};
+use d3b_sqlite::limits::{Limited, Stamped, result_bytes_max};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::rowids::{NewRowid, with_chooser};
@@ -33,7 +34,7 @@ use d3b_sqlite::txid::TxidScope;
 use crate::Readers;
 use crate::database::files::fenced_rejection;
 use crate::database::rowids::RowidRecorder;
-use crate::database::{apply, temporary, transaction};
+use crate::database::{apply, statement, temporary, transaction};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
@@ -289,9 +290,43 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> StepResult {
-        match self.restart_if_interrupted(time_max) {
-            Ok(()) => self.execute(statement, shown, stamp, time_max, true),
-            Err(rejection) => StepResult { result: Err(rejection), open: false },
+        if let Err(rejection) = self.restart_if_interrupted(time_max) {
+            return StepResult { result: Err(rejection), open: false };
+        }
+        match Pragma::parse(&statement.sql).filter(Pragma::is_local) {
+            None => self.execute(statement, shown, stamp, time_max, true),
+            // As in a read outside a transaction.
+            Some(pragma) if pragma.name == "data_version" => {
+                let sql = format!("SELECT {} AS data_version", self.began().0);
+                self.run_unreplicated(&Statement { sql, ..statement }, time_max)
+            }
+            Some(_) => self.run_unreplicated(&statement, time_max),
+        }
+    }
+
+    /// Runs a PRAGMA whose result is specific to this replica, such as `integrity_check`. It sees the transaction's writes,
+    /// but does not become one of its steps, so the commit does not verify its result.
+    fn run_unreplicated(&mut self, pragma: &Statement, time_max: Duration) -> StepResult {
+        self.slice.begin(Some(time_max));
+        self.database.guard.set_unreplicated(true);
+        let outcome = {
+            let _stamped = Stamped::enter(self.limits);
+            let steps_max = self.database.guard.steps_max();
+            let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
+            statement::run(&mut self.database, pragma, Mode::Write, &mut result_bytes_max())
+        };
+        self.database.guard.set_unreplicated(false);
+        let is_preempted = self.slice.has_preempted();
+        self.slice.begin(None);
+        if vfs::take_full() {
+            return StepResult { result: Err(too_large()), open: false };
+        }
+        let open = !self.database.has_ended();
+        match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::from).and(outcome) {
+            _ if is_preempted => StepResult { result: Err(timed_out()), open: false },
+            Ok(result) => StepResult { result: Ok(result), open },
+            Err(OperationError::Rejected(rejection)) => StepResult { result: Err(rejection), open },
+            Err(OperationError::Failed(error)) => StepResult { result: Err(self.fail(&error)), open: false },
         }
     }
 
@@ -378,7 +413,9 @@ impl Overlay {
         let mut step = TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
-            reads: text::only_reads(&statement.sql),
+            reads: text::only_reads(&statement.sql)
+                || text::is_pragma_or_explain(&statement.sql)
+                    && Pragma::parse(&statement.sql).is_some_and(|pragma| !pragma.writes()),
             // It may fail, so it needs its own savepoint.
             failed: true,
             rowids: Vec::new(),
