@@ -4,8 +4,8 @@ use d3b::functions::{CallOutcome, CallResult, CallValue, MissingResults, RESULTS
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
-/// A stream that sends each request to the next replica. `twice` and `abs` double a number, and fail for 13. `add_up`
-/// sums, and `next` counts its calls.
+/// A stream that sends each request to the next replica. `twice`, `abs` and `sha256` double a number, and fail for 13.
+/// `add_up` sums, and `next` counts its calls.
 struct Client<'c> {
     cluster: &'c Cluster,
     baton: Value,
@@ -21,6 +21,7 @@ impl Client<'_> {
             {"name": "abs", "arity": 1, "deterministic": true},
             {"name": "add_up", "arity": 1, "aggregate": true, "deterministic": true},
             {"name": "next", "arity": 0},
+            {"name": "sha256", "arity": 1, "deterministic": true},
         ]);
         let mut results = Vec::new();
         let mut context = None;
@@ -116,6 +117,8 @@ fn overrides_last_one_statement_and_never_change_the_schema() {
     let replica = cluster.replica(1);
     for sql in [
         "CREATE TABLE checked(x CHECK(abs(x)))",
+        "CREATE TABLE hashed(x CHECK(sha256(x) = 2))",
+        "CREATE TRIGGER h AFTER INSERT ON hashed BEGIN SELECT sha256(3); END",
         "CREATE TABLE computed(x, y AS (abs(x)))",
         "CREATE TABLE partial(x)",
         "CREATE INDEX i ON partial(x) WHERE x LIKE 'a%'",
@@ -126,6 +129,8 @@ fn overrides_last_one_statement_and_never_change_the_schema() {
     client.check("INSERT INTO t VALUES(abs(-1)) RETURNING x", "-2", 2);
     assert_eq!(replica.value("shop", "INSERT INTO t VALUES(abs(-1)) RETURNING x"), 1);
     client.fails("INSERT INTO checked VALUES(1)", "CHECK constraint");
+    // Plain SQLite has no `sha256`, so programs bring their own.
+    client.check("INSERT INTO hashed VALUES(1) RETURNING x", "1", 3);
     client.fails("INSERT INTO computed VALUES(1)", "generated column");
     client.fails("DELETE FROM t", "trigger");
     client.fails("CREATE INDEX j ON t(twice(x))", "index");

@@ -1,7 +1,7 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::pragma::Pragma;
-use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
+use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, mutant};
 use d3b_sqlite::error::{OperationError, take_kept};
 use d3b_sqlite::functions::vector_index;
 use d3b_sqlite::guard::{Created, Mode};
