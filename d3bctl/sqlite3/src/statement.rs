@@ -126,7 +126,7 @@ impl Statement {
 
     fn prepare_remotely(connection: &Connection, text: &[u8], local: Error) -> Result<(Option<Statement>, usize)> {
         let text = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-        let first = sql::statements(text).next().ok_or_else(|| local.clone())?;
+        let first = sql::statements(text).next().ok_or(local)?;
         let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
         let sql = &text[..end + sql::first_complete(&text[end..]).unwrap_or(0)];
         let description = match connection.stream.describe(sql) {
@@ -137,8 +137,6 @@ impl Statement {
             {
                 Description { is_readonly: sql::only_reads(sql), ..Description::default() }
             }
-            // The local error is more familiar, and has an offset.
-            Err(Failure::Server(error)) if error.detail == local.message => return Err(local),
             Err(failure) => return Err(failure.into()),
         };
         let parameters = sql::tokens(sql).filter(|token| token.kind == TokenKind::Parameter);

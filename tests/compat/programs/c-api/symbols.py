@@ -1,0 +1,210 @@
+"""Calls the C API on a file and on a marker, with signatures from sqlite3.h, and fails if a function was left out."""
+
+import os
+import re
+import subprocess
+from ctypes import CDLL, CFUNCTYPE, POINTER, byref, c_char_p, c_double, c_int, c_int64, c_void_p, cast
+from ctypes import create_string_buffer, string_at
+from pathlib import Path
+
+LIBRARY = next(path for path in re.split("[: ]", os.environ["LD_PRELOAD"]) if "sqlite3" in path)
+HEADER = re.sub(r"/\*.*?\*/", "", Path("/usr/include/sqlite3.h").read_text(), flags=re.DOTALL)
+PROTOTYPES = {name: (result, parameters) for result, name, parameters in re.findall(r"^SQLITE_API ([^;(]*?)\b(sqlite3\w+)\s*\(([^;]*)\);", HEADER, re.MULTILINE)}
+ROW = 100
+TRANSIENT = c_void_p(-1)
+called = set()
+
+
+class Api:
+    library = CDLL(LIBRARY)
+
+    def __getattr__(self, short):
+        name = short if short.startswith("sqlite3") else f"sqlite3_{short}"
+        called.add(name)
+        function, result = getattr(self.library, name), PROTOTYPES[name][0]
+        types = {r"char ?\*|filename": c_char_p, r"\*": c_void_p, "int64": c_int64, "double": c_double, r"\bvoid": None, "": c_int}
+        function.restype = next(kind for pattern, kind in types.items() if re.search(pattern, result))
+        return lambda *arguments: function(*(c_int64(it) if isinstance(it, int) else it for it in arguments))
+
+
+api = Api()
+
+
+def wide(text):
+    return f"{text}\0".encode("utf-16-le")
+
+
+def read_wide(address):
+    length = next(length for length in range(0, 1000, 2) if string_at(address + length, 2) == b"\0\0")
+    return string_at(address, length).decode("utf-16-le")
+
+
+def out(function, *before, after=()):
+    """Calls a function that returns a handle through a parameter."""
+    handle = c_void_p()
+    assert function(*before, byref(handle), *after) == 0
+    return handle.value
+
+
+def prepare(db, sql):
+    return out(api.prepare_v2, db, sql.encode(), -1, after=[None])
+
+
+def run(db, sql):
+    return api.exec(db, sql.encode(), None, None, None), api.errmsg(db)
+
+
+def table(db, sql):
+    cells, rows, columns = POINTER(c_char_p)(), c_int(), c_int()
+    assert api.get_table(db, sql.encode(), byref(cells), byref(rows), byref(columns), None) == 0, api.errmsg(db)
+    result = cells[: (rows.value + 1) * columns.value]
+    api.free_table(cells)
+    return result
+
+
+def statements(db):
+    yield run(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, v BLOB); INSERT INTO t VALUES(7, x'010203'), (8, 'é');")
+    yield api.changes(db), api.changes64(db), api.total_changes(db), api.total_changes64(db), api.last_insert_rowid(db)
+    api.set_last_insert_rowid(db, 3)
+    yield api.last_insert_rowid(db), api.extended_result_codes(db, 1), run(db, "INSERT INTO t VALUES(7, 0)")
+    yield api.errcode(db), api.extended_errcode(db), read_wide(api.errmsg16(db)), api.error_offset(db), api.system_errno(db)
+    yield run(db, "SELECT * FROM missing"), run(db, "SELECT (")
+    for name, flags in [("prepare", []), ("prepare_v2", []), ("prepare_v3", [0])]:
+        for function, encode in [(name, str.encode), (name.replace("prepare", "prepare16"), wide)]:
+            sql, tail = create_string_buffer(encode("SELECT max(v) FROM t; rest") + b"\0"), c_void_p()
+            stmt = out(getattr(api, function), db, sql, -1, *flags, after=[byref(tail)])
+            yield api.step(stmt), api.column_bytes(stmt, 0), tail.value - cast(sql, c_void_p).value, api.finalize(stmt)
+
+    stmt = prepare(db, "SELECT * FROM t WHERE id >= :id")
+    yield api.bind_parameter_count(stmt), api.bind_parameter_index(stmt, b":id"), api.bind_parameter_name(stmt, 1)
+    yield api.bind_int(stmt, 1, 7), api.bind_int(stmt, 2, 7), api.sql(stmt), api.expanded_sql(stmt), api.column_count(stmt)
+    yield api.stmt_readonly(stmt), api.stmt_isexplain(stmt), api.db_handle(stmt) == db, api.next_stmt(db, None) == stmt
+    for part in ["name", "decltype", "database_name", "table_name", "origin_name"]:
+        yield getattr(api, f"column_{part}")(stmt, 1), read_wide(getattr(api, f"column_{part}16")(stmt, 1))
+    while api.step(stmt) == ROW:
+        yield api.stmt_busy(stmt), api.data_count(stmt), api.column_type(stmt, 1), api.column_int(stmt, 0)
+        yield api.column_int64(stmt, 0), api.column_double(stmt, 0), api.column_text(stmt, 0), api.column_bytes16(stmt, 0)
+        yield read_wide(api.column_text16(stmt, 0)), string_at(api.column_blob(stmt, 1), api.column_bytes(stmt, 1))
+        value = api.value_dup(api.column_value(stmt, 1))
+    yield api.close(db), api.reset(stmt), api.clear_bindings(stmt), api.step(stmt), api.expired(stmt), api.finalize(stmt)
+
+    stmt = prepare(db, "SELECT typeof(?1) || hex(?1)")
+    binds = {"null": [], "int64": [-(2**63)], "double": [c_double(float("inf"))], "value": [value], "zeroblob": [2], "zeroblob64": [3]}
+    binds |= {"text": [b"a\0b", 3, TRANSIENT], "text16": [wide("é"), -1, TRANSIENT], "text64": [b"ab", 1, TRANSIENT, 1]}
+    binds |= {"blob": [b"", 0, TRANSIENT], "blob64": [b"\xff", 1, TRANSIENT]}
+    for kind, arguments in binds.items():
+        yield getattr(api, f"bind_{kind}")(stmt, 1, *arguments), api.step(stmt), api.column_text(stmt, 0), api.reset(stmt)
+    api.finalize(stmt)
+
+
+def state(db):
+    yield api.db_name(db, 0), api.db_readonly(db, b"main")
+    yield run(db, "BEGIN; UPDATE t SET id = id + 10"), api.get_autocommit(db), api.txn_state(db, None), run(db, "ROLLBACK")
+    decltype = c_char_p()
+    yield api.table_column_metadata(db, None, b"t", b"v", byref(decltype), None, None, None, None), decltype.value
+    yield api.db_config(db, 1002, 1, None), table(db, "PRAGMA foreign_keys")
+    yield api.busy_handler(db, None, None), api.busy_timeout(db, 1234), table(db, "PRAGMA busy_timeout")
+    yield api.limit(db, 9, 1) > 0, run(db, "SELECT ?, ?"), api.limit(db, 9, 999)
+    # These have nothing to do without a WAL, a page cache or a shared cache.
+    yield api.wal_autocheckpoint(db, 0), api.wal_hook(db, None, None), api.wal_checkpoint(db, None)
+    yield api.wal_checkpoint_v2(db, None, 0, None, None), api.db_cacheflush(db), api.db_release_memory(db)
+    yield api.autovacuum_pages(db, None, None, None), api.unlock_notify(db, None, None), bool(api.db_mutex(db))
+    yield api.enable_load_extension(db, 0), api.collation_needed(db, None, None), api.collation_needed16(db, None, None)
+    yield api.overload_function(db, b"match", 2)
+
+
+def callbacks(db):
+    log = []
+    function = CFUNCTYPE(None, c_void_p, c_int, POINTER(c_void_p))
+    double = function(lambda context, _, values: api.result_int(context, 2 * api.value_int(values[0])))
+    collect = function(lambda _context, _, values: log.append(api.value_int(values[0])))
+    finish = CFUNCTYPE(None, c_void_p)(lambda context: api.result_int(context, api.context_db_handle(context) == db))
+    yield api.create_function(db, b"a", 1, 1, None, double, None, None), api.create_function16(db, wide("b"), 1, 1, None, double, None, None)
+    yield api.create_function_v2(db, b"c", 1, 1, None, None, collect, finish, None)
+    yield api.create_window_function(db, b"d", 1, 1, None, collect, finish, finish, collect, None)
+    yield table(db, "SELECT a(b(id)) FROM t"), table(db, "SELECT c(id), d(-id) FROM t"), sorted(log)
+
+    log.clear()
+    trace = CFUNCTYPE(None, c_void_p, c_char_p)(lambda _, sql: log.append(sql))
+    events = CFUNCTYPE(c_int, c_int)(lambda event: log.append(event) or 0)
+    yield api.trace(db, trace, None), api.profile(db, trace, None), run(db, "SELECT 1"), api.profile(db, None, None)
+    yield api.trace_v2(db, 7, events, None), run(db, "SELECT 1"), api.trace_v2(db, 0, None, None), log
+
+    stop, interrupt = CFUNCTYPE(c_int)(lambda: 1), CFUNCTYPE(c_int)(lambda: api.interrupt(db) or 0)
+    yield api.set_authorizer(db, stop, None), run(db, "DELETE FROM t"), api.set_authorizer(db, None, None)
+    for handler in [stop, interrupt]:
+        api.progress_handler(db, 1, handler, None)
+        yield run(db, "SELECT * FROM t, t, t")
+    api.progress_handler(db, 0, None, None)
+
+
+def copies(db):
+    blob, buffer = out(api.blob_open, db, b"main", b"t", b"v", 8, 1), create_string_buffer(3)
+    yield api.blob_reopen(blob, 7), api.blob_bytes(blob), api.blob_write(blob, b"\0", 1, 1), api.blob_write(blob, b"ab", 2, 2)
+    yield api.blob_read(blob, buffer, 3, 0), buffer.raw, api.blob_close(blob), table(db, "SELECT typeof(v), hex(v) FROM t")
+
+    size = c_int64()
+    data = api.library.sqlite3_serialize
+    called.add("sqlite3_serialize")
+    data.restype = c_void_p
+    Path("serialized.db").write_bytes(string_at(data(c_void_p(db), b"main", byref(size), 0), size.value))
+    yield table(out(api.open16, wide("serialized.db")), "SELECT id FROM t")
+
+    memory = out(api.open, b":memory:")
+    for source, destination in [(db, memory), (memory, db)]:
+        backup = api.backup_init(destination, b"main", source, b"main")
+        yield api.backup_step(backup, -1), api.backup_remaining(backup), api.backup_pagecount(backup) > 1, api.backup_finish(backup)
+        yield table(destination, "SELECT name FROM sqlite_master ORDER BY name"), table(destination, "SELECT id FROM t")
+        run(memory, "CREATE TABLE restored(a)")
+
+
+def observe(path):
+    db = out(api.open_v2, path, after=[6, None])
+    results = [repr(result) for part in [statements, state, callbacks, copies] for result in part(db)]
+    return [*results, api.db_filename(db, b"main").endswith(path), api.close_v2(db)]
+
+
+def check_refusals():
+    db = out(api.open, b"linked.db")
+    stmt = prepare(db, "SELECT ?")
+
+    def refused(name, *arguments):
+        run(db, "")
+        getattr(api, name)(*arguments, *[0] * 9)
+        assert re.fullmatch(rb"d3b: .* is not supported on a linked database", api.errmsg(db)), (name, api.errmsg(db))
+
+    for name in ["db_status", "deserialize", "drop_modules", "file_control", "load_extension", "snapshot_get", "snapshot_open", "snapshot_recover", "sqlite3session_create"]:
+        refused(name, db)
+    for name in ["", "_strm", "_v2", "_v2_strm"]:
+        refused(f"sqlite3changeset_apply{name}", db)
+    for name in ["stmt_status", "stmt_scanstatus", "transfer_bindings"]:
+        refused(name, stmt)
+    refused("bind_pointer", stmt, 1)
+    for name, text in [("", b"nocase"), ("_v2", b"nocase"), ("16", wide("nocase"))]:
+        refused(f"create_collation{name}", db, text, 1)
+
+    # These can be registered, and the statements that need them fail.
+    callback = CFUNCTYPE(c_int)(lambda: 0)
+    for hook in ["commit_hook", "rollback_hook", "update_hook", "preupdate_hook"]:
+        getattr(api, hook)(db, callback, None)
+        assert f"sqlite3_{hook} is not supported".encode() in run(db, "DELETE FROM t")[1]
+        getattr(api, hook)(db, None, None)
+    api.create_collation(db, b"own", 1, None, callback)
+    assert b"custom collations" in run(db, "SELECT v FROM t ORDER BY v COLLATE own")[1]
+    assert table(db, "SELECT count(*) FROM t")[1] == b"2"
+
+
+for index, (expected, actual) in enumerate(zip(observe(b"plain.db"), observe(b"linked.db"), strict=True)):
+    assert expected == actual, f"result {index}\n  on a file:   {expected}\n  on a marker: {actual}"
+check_refusals()
+
+real = next(line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines() if re.search(r"libsqlite3\.so\.0\.", line))
+symbols = subprocess.check_output(["nm", "-D", "--defined-only", "--just-symbols", real], text=True).split()
+public = [name for name in symbols if re.match("sqlite3(_|session|change|rebaser)", name)]
+assert len(public) > 250 and not (missing := [name for name in public if not hasattr(api.library, name)]), missing
+
+# These only configure the schema copy, or run inside a module or hook that the cluster never calls.
+INERT = r"sqlite3_(create_module|rtree_|declare_vtab|vtab_|preupdate_(?!hook))"
+uses_handle = [name for name in public if re.search(r"\bsqlite3(_stmt|_blob|_backup)? ?\*", PROTOTYPES.get(name, ("", ""))[1])]
+assert not (unchecked := [name for name in uses_handle if name not in called and not re.match(INERT, name)]), unchecked
+print(f"{len(public)} symbols exported; {len(uses_handle)} take a handle, and {len(called & set(uses_handle))} of those were called")

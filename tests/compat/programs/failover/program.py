@@ -1,0 +1,73 @@
+"""Uses only Python's sqlite3 module. The first endpoint is the leader, so it hosts the transactions."""
+
+import os
+import signal
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+
+def connect():
+    return sqlite3.connect("app.db", timeout=120, isolation_level=None, check_same_thread=False)
+
+
+def error_of(db, sql):
+    try:
+        db.execute(sql).fetchall()
+    except sqlite3.Error as error:
+        return str(error)
+    raise AssertionError(f"{sql} succeeded")
+
+
+def value(sql):
+    return connect().execute(sql).fetchone()[0]
+
+
+db = connect()
+db.executescript("CREATE TABLE counter(n); INSERT INTO counter VALUES(0); CREATE TABLE log(entry)")
+
+# A result without an end can only be streamed. The program writes while it reads.
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT "
+rows = db.execute(f"{ENDLESS} i FROM n")
+assert rows.fetchmany(5000)[-1] == (5000,)
+db.execute("INSERT INTO log VALUES('while reading')")
+assert rows.fetchmany(5000)[-1] == (10000,)
+rows.close()
+
+# Interrupts are repeated, because one that precedes the statement has no effect.
+with ThreadPoolExecutor() as pool:
+    running, pause = pool.submit(error_of, db, f"{ENDLESS} count(*) FROM n"), threading.Event()
+    while not running.done():
+        pause.wait(0.3)
+        db.interrupt()
+    assert running.result() == "interrupted"
+
+# Threads share one connection, and have their own.
+with ThreadPoolExecutor(4) as pool:
+    list(pool.map(lambda at: (db if at % 2 else connect()).execute(f"UPDATE counter SET n = n + 1 -- {at}"), range(20)))
+assert value("SELECT n FROM counter") == 20
+
+# A child can use an inherited connection, but cannot commit or roll back its parent's transaction.
+db.executescript("BEGIN; INSERT INTO log VALUES('parent')")
+if (child := os.fork()) == 0:
+    is_refused = "belongs to the parent" in error_of(db, "COMMIT")
+    db.execute("ROLLBACK")
+    os._exit(0 if is_refused and db.execute("SELECT count(*) FROM log").fetchone() == (1,) else 1)
+assert os.waitpid(child, 0)[1] == 0
+db.execute("COMMIT")
+
+# Another client's schema change does not mislabel columns.
+connect().executescript("ALTER TABLE counter ADD COLUMN label DEFAULT 'new'")
+assert [column[0] for column in db.execute("SELECT * FROM counter").description] == ["n", "label"]
+
+# A lost transaction is replayed, unless the program has seen a result that is no longer true.
+stale = connect()
+stale.executescript("BEGIN; SELECT count(*) FROM log")
+db.executescript("BEGIN; INSERT INTO log VALUES('before')")
+os.kill(int(os.environ["LEADER_PID"]), signal.SIGKILL)
+db.execute("INSERT INTO log VALUES('after')")
+db.execute("COMMIT")
+for sql in ["INSERT INTO log VALUES('stale')", "COMMIT"]:
+    assert "its results have changed" in error_of(stale, sql)
+stale.execute("ROLLBACK")
+assert stale.execute("SELECT group_concat(entry) FROM log").fetchone() == ("while reading,parent,before,after",)
