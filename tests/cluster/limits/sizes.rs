@@ -169,8 +169,11 @@ fn running_write_outlasts_default_timeout() {
             cluster.replica(3).post("/v1/db/other/query?timeout=2s", &stmt(long)).expect_error(Code::OutcomeUnknown)
         });
         scope.spawn(|| hrana(cluster.replica(1), &Value::Null, &[stmt(long)]));
-        wait_until("the write is in the log", || cluster.replica(2).get("/v1/log?db=shop").text().contains("17000"));
+        let is_logged = |text| cluster.replica(2).get("/v1/log?db=shop").text().contains(text);
+        wait_until("the long write is in the log", || is_logged("17000"));
         scope.spawn(|| hrana(cluster.replica(2), &Value::Null, std::slice::from_ref(&short)));
+        // If the transaction got the lock first, the short write would exceed its busy timeout.
+        wait_until("the short write is in the log", || is_logged("VALUES(1)"));
         let baton =
             hrana(cluster.replica(2), &Value::Null, &[stmt("PRAGMA busy_timeout=60000"), stmt("BEGIN IMMEDIATE")]);
         hrana(cluster.replica(3), &baton, &[stmt(long), stmt("COMMIT")]);
