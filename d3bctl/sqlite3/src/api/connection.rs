@@ -85,7 +85,8 @@ export! {
     };
     fn sqlite3_profile(handle: Db, callback: Option<Profiler>, context: Opaque) -> Opaque = |db, _| {
         let old = db.linked().tracing.get();
-        db.linked().tracing.set(Tracing { profile: callback.map(|callback| (callback, context)), ..old });
+        // SQLite 3.40 also removes the callback of `sqlite3_trace` here.
+        db.linked().tracing.set(Tracing { profile: callback.map(|callback| (callback, context)), legacy: None, ..old });
         old.profile.map_or(null_mut(), |(_, context)| context)
     };
 

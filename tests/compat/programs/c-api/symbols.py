@@ -127,7 +127,7 @@ def callbacks(db):
     log.clear()
     trace = CFUNCTYPE(None, c_void_p, c_char_p)(lambda _, sql: log.append(sql))
     events = CFUNCTYPE(c_int, c_int)(lambda event: log.append(event) or 0)
-    yield api.trace(db, trace, None), api.profile(db, trace, None), run(db, "SELECT 1"), api.profile(db, None, None)
+    yield api.trace(db, trace, None), run(db, "SELECT 2"), api.profile(db, trace, None), run(db, "SELECT 1"), api.profile(db, None, None)
     yield api.trace_v2(db, 7, events, None), run(db, "SELECT 1"), api.trace_v2(db, 0, None, None), log
 
     stop, interrupt = CFUNCTYPE(c_int)(lambda: 1), CFUNCTYPE(c_int)(lambda: api.interrupt(db) or 0)
