@@ -11,7 +11,7 @@ use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
 use crate::local::functions;
-use crate::local::schema::{OBJECTS, SchemaCopy, SchemaObject, called_functions};
+use crate::local::schema::{SchemaCopy, SchemaObject, called_functions};
 use crate::local::values::ValueFactory;
 use crate::remote::cluster::Cluster;
 use crate::remote::rows::{Failure, Rows};
@@ -32,6 +32,10 @@ pub(crate) struct Connection {
     settings: RefCell<VecDeque<String>>,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
+    /// Those that replace a built-in function.
+    overrides: RefCell<HashSet<String>>,
+    /// Whether one of them is running.
+    is_in_function: Cell<bool>,
     pub busy_handler: Cell<Option<(BusyHandler, *mut c_void)>>,
     pub progress_handler: Cell<Option<(ProgressHandler, *mut c_void)>>,
     /// The installed hooks, by function name. The cluster cannot call them, so writes fail while there are any.
@@ -54,6 +58,8 @@ impl Connection {
             is_readonly,
             settings: RefCell::new(setting.into_iter().collect()),
             functions: RefCell::default(),
+            overrides: RefCell::default(),
+            is_in_function: Cell::new(false),
             busy_handler: Cell::new(None),
             progress_handler: Cell::new(None),
             hooks: RefCell::default(),
@@ -72,6 +78,9 @@ impl Connection {
     /// Records that the program has created a function or, unless `is_defined`, deleted it.
     pub fn declare(&self, mut function: Declaration, is_defined: bool) {
         function.name.make_ascii_lowercase();
+        if self.values.is_built_in(&function.name) {
+            self.overrides.borrow_mut().insert(function.name.clone());
+        }
         let mut functions = self.functions.borrow_mut();
         functions.retain(|other| other.name != function.name || other.arity != function.arity);
         functions.extend(is_defined.then_some(function));
@@ -81,7 +90,10 @@ impl Connection {
     pub fn functions_for(&self, sql: &str) -> Vec<Declaration> {
         let functions = self.functions.borrow();
         let called = if functions.is_empty() { HashSet::new() } else { called_functions(sql) };
-        functions.iter().filter(|it| called.contains(&it.name) || self.schema.calls(&it.name)).cloned().collect()
+        // A trigger that the schema copy lacks must not quietly use the built-in function instead.
+        let is_override = |name| self.overrides.borrow().contains(name) && may_write(sql);
+        let is_needed = |name| called.contains(name) || self.schema.calls(name) || is_override(name);
+        functions.iter().filter(|function| is_needed(function.name.as_str())).cloned().collect()
     }
 
     /// Whether `sqlite3_interrupt` or the progress handler stops the current statement.
@@ -93,7 +105,8 @@ impl Connection {
 
     /// Fetches the cluster's schema.
     pub fn refresh_schema(&self) -> Result<()> {
-        let objects: Vec<_> = self.query(OBJECTS)?.into_iter().filter_map(SchemaObject::from_row).collect();
+        let objects: Vec<_> =
+            self.query(&self.schema.objects_query())?.into_iter().filter_map(SchemaObject::from_row).collect();
         self.schema.update(&objects, self.stream.has_written())
     }
 
@@ -116,6 +129,10 @@ impl Connection {
     pub fn check_writable(&self) -> Result<()> {
         if self.is_readonly {
             return Err(Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database"));
+        }
+        // A function can be called for an attempt that is discarded, but its writes would stay.
+        if self.is_in_function.get() {
+            return Err(Error::unsupported("writing from a user-defined function"));
         }
         self.hooks.borrow().first().map_or(Ok(()), |hook| Err(Error::unsupported(&format!("writing with {hook}"))))
     }
@@ -154,7 +171,9 @@ impl Connection {
         loop {
             let error = match (self.send(&stmt, &|| self.should_stop()), &mut stmt.functions) {
                 (Err(Failure::Calls(missing)), Some(Functions { declared, results, context })) => {
+                    let was_in_function = self.is_in_function.replace(true);
                     results.extend(functions::evaluate(&self.schema, &self.values, declared, &missing.calls));
+                    self.is_in_function.set(was_in_function);
                     *context = Some(missing.context);
                     continue;
                 }

@@ -16,16 +16,14 @@ use super::library::real;
 use super::prepared::Prepared;
 use crate::error::{Error, Result};
 
-/// Lists the objects that [`SchemaCopy::update`] compares. Virtual tables come first, because they create shadow tables.
-pub(crate) const OBJECTS: &str = "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL \
-    AND name NOT GLOB 'sqlite_*' ORDER BY sql NOT GLOB 'CREATE VIRTUAL *', type <> 'table', type <> 'view'";
-
 pub(crate) type Authorizer =
     unsafe extern "C" fn(*mut c_void, c_int, *const c_char, *const c_char, *const c_char, *const c_char) -> c_int;
 
-/// A row of [`OBJECTS`].
+/// A row of [`SchemaCopy::objects_query`].
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct SchemaObject {
+    /// `main` or `temp`.
+    schema: String,
     kind: String,
     name: String,
     sql: String,
@@ -33,10 +31,14 @@ pub(crate) struct SchemaObject {
 
 impl SchemaObject {
     pub fn from_row(row: Vec<Value>) -> Option<SchemaObject> {
-        let Ok([Value::Text(kind), Value::Text(name), Value::Text(sql)]) = <[Value; 3]>::try_from(row) else {
-            return None;
-        };
-        Some(SchemaObject { kind, name, sql })
+        let mut texts = row.into_iter().map(|value| if let Value::Text(text) = value { Some(text) } else { None });
+        Some(SchemaObject { schema: texts.next()??, kind: texts.next()??, name: texts.next()??, sql: texts.next()?? })
+    }
+
+    /// SQLite stores the definition of a temporary object without `TEMP`. An index follows its table.
+    fn definition(&self) -> String {
+        let needs_keyword = self.schema == "temp" && self.kind != "index";
+        if needs_keyword { self.sql.replacen("CREATE", "CREATE TEMP", 1) } else { self.sql.clone() }
     }
 }
 
@@ -46,6 +48,8 @@ pub(crate) struct SchemaCopy {
     pub is_stale: Cell<bool>,
     /// Whether it has changes that the open transaction may still roll back.
     is_provisional: Cell<bool>,
+    /// Whether the connection has ever created a temporary object.
+    has_temporary: Cell<bool>,
     /// The functions that views, triggers, indexes and constraints may call.
     called: RefCell<HashSet<String>>,
     authorizer: Cell<Option<(Authorizer, *mut c_void)>>,
@@ -66,6 +70,7 @@ impl SchemaCopy {
             db,
             is_stale: Cell::new(true),
             is_provisional: Cell::new(false),
+            has_temporary: Cell::new(false),
             called: RefCell::default(),
             authorizer: Cell::new(None),
             is_internal: Cell::new(false),
@@ -129,11 +134,25 @@ impl SchemaCopy {
         self.called.borrow().contains(function)
     }
 
+    /// Lists the objects that [`SchemaCopy::update`] compares. Virtual tables come first, because they create shadow tables.
+    pub fn objects_query(&self) -> String {
+        let temporary = if self.has_temporary.get() {
+            "UNION ALL SELECT 'temp', type, name, sql FROM sqlite_temp_master"
+        } else {
+            ""
+        };
+        format!(
+            "SELECT * FROM (SELECT 'main' AS owner, type, name, sql FROM main.sqlite_master {temporary}) \
+             WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*' \
+             ORDER BY owner, sql NOT GLOB 'CREATE VIRTUAL *', type <> 'table', type <> 'view'"
+        )
+    }
+
     fn objects(&self) -> Result<Vec<SchemaObject>> {
-        let query = self.prepare(OBJECTS)?;
+        let query = self.prepare(&self.objects_query())?;
         let mut objects = Vec::new();
         while query.step()? {
-            objects.extend(SchemaObject::from_row((0..3).map(|column| query.value(column)).collect::<Result<_>>()?));
+            objects.extend(SchemaObject::from_row((0..4).map(|column| query.value(column)).collect::<Result<_>>()?));
         }
         Ok(objects)
     }
@@ -142,12 +161,13 @@ impl SchemaCopy {
     pub fn update(&self, current: &[SchemaObject], is_provisional: bool) -> Result<()> {
         let wanted: HashSet<_> = current.iter().collect();
         for outdated in self.objects()?.iter().filter(|object| !wanted.contains(object)) {
-            let _ = self.execute(&format!("DROP {} main.{}", outdated.kind, quoted_name(&outdated.name)));
+            let _ =
+                self.execute(&format!("DROP {} {}.{}", outdated.kind, outdated.schema, quoted_name(&outdated.name)));
         }
         // Dropping a table has also dropped its indexes and triggers.
         let present: HashSet<_> = self.objects()?.into_iter().collect();
         for object in current.iter().filter(|object| !present.contains(object) && is_plain_create(&object.sql)) {
-            let _ = self.execute(&object.sql);
+            let _ = self.execute(&object.definition());
             self.called.borrow_mut().extend(called_functions(&object.sql));
         }
         self.is_stale.set(false);
@@ -158,6 +178,7 @@ impl SchemaCopy {
     /// Follows a statement that has succeeded in the cluster.
     pub fn follow(&self, sql: &str, is_in_transaction: bool) {
         if sql::begins_with(sql, &["CREATE", "DROP", "ALTER"]) {
+            self.has_temporary.set(self.has_temporary.get() || sql::creates_temporary(sql));
             let can_repeat = !sql::begins_with(sql, &["CREATE"]) || is_plain_create(sql);
             if !can_repeat || self.execute(sql).is_err() {
                 self.is_stale.set(true);

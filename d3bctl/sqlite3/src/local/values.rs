@@ -5,6 +5,7 @@ use libsqlite3_sys as ffi;
 
 use super::library::real;
 use super::prepared::{Prepared, PrivateDatabase};
+use super::schema::quoted_name;
 use crate::error::{Error, Result};
 
 /// A `sqlite3_value`. Freed on drop.
@@ -27,14 +28,21 @@ impl Drop for OwnedValue {
 pub(crate) struct ValueFactory {
     /// Declared first, because it must be dropped before its connection.
     select: Prepared,
-    _db: PrivateDatabase,
+    db: PrivateDatabase,
 }
 
 impl ValueFactory {
     pub fn new() -> Result<ValueFactory> {
         let db = PrivateDatabase::open(c":memory:")?;
         // SAFETY: the connection outlives the statement.
-        Ok(ValueFactory { select: unsafe { Prepared::new(db.handle(), "SELECT ?") }?, _db: db })
+        Ok(ValueFactory { select: unsafe { Prepared::new(db.handle(), "SELECT ?") }?, db })
+    }
+
+    /// Whether SQLite has a built-in function with this name.
+    pub fn is_built_in(&self, function: &str) -> bool {
+        // SAFETY: the connection outlives the statement.
+        let prepared = unsafe { Prepared::new(self.db.handle(), &format!("SELECT {}()", quoted_name(function))) };
+        !prepared.is_err_and(|error| error.message.starts_with("no such function"))
     }
 
     pub fn create(&self, value: &Value) -> Result<OwnedValue> {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use d3b::functions::{CallValue, Functions};
 use d3b::pragma::Pragma;
-use d3b::{Code, Counters, Digest, IdempotencyKey, Retry, sql};
+use d3b::{ApiError, Code, Counters, Digest, IdempotencyKey, Retry, sql};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -237,6 +237,13 @@ impl Stream {
                 Err(failure) => failure,
             };
             let recovery = Recovery::after(&failure, attempted);
+            let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
+            if kind == Kind::Autocommit && is_later_round && recovery != Recovery::None {
+                // The rounds share a hidden transaction, which has not committed. The caller starts over.
+                self.cluster.rotate();
+                let detail = Error::from(failure).message;
+                return Err(Failure::Server(Box::new(ApiError::new(Code::TransactionNotFound, detail))));
+            }
             must_replay |= recovery == Recovery::Replay;
             if must_replay && !self.has_written() && sql::begins_with(stmt.sql, &["COMMIT", "END"]) {
                 self.abandon();

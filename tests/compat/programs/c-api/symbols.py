@@ -134,7 +134,7 @@ def callbacks(db):
     yield api.set_authorizer(db, stop, None), run(db, "DELETE FROM t"), api.set_authorizer(db, None, None)
     for handler in [stop, interrupt]:
         api.progress_handler(db, 1, handler, None)
-        yield run(db, "SELECT * FROM t, t, t")
+        assert run(db, "SELECT * FROM t a, t b, t c") == (9, b"interrupted")
     api.progress_handler(db, 0, None, None)
 
 
@@ -203,8 +203,8 @@ symbols = subprocess.check_output(["nm", "-D", "--defined-only", "--just-symbols
 public = [name for name in symbols if re.match("sqlite3(_|session|change|rebaser)", name)]
 assert len(public) > 250 and not (missing := [name for name in public if not hasattr(api.library, name)]), missing
 
-# These only configure the schema copy, or run inside a module or hook that the cluster never calls.
-INERT = r"sqlite3_(create_module|rtree_|declare_vtab|vtab_|preupdate_(?!hook))"
+# These only read a limit, configure the schema copy, or run inside a module or hook that the cluster never calls.
+INERT = r"sqlite3_(str_new|create_module|rtree_|declare_vtab|vtab_|preupdate_(?!hook))"
 uses_handle = [name for name in public if re.search(r"\bsqlite3(_stmt|_blob|_backup)? ?\*", PROTOTYPES.get(name, ("", ""))[1])]
 assert not (unchecked := [name for name in uses_handle if name not in called and not re.match(INERT, name)]), unchecked
 print(f"{len(public)} symbols exported; {len(uses_handle)} take a handle, and {len(called & set(uses_handle))} of those were called")

@@ -60,11 +60,30 @@ db.execute("COMMIT")
 connect().executescript("ALTER TABLE counter ADD COLUMN label DEFAULT 'new'")
 assert [column[0] for column in db.execute("SELECT * FROM counter").description] == ["n", "label"]
 
+# Temporary tables follow rollbacks, and hide ordinary ones.
+other = connect()
+other.executescript("BEGIN; CREATE TEMP TABLE w(a); ROLLBACK; CREATE TEMP TABLE w(a, b); INSERT INTO w VALUES(1, 2)")
+other.execute("CREATE TEMP TABLE counter AS SELECT b FROM w")
+assert other.execute("SELECT b FROM counter").fetchall() == [(2,)]
+
+# A function's writes would be repeated with each attempt.
+other = connect()
+other.create_function("write", 0, lambda: error_of(other, "DELETE FROM counter"))
+assert "writing from a user-defined function" in other.execute("SELECT write()").fetchone()[0]
+
+# A trigger that another client has added does not ignore a redefined function.
+other.create_function("lower", 1, str.lower)
+connect().execute("CREATE TRIGGER folded AFTER UPDATE ON counter BEGIN INSERT INTO log VALUES(lower('A')); END")
+assert "lower" in error_of(other, "UPDATE counter SET n = 0")
+
 # A lost transaction is replayed, unless the program has seen a result that is no longer true.
 stale = connect()
 stale.executescript("BEGIN; SELECT count(*) FROM log")
 db.executescript("BEGIN; INSERT INTO log VALUES('before')")
-os.kill(int(os.environ["LEADER_PID"]), signal.SIGKILL)
+# The replica dies between two rounds of this statement, which starts over.
+victims = [int(os.environ["LEADER_PID"])]
+other.create_function("kill", 0, lambda: victims and os.kill(victims.pop(), signal.SIGKILL) or 7)
+assert other.execute("SELECT kill()").fetchall() == [(7,)]
 db.execute("INSERT INTO log VALUES('after')")
 db.execute("COMMIT")
 for sql in ["INSERT INTO log VALUES('stale')", "COMMIT"]:
