@@ -82,9 +82,16 @@ impl SchemaCopy {
         self.db
     }
 
+    /// Runs `work` without the program's authorizer and limits.
     fn internally<T>(&self, work: impl FnOnce() -> T) -> T {
+        // SAFETY: the connection is open. SQLite caps the new value, and returns the old one.
+        let set_limit = |id: c_int, value: c_int| unsafe { real!(sqlite3_limit(self.db, id, value)) };
         let was_internal = self.is_internal.replace(true);
+        let limits: Vec<_> = (0..=ffi::SQLITE_LIMIT_TRIGGER_DEPTH).map(|id| set_limit(id, c_int::MAX)).collect();
         let result = work();
+        for (id, value) in (0..).zip(limits) {
+            set_limit(id, value);
+        }
         self.is_internal.set(was_internal);
         result
     }
