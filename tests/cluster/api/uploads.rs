@@ -111,7 +111,7 @@ fn unusable_objects_can_be_removed() {
     let replica = cluster.replica(1);
     let notices = replica.put("/v1/db/x/file", &file).expect(201).json::<DatabaseChange>().notices.join("\n");
     assert!(notices.contains("module dbstat is not") && notices.contains("table stale cannot be used"), "{notices}");
-    for sql in ["SELECT * FROM pages", "INSERT INTO f5_content SELECT pageno FROM pages"] {
+    for sql in ["SELECT * FROM pages", "CREATE TABLE copied AS SELECT pageno FROM pages"] {
         assert_eq!(replica.try_sql("x", sql, json!([])).expect_error(Code::SqlError).detail, "no such module: dbstat");
     }
     for sql in ["DROP TABLE v", "DROP TABLE IF EXISTS main.F4", "DROP TABLE sorted", "DROP INDEX i"] {
