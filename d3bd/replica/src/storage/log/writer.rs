@@ -127,7 +127,9 @@ impl Log {
         let surveyed = path.clone();
         let known = Arc::clone(&cache);
         let ended = Arc::clone(&closed);
-        let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, &known, &ended)))?;
+        // Read before the first write, or new records would be counted twice.
+        let ends = cache.ends();
+        let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, ends, &known, &ended)))?;
         let waits = Arc::default();
         let closing = Arc::default();
         let retry = WriteRetry {
@@ -358,8 +360,7 @@ impl LogThread {
 }
 
 /// Measures the records present at startup, in batches. Nothing blocks on the result.
-fn survey(path: &Path, cache: &RecordCache, closed: &AtomicBool) {
-    let (base, last) = cache.ends();
+fn survey(path: &Path, (base, last): (Slot, Slot), cache: &RecordCache, closed: &AtomicBool) {
     match sizes(path, base, last, closed) {
         Ok(Some(older)) => cache.complete(older),
         Ok(None) => {}
