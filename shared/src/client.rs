@@ -17,6 +17,7 @@
 mod endpoint;
 mod error;
 mod request;
+mod resolver;
 mod response;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::tls::ClientTls;
 use crate::{ApiError, Code, InvalidId, Retry};
 
 use error::{AttemptError, FailedAttempt};
+use resolver::new_agent;
 
 pub use endpoint::Endpoint;
 pub use error::{ClientError, EndpointFailure};
@@ -86,7 +88,7 @@ impl HttpClient {
             .max_idle_connections_per_host(8)
             .timeout_per_write(Some(SEND_STALL_MAX))
             .build();
-        HttpClient { agent: config.new_agent(), endpoints, trace: |_| {}, authorization: None, stopped: Arc::default() }
+        HttpClient { agent: new_agent(config), endpoints, trace: |_| {}, authorization: None, stopped: Arc::default() }
     }
 
     /// Sets a callback that receives one line per attempt and per failure.
@@ -141,7 +143,7 @@ impl HttpClient {
     /// Returns a client with a new connection pool, usable even after [`HttpClient::stop`].
     #[must_use]
     pub fn renewed(&self) -> HttpClient {
-        HttpClient { agent: self.agent.config().new_agent(), stopped: Arc::default(), ..self.clone() }
+        HttpClient { agent: new_agent(self.agent.config().clone()), stopped: Arc::default(), ..self.clone() }
     }
 
     /// Sends a request, retrying until a replica responds or the timeout expires.
