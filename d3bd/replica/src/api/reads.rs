@@ -187,34 +187,7 @@ impl Handle {
                 ReadOptions { level, ..options }
             }
         };
-        Box::pin(self.query_on_thread(db, statement, options, sink)).await
-    }
-
-    async fn query_on_thread<S: RowSink + 'static>(
-        &self,
-        db: DatabaseName,
-        statement: Statement,
-        options: ReadOptions,
-        mut sink: S,
-    ) -> Result<(S, Slot), ApiError> {
-        let stream = match options.result_bytes_max {
-            Some(_) => None,
-            None => {
-                let deadline = options.deadline.min(Instant::now() + STREAM_TIMEOUT);
-                Some(acquire_permit(&self.inner.limits.streams, Some(deadline)).await?)
-            }
-        };
-        let running = self.inner.running.begin(&db, StatementKind::read(&statement.sql));
-        let listed = Arc::clone(&running.statement);
-        self.on_database(db, options, move |readers, db, token| {
-            let _stream = stream;
-            let mut counted = Counted { sink: &mut sink, statement: &listed };
-            let slot = readers
-                .query(db, &statement, token, options.result_bytes_max, &mut counted)
-                .map_err(|rejection| about(db, rejection))?;
-            Ok((sink, slot))
-        })
-        .await
+        Box::pin(query_on_thread(self, db, statement, options, sink)).await
     }
 
     /// Waits until `db` satisfies the consistency level, then runs `work` on a blocking thread.
@@ -396,6 +369,34 @@ impl Handle {
         client::check_rights(client::current().as_deref(), &*self.accounts().await?)?;
         Ok(slot)
     }
+}
+
+async fn query_on_thread<S: RowSink + 'static>(
+    handle: &Handle,
+    db: DatabaseName,
+    statement: Statement,
+    options: ReadOptions,
+    mut sink: S,
+) -> Result<(S, Slot), ApiError> {
+    let stream = match options.result_bytes_max {
+        Some(_) => None,
+        None => {
+            let deadline = options.deadline.min(Instant::now() + STREAM_TIMEOUT);
+            Some(acquire_permit(&handle.inner.limits.streams, Some(deadline)).await?)
+        }
+    };
+    let running = handle.inner.running.begin(&db, StatementKind::read(&statement.sql));
+    let listed = Arc::clone(&running.statement);
+    handle
+        .on_database(db, options, move |readers, db, token| {
+            let _stream = stream;
+            let mut counted = Counted { sink: &mut sink, statement: &listed };
+            let slot = readers
+                .query(db, &statement, token, options.result_bytes_max, &mut counted)
+                .map_err(|rejection| about(db, rejection))?;
+            Ok((sink, slot))
+        })
+        .await
 }
 
 /// Runs a read on a blocking thread, and interrupts it on deadline, client disconnect or cancellation. Stops waiting if
