@@ -22,7 +22,7 @@ impl Error {
         Error { code, message: message.into() }
     }
 
-    /// An error that a local file would not cause. The prefix tells the program's user where it comes from.
+    /// An error that a local file would not cause. The prefix identifies d3b as its source.
     pub fn d3b(code: c_int, message: impl Display) -> Error {
         Error::new(code, format!("d3b: {message}"))
     }

@@ -131,7 +131,7 @@ impl Statement {
         let sql = &text[..end + sql::first_complete(&text[end..]).unwrap_or(0)];
         let description = match connection.stream.describe(sql) {
             Ok(description) => description,
-            // A description cannot include the program's functions. Executing it will tell.
+            // A description cannot include the program's functions. Errors are reported when it runs.
             Err(Failure::Server(error))
                 if error.detail.contains("no such function") && !connection.functions_for(sql).is_empty() =>
             {

@@ -172,7 +172,7 @@ impl Original<'_> {
         Ok(Some(Original { path, file, metadata }))
     }
 
-    /// Fails if the file has changes that the database lacks.
+    /// Fails if the file has changes that are missing from the database.
     fn check_uploaded(&self, info: &DatabaseInfo, session: &Session) -> Result<()> {
         let db = &info.name;
         let path = self.path.display();
@@ -199,7 +199,7 @@ impl Original<'_> {
         if is_unchanged_since(None) {
             return Err(outdated(format!("database {db} is empty, but {path} is not")));
         }
-        // Either side may have changed since the upload. Only the timestamps can tell which.
+        // Either side may have changed since the upload. Only the timestamps show which.
         let modified_ms = time::milliseconds(self.metadata.modified().map_err(at(self.path))?);
         if time::parse(&info.created).is_some_and(|created_ms| modified_ms < created_ms) {
             print_error(&format!("notice: database {db} differs from {path}, and is newer"));

@@ -219,7 +219,7 @@ fn with_current<T>(work: impl FnOnce(&mut Calls) -> T) -> Option<T> {
     CURRENT.with_borrow_mut(|calls| calls.as_deref_mut().map(work))
 }
 
-/// A guard that keeps the current functions declared. A statement prepared meanwhile must not outlive it or be cached.
+/// A guard that keeps the current functions declared. Statements prepared under it must not outlive it or be cached.
 pub struct Declared<'c>(&'c Connection);
 
 impl Drop for Declared<'_> {

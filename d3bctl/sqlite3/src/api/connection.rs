@@ -137,7 +137,7 @@ pub(super) unsafe fn is_main(schema: Text) -> bool {
     schema.is_null() || unsafe { string(schema) }.eq_ignore_ascii_case("main")
 }
 
-/// Records a function if the real SQLite has accepted it, which `code` tells.
+/// Records a function if `code`, the result of registering it, is `SQLITE_OK`.
 fn declare(db: &Locked, code: c_int, name: String, arity: c_int, flags: c_int, scalar: Opaque, step: Opaque) -> c_int {
     if code == ffi::SQLITE_OK {
         let deterministic = flags & ffi::SQLITE_DETERMINISTIC != 0;

@@ -68,11 +68,11 @@ struct Reply {
 }
 
 struct Transaction {
-    /// The state before it began.
+    /// The state before it started.
     origin: State,
-    /// The process that began it.
+    /// The process that started it.
     process: u32,
-    /// Whether `SAVEPOINT` began it, so that `RELEASE` may commit it.
+    /// Whether `SAVEPOINT` started it, so that `RELEASE` may commit it.
     is_savepoint: bool,
     has_written: bool,
     /// Each statement as JSON, with the digest of its result. `None` if it must not be replayed.

@@ -93,7 +93,7 @@ unsafe extern "C" fn d3b_permit_local(
     0
 }
 
-/// Defines guards that answer in place of a built-in while an entry is applied. They return 1 if the built-in may
+/// Defines guards that run in place of a built-in while an entry is applied. They return 1 if the built-in may
 /// proceed.
 macro_rules! describe_build {
     ($($name:ident($count:literal) = $answer:expr;)+) => {
