@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod access;
 pub mod backup;
+pub mod branches;
 pub mod history;
 pub mod log;
 pub mod sinks;
@@ -86,7 +87,7 @@ pub struct IntegrityWarning {
     pub hint: String,
 }
 
-/// Response to `PUT /v1/db/{db}/file` and `DELETE /v1/db/{db}`.
+/// Response to a request that creates, replaces, renames or drops a database.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseChange {
     /// The database name.

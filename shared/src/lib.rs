@@ -22,6 +22,7 @@ pub mod fair_share;
 pub mod fs;
 pub mod functions;
 pub mod json;
+pub mod lineage;
 pub mod operation;
 pub mod position;
 pub mod pragma;

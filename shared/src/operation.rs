@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::lineage::RestoreOrigin;
 use crate::script::ScriptText;
 use crate::sink::SinkChange;
 use crate::{AccessChange, ApiError, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Slot, Value};
@@ -152,7 +153,7 @@ pub enum CatalogueChange {
         /// A [`RestoreManifest`](crate::restore::RestoreManifest): the list of the files in the backup.
         manifest: BlobReference,
     },
-    /// Creates a database from a backup. Fails with `exists` if the name is taken.
+    /// Creates a database from a copy of another. Unless it is a rollback, fails with `exists` if the name is taken.
     RestoreDatabase {
         /// The new name.
         name: DatabaseName,
@@ -164,6 +165,17 @@ pub enum CatalogueChange {
         blob: BlobReference,
         /// The media files the database references.
         media: Vec<BlobReference>,
+        /// Where the copy comes from.
+        origin: Box<RestoreOrigin>,
+    },
+    /// Moves a database to another name, under a new ID. Fails with `exists` if that name is taken.
+    Rename {
+        /// The current name.
+        name: DatabaseName,
+        /// The new name.
+        to: DatabaseName,
+        /// The new value of the catalogue's `fileid` column.
+        file_id: FileId,
     },
 }
 
@@ -396,9 +408,26 @@ impl Operation {
             Operation::Catalogue(
                 CatalogueChange::Upload { name, .. }
                 | CatalogueChange::Delete { name, .. }
+                | CatalogueChange::Rename { name, .. }
                 | CatalogueChange::RestoreDatabase { name, .. },
             ) => name.clone(),
             _ => self.database(),
+        }
+    }
+
+    /// Returns the new name if the operation is a rename. It affects that name as well as [`Operation::subject`].
+    #[must_use]
+    pub fn new_name(&self) -> Option<&DatabaseName> {
+        if let Operation::Catalogue(CatalogueChange::Rename { to, .. }) = self { Some(to) } else { None }
+    }
+
+    /// Returns the origin if the operation is a [`CatalogueChange::RestoreDatabase`].
+    #[must_use]
+    pub fn restore_origin(&self) -> Option<&RestoreOrigin> {
+        if let Operation::Catalogue(CatalogueChange::RestoreDatabase { origin, .. }) = self {
+            Some(origin)
+        } else {
+            None
         }
     }
 
@@ -425,6 +454,7 @@ impl Operation {
             Operation::Catalogue(
                 CatalogueChange::Upload { .. }
                 | CatalogueChange::Delete { .. }
+                | CatalogueChange::Rename { .. }
                 | CatalogueChange::RestoreDatabase { .. },
             ) => false,
             Operation::Catalogue(_) | Operation::Access(_) => true,
@@ -487,7 +517,9 @@ impl Operation {
                 CatalogueChange::RawUpload { blob, .. } | CatalogueChange::RestoreDatabase { blob, .. },
             ) => Some(*blob),
             Operation::Catalogue(CatalogueChange::Restore { manifest }) => Some(*manifest),
-            Operation::Catalogue(CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. }) => None,
+            Operation::Catalogue(
+                CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. } | CatalogueChange::Rename { .. },
+            ) => None,
         }
     }
 }

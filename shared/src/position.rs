@@ -1,7 +1,7 @@
 //! Positions: what clients see of a database's slots.
 //!
 //! Slots belong to one log, so a restored cluster uses the same numbers again. A position therefore belongs to a
-//! *history*, like a PostgreSQL timeline. Creating, replacing or restoring a database starts a new one, and so does
+//! *history*, like a PostgreSQL timeline. Creating, replacing, renaming or restoring a database starts a new one, and so does
 //! `d3bd recover`.
 //!
 //! For clients that keep only the number, the positions of a restored database start at an offset taken from the clock.

@@ -28,6 +28,7 @@ mod api {
 
 mod backup {
     pub mod archive;
+    pub mod branches;
     pub mod continuous;
     pub mod media_bucket;
 }

@@ -10,6 +10,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 use crate::bench::mix::Mix;
 use crate::bench::tpcb::BeginMode;
 
+mod branches;
 mod diagnosis;
 pub mod examples;
 mod globals;
@@ -19,6 +20,7 @@ mod login;
 mod programs;
 mod sinks;
 
+pub use branches::{Branch, Rename, Rollback};
 pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, LevelName, given};
 pub use import::{ColumnType, Import, ImportFormat, Quote};
@@ -68,6 +70,14 @@ pub enum RemoteCommand {
     Unlink(Unlink),
     /// Drop a database and its media
     Delete(DatabaseArgument),
+    /// Copy a database and its media on the server, now or at an earlier time
+    Branch(Branch),
+    /// Return a database and its media to an earlier state
+    Rollback(Rollback),
+    /// Rename a database atomically
+    Rename(Rename),
+    /// Show a database's origin, its branches and the times that can be restored
+    Lineage(DatabaseArgument),
     /// List databases
     List,
     /// Show details of a database

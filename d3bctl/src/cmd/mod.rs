@@ -3,6 +3,7 @@
 mod accounts;
 mod backup;
 mod bench;
+mod branches;
 mod cluster;
 mod context;
 mod database;
@@ -69,6 +70,10 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Link(arguments) => link::link(arguments, session, output),
         RemoteCommand::Unlink(arguments) => link::unlink(arguments, session, output),
         RemoteCommand::Delete(arguments) => database::delete(&arguments.db, session, output),
+        RemoteCommand::Branch(arguments) => branches::branch(arguments, session, output),
+        RemoteCommand::Rollback(arguments) => branches::roll_back(arguments, session, output),
+        RemoteCommand::Rename(arguments) => branches::rename(arguments, session, output),
+        RemoteCommand::Lineage(arguments) => branches::lineage(&arguments.db, session, output),
         RemoteCommand::List => database::list(session, output),
         RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),
         RemoteCommand::Settings(arguments) => database::settings(arguments, session, output),

@@ -55,6 +55,7 @@ pub struct Engine {
     readers: Readers,
     /// The newest supported execution version.
     execution: u32,
+    allows_gaps: bool,
     queued: Slot,
     media_unlisted: std::cell::Cell<u64>,
     durable: Slot,
@@ -100,15 +101,18 @@ impl Engine {
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
         readers.progress().set_queued(durable);
         scheduler.publish(durable);
-        // Half the budget, because SQLite does not count allocator overhead, statement caches or the engine's records.
-        // SAFETY: SQLite only stores the number.
-        unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
+        if !options.replays_backup {
+            // Half the budget, because SQLite does not count allocator overhead, statement caches or the engine's records.
+            // SAFETY: SQLite only stores the number.
+            unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
+        }
         Ok(Engine {
             directory: directory.to_owned(),
             scheduler,
             router: Router::new(catalogue).map_err(sqlite)?,
             readers,
             execution: options.execution,
+            allows_gaps: options.replays_backup,
             queued: durable,
             media_unlisted: 0.into(),
             durable,
@@ -173,7 +177,7 @@ impl Engine {
             if self.router.barrier.is_some() || !self.scheduler.has_capacity() {
                 break;
             }
-            if slot != self.queued.next() {
+            if slot != self.queued.next() && !(self.allows_gaps && slot > self.queued) {
                 return Err(Fatal::Gap { expected: self.queued.next(), found: slot });
             }
             if entry.command.is_some() && execution > self.execution {

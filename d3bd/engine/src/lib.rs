@@ -29,6 +29,7 @@ use d3b::{Digest, ReplicaId};
 
 pub use catalogue::check::{CheckError, check_upload};
 pub use catalogue::install::{check_restorable, delete_file};
+pub use catalogue::lineage::LiveDatabase;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
 pub use d3b_sqlite::limits::SQL_BYTES_MAX;
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
@@ -79,6 +80,9 @@ pub struct Options {
     /// The newest execution version that the engine applies. Upgrade tests set it to [`EXECUTION`] + 1, which differs
     /// in one rule.
     pub execution: u32,
+    /// Whether this is a temporary engine that replays a backup. Its log may omit the entries of other databases, and it
+    /// leaves the process-wide memory limit alone.
+    pub replays_backup: bool,
 }
 
 impl Default for Options {
@@ -91,6 +95,7 @@ impl Default for Options {
             open_entries_max: 0,
             defers_on: None,
             execution: EXECUTION,
+            replays_backup: false,
         }
     }
 }

@@ -41,7 +41,8 @@ pub use api::{
     WriteOptions, WriteResponse, client, offline,
 };
 pub use backup::RestoreTarget;
-pub use backup::api::{BackupStream, RestoreResponse};
+pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
+pub use backup::branches::BranchApi;
 pub use error::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};

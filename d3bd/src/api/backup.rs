@@ -25,7 +25,7 @@ use crate::server::body::{check_digest, check_encoding};
 use crate::server::error::bad_request;
 use crate::server::streams;
 use d3b_backup::restore::Inventory;
-use d3b_replica::RestoreTarget;
+use d3b_replica::{RestoreSource, RestoreTarget};
 
 /// Default timeout for a restore, which waits until a majority has all files and the databases are installed.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -127,6 +127,9 @@ struct RestoreQuery {
     r#as: Option<String>,
     /// Instead of a body: the SHA-256 of a staged file list
     staged: Option<String>,
+    /// Instead of a body: read the database from this cluster's continuous backup
+    #[serde(default)]
+    own: Flag,
 }
 
 async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response> {
@@ -145,11 +148,15 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         (None, Some(_)) => return Err(bad_request("the \"as\" parameter requires \"db\", the database to rename")),
         (old, new) => old.map(|old| (old.clone(), new.unwrap_or(old))),
     };
-    let staged = query.staged.map(|digest| digest.parse()).transpose()?;
+    let source = match (query.staged, query.own.0) {
+        (Some(_), true) => return Err(bad_request("staged and own are mutually exclusive")),
+        (Some(digest), false) => RestoreSource::Staged(digest.parse()?),
+        (None, true) => RestoreSource::Own,
+        (None, false) => RestoreSource::Archive { more: query.log.0 },
+    };
     let target = RestoreTarget { point: restore_point, database };
     let key = ctx.idempotency_key()?;
-    let mut writer =
-        ctx.handle().backups().begin_restore(target, staged, query.log.0, key.as_ref(), ctx.deadline()).await?;
+    let mut writer = ctx.handle().backups().begin_restore(target, source, key.as_ref(), ctx.deadline()).await?;
     let mut body = ctx.take_body();
     while let Some(chunk) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
@@ -179,7 +186,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
     Ok(with_write_headers(json(&body), &restored.write, History::default()))
 }
 
-fn parse_time(time: &str) -> Result<u64> {
+pub(super) fn parse_time(time: &str) -> Result<u64> {
     d3b::time::parse(time)
         .ok_or_else(|| bad_request(format!("invalid time {time:?}: expected a timestamp such as 2026-11-24T08:15:00Z")))
 }

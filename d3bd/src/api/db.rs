@@ -98,7 +98,7 @@ fn catalogue_history(write: &WriteResponse, ctx: &RequestContext) -> History {
     }
 }
 
-fn changed(write: &WriteResponse, ctx: &RequestContext) -> Response {
+pub(super) fn changed(write: &WriteResponse, ctx: &RequestContext) -> Response {
     let history = catalogue_history(write, ctx);
     let body = encode::operation_result(&write.result, history.position(write.slot));
     with_write_headers(respond("application/json", body), write, history)

@@ -16,6 +16,7 @@
 mod accounts;
 mod admin;
 mod backup;
+mod branches;
 pub(crate) mod changes;
 mod cluster;
 mod console;

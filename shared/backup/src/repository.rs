@@ -1,7 +1,8 @@
 //! The object layout of one cluster's continuous backup.
 //!
 //! ```text
-//! CLUSTER/log/RUN/FIRST-LAST-TIME-BEFORE-HASH-FILES.SIZE   a segment: consecutive log entries
+//! CLUSTER/log/RUN/FIRST-LAST-TIME-BEFORE-HASH-FILES-SCOPES.SIZE
+//!                                                          a segment: consecutive log entries
 //! CLUSTER/snapshots/FROM-SLOT-TIME-HASH-TAKEN.SIZE         a snapshot's file list, written after the files
 //! CLUSTER/files/TAG-ID-PART.SIZE                           an 8 MiB part of a database or media file
 //! CLUSTER/expired/FROM-TIME.SIZE                           snapshots before FROM will be deleted
@@ -67,6 +68,8 @@ pub struct SegmentName {
     /// Hash of the entry at `last`.
     pub hash: u64,
     pub has_files: bool,
+    /// The union of the entries' [`EntryScope::bits`].
+    pub scopes: u64,
     pub key: String,
     pub size: u64,
 }
@@ -96,6 +99,41 @@ pub struct LoggedEntry {
     pub bytes: Bytes,
     /// The files the entry references, tagged with its slot.
     pub files: Vec<BackupFile>,
+    pub scope: EntryScope,
+}
+
+/// The databases that an entry can affect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryScope {
+    /// No database's contents depend on the entry.
+    Nothing,
+    /// A write to the database with this name.
+    Database(String),
+    /// A catalogue change that creates, replaces or drops the database with this name.
+    Name(String),
+    /// A rename, with both names.
+    Rename([String; 2]),
+    /// Any other catalogue change, such as a change of rights.
+    All,
+}
+
+impl EntryScope {
+    pub(crate) const CATALOGUE_BIT: u64 = 1;
+    pub(crate) const RENAME_BIT: u64 = 2;
+
+    /// Returns the entry's bits in a Bloom filter, with which a restore skips segments without downloading them.
+    pub fn bits(&self) -> u64 {
+        match self {
+            EntryScope::Nothing => 0,
+            EntryScope::Database(name) => EntryScope::bits_of(name),
+            EntryScope::Name(_) | EntryScope::All => EntryScope::CATALOGUE_BIT,
+            EntryScope::Rename(_) => EntryScope::CATALOGUE_BIT | EntryScope::RENAME_BIT,
+        }
+    }
+
+    pub(crate) fn bits_of(name: &str) -> u64 {
+        numbers_of(&Digest::of(name.as_bytes())).iter().fold(0, |bits, hash| bits | (4 << (hash % 62)))
+    }
 }
 
 impl LoggedEntry {
@@ -195,8 +233,8 @@ impl Repository {
     }
 
     fn segments_of(&self, run: u64) -> Result<Vec<SegmentName>, ApiError> {
-        let name = |Named { numbers: [first, last, time_ms, before, hash, files], key, size }| {
-            let name = SegmentName { first, last, time_ms, before, hash, has_files: files > 0, key, size };
+        let name = |Named { numbers: [first, last, time_ms, before, hash, files, scopes], key, size }| {
+            let name = SegmentName { first, last, time_ms, before, hash, has_files: files > 0, scopes, key, size };
             (0 < first && first <= last && last < u64::MAX).then_some(name)
         };
         Ok(self.list(&run_folder(run))?.into_iter().filter_map(name).collect())

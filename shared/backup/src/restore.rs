@@ -1,7 +1,7 @@
 //! Point-in-time recovery: finds and reads the objects needed for a restore point. Gaps and forks are errors; a
 //! different point is never substituted.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::OnceLock;
 
 use d3b::api::backup::{BackupSpan, BackupVerified};
@@ -10,7 +10,7 @@ use d3b::time::rfc3339;
 use d3b::{ApiError, Code, mutant};
 
 use crate::repository::{
-    BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
+    BackupFile, EntryScope, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
 };
 use crate::retention::unless_corrupt;
 
@@ -43,6 +43,25 @@ impl Inventory {
         })
     }
 
+    /// Lists only what a restore to `point` needs: the two snapshots before it, and the log up to the next snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
+    pub fn read_around(repository: &Repository, point: RestorePoint) -> Result<Inventory, ApiError> {
+        let mut snapshots = repository.snapshots()?;
+        let before = snapshots.partition_point(|snapshot| match point {
+            RestorePoint::End => true,
+            RestorePoint::Slot(slot) => snapshot.slot <= slot,
+            RestorePoint::Time(time_ms) => snapshot.time_ms <= time_ms,
+        });
+        let upto = snapshots.get(before).map_or(u64::MAX, |next| next.slot);
+        snapshots.drain(..before.saturating_sub(2));
+        let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, upto)).transpose()?;
+        let segments = segments.unwrap_or_default();
+        Ok(Inventory { repository: repository.clone(), snapshots, segments, newest_contents: OnceLock::new() })
+    }
+
     /// Reads a snapshot. A copy is marked corrupt if the newest snapshot has different rows at the same slot, which
     /// means the copy predates a repair.
     fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
@@ -69,7 +88,7 @@ impl Inventory {
 
     /// Returns the last slot in the log. A snapshot may be ahead of it while the entries it needs are still being
     /// uploaded.
-    fn end(&self) -> u64 {
+    pub fn end(&self) -> u64 {
         let ends = self.segments.iter().map(|it| it.last).chain(self.snapshots.iter().map(|it| it.from));
         ends.max().unwrap_or(0)
     }
@@ -107,7 +126,11 @@ impl Inventory {
     }
 
     /// Returns the last slot whose log time is at or before `time_ms`.
-    fn slot_at(&self, time_ms: u64) -> Result<u64, ApiError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the segment with that time cannot be read.
+    pub fn slot_at(&self, time_ms: u64) -> Result<u64, ApiError> {
         let Some(later) = self.segments.iter().find(|segment| segment.time_ms > time_ms) else { return Ok(self.end()) };
         let entries = self.repository.read_segment(later)?.entries;
         Ok(later.first - 1 + entries.iter().take_while(|entry| entry.time_ms <= time_ms).count() as u64)
@@ -164,20 +187,20 @@ impl Inventory {
         }
         let mut snapshot = self.read_snapshot(name)?;
         let index = repository.files()?;
-        snapshot.files.retain(|file| is_needed(file, db));
-        snapshot
-            .header
-            .databases
-            .retain(|it| db.is_none_or(|db| [db, d3b::DatabaseName::CATALOGUE].contains(&&*it.name)));
+        let segments: Vec<_> =
+            self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect();
+        let selection = Selection(db.map(|db| related_names(repository, &segments, db)).transpose()?);
+        snapshot.files.retain(|file| selection.needs_file(file));
+        snapshot.header.databases.retain(|it| it.name == d3b::DatabaseName::CATALOGUE || selection.has(&it.name));
         snapshot.files.iter().try_for_each(|file| repository.parts(&index, file).map(drop))?;
         Ok(RestorePlan {
             snapshot,
             slot,
             voided: self.voided(slot)?,
             index,
-            db: db.map(str::to_owned),
+            selection,
             hash: name.hash,
-            segments: self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect(),
+            segments,
             reader,
         })
     }
@@ -251,8 +274,54 @@ fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), Api
         .with_hint(format!("use --to-slot {} to restore the state before the gap", first - 1)))
 }
 
-fn is_needed(file: &BackupFile, db: Option<&str>) -> bool {
-    db.is_none() || file.db.is_none() || file.db.as_deref() == db
+/// Returns `db` and every name that is connected to it by renames. The database may have had one of these names, and
+/// whether a rename succeeded depends on both of its names.
+fn related_names(repository: &Repository, segments: &[SegmentName], db: &str) -> Result<BTreeSet<String>, ApiError> {
+    let mut partners = BTreeMap::<String, Vec<String>>::new();
+    for name in segments.iter().filter(|name| name.scopes & EntryScope::RENAME_BIT != 0) {
+        for entry in repository.read_segment(name)?.entries {
+            if let EntryScope::Rename([old, new]) = entry.scope {
+                partners.entry(old.clone()).or_default().push(new.clone());
+                partners.entry(new).or_default().push(old);
+            }
+        }
+    }
+    let mut names = BTreeSet::new();
+    let mut pending = vec![db.to_owned()];
+    while let Some(name) = pending.pop() {
+        pending.extend(partners.remove(&name).unwrap_or_default());
+        names.insert(name);
+    }
+    Ok(names)
+}
+
+/// The names of the databases that a restore must replay; `None` for all.
+pub struct Selection(Option<BTreeSet<String>>);
+
+impl Selection {
+    fn has(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|names| names.contains(name))
+    }
+
+    fn needs_file(&self, file: &BackupFile) -> bool {
+        file.db.as_deref().is_none_or(|db| self.has(db))
+    }
+
+    /// Returns true if an entry can change one of the databases.
+    pub fn includes(&self, scope: &EntryScope) -> bool {
+        match scope {
+            EntryScope::Nothing => false,
+            EntryScope::Database(name) | EntryScope::Name(name) | EntryScope::Rename([name, _]) => self.has(name),
+            EntryScope::All => true,
+        }
+    }
+
+    /// Returns false if a segment has neither a catalogue change nor a write to one of the databases.
+    fn may_need(&self, segment: &SegmentName) -> bool {
+        let has_bits = |bits| segment.scopes & bits == bits;
+        has_bits(EntryScope::CATALOGUE_BIT)
+            || self.0.as_ref().is_none_or(|names| names.iter().any(|name| has_bits(EntryScope::bits_of(name))))
+    }
 }
 
 /// Protects a snapshot from deletion until dropped.
@@ -275,8 +344,8 @@ pub struct RestorePlan {
     pub slot: u64,
     /// Voided slots, which must be skipped during replay.
     pub voided: Vec<u64>,
+    pub selection: Selection,
     index: FileIndex,
-    db: Option<String>,
     /// Hash of the entry at the snapshot's slot.
     hash: u64,
     segments: Vec<SegmentName>,
@@ -293,6 +362,27 @@ impl RestorePlan {
     /// store or `visit`.
     pub fn read_log<E: From<ApiError>>(
         &self,
+        visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
+    ) -> Result<Vec<BackupFile>, E> {
+        self.read(false, visit)
+    }
+
+    /// Like [`RestorePlan::read_log`], but skips segments that only write to other databases, and returns no files for
+    /// entries outside [`RestorePlan::selection`]. The entry at the target slot is never skipped.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`RestorePlan::read_log`].
+    pub fn read_selected_log<E: From<ApiError>>(
+        &self,
+        visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
+    ) -> Result<Vec<BackupFile>, E> {
+        self.read(true, visit)
+    }
+
+    fn read<E: From<ApiError>>(
+        &self,
+        is_selective: bool,
         mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
     ) -> Result<Vec<BackupFile>, E> {
         let repository = &self.reader.repository;
@@ -308,13 +398,20 @@ impl RestorePlan {
         }
         let mut next = from + 1;
         let mut files = self.snapshot.files.clone();
-        for names in self.segments.chunks(2 * repository.threads) {
+        let is_needed = |name: &&SegmentName| {
+            let contains = |slot| (name.first..=name.last).contains(&slot);
+            !is_selective || self.selection.may_need(name) || contains(self.slot) || contains(self.snapshot.header.slot)
+        };
+        let segments: Vec<&SegmentName> = self.segments.iter().filter(is_needed).collect();
+        for names in segments.chunks(2 * repository.threads) {
             for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
                 for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {
                     hashes.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.hash()))?;
                     if slot >= next || slot > from && mutant!(OneUploaderAssumed) {
                         visit(slot, &entry)?;
-                        files.extend(entry.files.into_iter().filter(|file| is_needed(file, self.db.as_deref())));
+                        if !is_selective || self.selection.includes(&entry.scope) {
+                            files.extend(entry.files.into_iter().filter(|file| self.selection.needs_file(file)));
+                        }
                         next = slot + 1;
                     }
                 }

@@ -322,7 +322,7 @@ impl RetentionTask {
         }
         for run in repository.runs()?.into_iter().take_while(|run| *run <= limit) {
             // Keep the segment containing `limit`: it may be the last one, which the next shipper resumes from.
-            let segments = repository.list_all::<6>(&run_folder(run))?.into_iter();
+            let segments = repository.list_all::<7>(&run_folder(run))?.into_iter();
             keys.extend(segments.filter(|(it, _)| it.numbers[1] < limit).map(|(it, _)| it.key));
         }
         // Delete snapshots last, so that the next round can finish an interrupted deletion.

@@ -135,7 +135,8 @@ pub(crate) fn put_segment(
     let end = segment.entries.last().ok_or_else(|| ApiError::new(Code::Internal, "log entry not found"))?;
     let files: Vec<&BackupFile> = segment.entries.iter().flat_map(|entry| &entry.files).collect();
     let last = first + segment.entries.len() as u64 - 1;
-    let name = [first, last, end.time_ms, hash_at(log, first - 1)?, end.hash(), files.len() as u64];
+    let scopes = segment.entries.iter().fold(0, |bits, entry| bits | entry.scope.bits());
+    let name = [first, last, end.time_ms, hash_at(log, first - 1)?, end.hash(), files.len() as u64, scopes];
     let lost = put_files(repository, log, &files)?;
     repository.put(&run_folder(run), &name, &postcard::to_allocvec(&segment).expect("log segment is serializable"))?;
     Ok((last, lost))

@@ -260,6 +260,16 @@ fn idle_sink_does_not_write_to_log() {
 }
 
 #[test]
+fn sink_follows_renamed_database() {
+    let cluster = shop(1);
+    let hook = TestWebhook::new(Behavior::Accepts);
+    add(&cluster, &hook.url, &[]);
+    d3bctl(&cluster, &["rename", "shop", "store"]);
+    cluster.replica(1).run("store", "INSERT INTO t(n) VALUES(1)");
+    hook.wait_for_ops(&["gap", "insert"]);
+}
+
+#[test]
 fn receiver_is_notified_of_gaps() {
     let cluster = shop(1);
     let hook = TestWebhook::new(Behavior::Accepts);

@@ -39,6 +39,7 @@ const SKIPPED: &[&str] = &[
     "token delete",
     "manage.py",
     "--join",
+    " --at ",
     "--s3-endpoint",
     "--duration 30s",
 ];

@@ -542,6 +542,7 @@ impl FakeData {
                 CatalogueChange::RawUpload { .. }
                 | CatalogueChange::RawDelete { .. }
                 | CatalogueChange::Restore { .. }
+                | CatalogueChange::Rename { .. }
                 | CatalogueChange::RestoreDatabase { .. },
             ) => Err(Rejection::new(Code::BadRequest, "not supported by the fake")),
         }

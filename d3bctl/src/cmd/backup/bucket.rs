@@ -182,6 +182,8 @@ pub(super) fn stage(
     }
     let plan = inventory.plan(point, db.as_deref(), now_ms())?;
     let is_own = repository.cluster == target;
+    let is_readable_by_cluster =
+        is_own && db.is_some() && backup.as_ref().is_some_and(|backup| backup.url == url && !backup.is_late());
     if let Some(lagging) = backup.filter(|backup| is_own && backup.is_late()) {
         note(lagging.to_string());
     }
@@ -208,8 +210,13 @@ pub(super) fn stage(
     if session.settings.flags.dry_run {
         return Ok(None);
     }
-    let staged = Stager { session, client: &client, repository: &repository }.send(&plan)?;
-    let request = Request::post(&["v1", "restore"]).parameter("staged", staged);
+    let request = Request::post(&["v1", "restore"]);
+    // The cluster can skip the entries of other databases, because it knows which writes were duplicates.
+    let request = if is_readable_by_cluster {
+        request.parameter("own", true).parameter("slot", plan.slot)
+    } else {
+        request.parameter("staged", Stager { session, client: &client, repository: &repository }.send(&plan)?)
+    };
     let request = session.change(request.optional("db", db.as_ref()).optional("as", name.as_ref()), CATALOGUE);
     Ok(Some((client, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
 }

@@ -116,8 +116,10 @@ pub fn need(operation: &Operation) -> Need {
             CatalogueChange::Upload { blob: Some(blob), .. }
             | CatalogueChange::RawUpload { blob, .. }
             | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
-            // A restore has already checked that all of its files fit.
-            CatalogueChange::Upload { blob: None, .. } | CatalogueChange::Restore { .. } => Need::Write,
+            // A restore or rename has already checked that its files fit.
+            CatalogueChange::Upload { blob: None, .. }
+            | CatalogueChange::Restore { .. }
+            | CatalogueChange::Rename { .. } => Need::Write,
         },
     }
 }

@@ -346,6 +346,18 @@ pub(crate) fn check_may_replace(
     reject(Code::Forbidden, format!("permission denied: only the owner or an admin of {db} may replace or drop it"))
 }
 
+/// Checks that the author may give a database the name `db`.
+pub(crate) fn check_may_create(
+    catalogue: &Database,
+    author: Option<&Author>,
+    db: &DatabaseName,
+) -> Result<(), OperationError> {
+    if author_rights(catalogue, author)?.include(Role::Writer, db) {
+        return Ok(());
+    }
+    reject(Code::Forbidden, format!("permission denied: this request requires the writer role on database {db}"))
+}
+
 /// Returns the owner of an uploaded database. If the upload names no owner, a replaced database keeps its owner and a
 /// new database belongs to the uploading account.
 pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&str>) -> String {

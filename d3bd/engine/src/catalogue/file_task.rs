@@ -1,5 +1,5 @@
 //! The slow half of a catalogue change: building the file of a new database, or saving the idempotency keys of a
-//! dropped one.
+//! dropped one. A rename does both: it saves the keys under the old name, then copies the file.
 //!
 //! The catalogue decides the outcome of a change from its own rows and commits it immediately. The file work then runs
 //! as a [`FileTask`] in a separate queue, after the previous database with that name has applied its entries, so only
@@ -13,6 +13,7 @@
 use std::path::Path;
 
 use d3b::entry::Applied;
+use d3b::lineage::RestoreOrigin;
 use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation};
 use d3b_sqlite::disk_space;
 use rusqlite::Connection;
@@ -92,6 +93,10 @@ impl FileTask {
         };
         // After a failure the export starts over, which only stores some keys twice.
         let mut current = match export.take() {
+            Some(current) if current.is_finished() && entry.keyed.operation.new_name().is_some() => {
+                self.kind = TaskKind::Create;
+                return self.run(directory, watermarks, id, entry, blobs);
+            }
             Some(current) if current.is_finished() => return Ok(TaskProgress::Finished),
             Some(current) => current,
             None => Box::new(match (&entry.keyed.operation, &self.inheritance.source) {
@@ -139,15 +144,24 @@ impl FileTask {
             _ => open(watermarks, DatabaseId::catalogue())?,
         };
         let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
-        let is_restore = matches!(operation, Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
-        if !is_replacement && !is_restore && inheritance::is_missing_dropped_keys(&from, &self.name, entry)? {
+        let origin = operation.restore_origin();
+        let has_own_keys = origin == Some(&RestoreOrigin::Backup);
+        if !is_replacement && !has_own_keys && inheritance::is_missing_dropped_keys(&from, &self.name, entry)? {
             return Err(unusable_source(
                 "its idempotency keys were lost; if no peer repairs this, drop the database again",
             ));
         }
+        let copy_pages = |to: &Path| self.copy_source(&from, id, to);
+        if operation.new_name().is_some() {
+            // Lost keys of an earlier database with the new name are not checked for. They must not cost this one its rows.
+            let catalogue = open(watermarks, DatabaseId::catalogue())?;
+            let add_keys = |to: &Connection| inheritance::copy_dropped_keys(&catalogue, &self.name, to, entry);
+            install::install_unchanged(directory, id, entry.slot, copy_pages, &add_keys)?;
+            return Ok(TaskProgress::Finished);
+        }
         if self.is_voided && is_replacement {
-            let copy_pages = |to: &Path| self.copy_source(&from, id, to);
-            return install::install_unchanged(directory, id, entry.slot, copy_pages).map(|()| TaskProgress::Finished);
+            install::install_unchanged(directory, id, entry.slot, copy_pages, &|_| Ok(()))?;
+            return Ok(TaskProgress::Finished);
         }
         let inherit = |to: &Connection| self.inherit(&from, entry, to);
         let plan = Plan { directory, id, created: entry.slot, image: None, inherit: &inherit };
@@ -156,8 +170,15 @@ impl FileTask {
             return disk_space::using_reserve(|| plan.install()).map(|()| TaskProgress::Finished);
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
-        if is_restore {
-            install::install_copy(directory, id, entry.slot, blob, &path)?;
+        if origin.is_some() {
+            let replace_keys = |to: &Connection| {
+                if has_own_keys {
+                    return Ok(());
+                }
+                to.execute("DELETE FROM sqlite_d3b_requests", [])?;
+                inherit(to)
+            };
+            install::install_copy(directory, id, entry.slot, blob, &path, &replace_keys)?;
         } else {
             Plan { image: Some((blob, &path)), ..plan }.install()?;
         }
@@ -175,14 +196,18 @@ impl FileTask {
 
     /// `from` is a connection to the database being inherited from.
     fn inherit(&self, from: &Connection, entry: Entry<'_>, to: &Connection) -> rusqlite::Result<()> {
+        // A copy of a database comes with its own media.
+        let inherits_media = entry.keyed.operation.restore_origin().is_none();
         if self.inheritance.source == InheritanceSource::DroppedKeys {
             inheritance::copy_dropped_keys(from, &self.name, to, entry)?;
         } else {
             inheritance::copy_keys(from, to, entry)?;
             changes::inherit(from, to, entry.slot)?;
-            media::inherit(from, to)?;
+            if inherits_media {
+                media::inherit(from, to)?;
+            }
         }
-        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot)
+        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot, inherits_media)
     }
 }
 

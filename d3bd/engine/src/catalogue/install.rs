@@ -101,33 +101,40 @@ impl Plan<'_> {
 }
 
 /// Creates a database from its backup file, unless it already exists. `created` is the slot of the restore entry.
+/// `finish` makes further changes to the new file.
 pub(crate) fn install_copy(
     directory: &Path,
     id: DatabaseId,
     created: Slot,
     blob: BlobReference,
     source: &Path,
+    finish: &dyn Fn(&Connection) -> rusqlite::Result<()>,
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
         copy(blob, source, building)?;
-        write_image(building, |connection| adopt(connection, id, created, first_fingerprint(Some(blob))))
+        write_image(building, |connection| {
+            adopt(connection, id, created, first_fingerprint(Some(blob)))?;
+            finish(connection)
+        })
     })
 }
 
 /// Creates a database with the same contents as the one it replaces, unless it already exists. `copy_pages` writes the
-/// copy.
+/// copy, and `finish` makes further changes to it.
 pub(crate) fn install_unchanged(
     directory: &Path,
     id: DatabaseId,
     created: Slot,
     copy_pages: impl FnOnce(&Path) -> Result<(), InstallError>,
+    finish: &dyn Fn(&Connection) -> rusqlite::Result<()>,
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
         copy_pages(building)?;
         write(building, |connection| {
             let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2";
             connection.execute(sql, params![id.to_string(), created.0])?;
-            changes::restart(connection, created)
+            changes::restart(connection, created)?;
+            finish(connection)
         })
     })
 }

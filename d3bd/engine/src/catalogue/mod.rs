@@ -13,6 +13,7 @@ pub(crate) mod check;
 pub(crate) mod file_task;
 pub(crate) mod install;
 mod latin1;
+pub(crate) mod lineage;
 mod notices;
 mod restore;
 pub(crate) mod revoked;
@@ -21,6 +22,7 @@ pub(crate) mod sinks;
 
 use std::collections::BTreeMap;
 
+use d3b::lineage::RestoreOrigin;
 use d3b::position::PositionOffset;
 use d3b::{
     CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection, Slot, Statement,
@@ -43,6 +45,7 @@ use crate::entry::Entry;
 ///   `until_slot` is the slot that dropped or replaced it, or NULL while it exists. A dropped database's row is removed
 ///   after its file. Indexes are declared as UNIQUE constraints, because SQLite rejects CREATE INDEX on tables whose
 ///   names start with `sqlite_`.
+/// * `sqlite_d3b_lineage`: see [`crate::catalogue::lineage`].
 /// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
@@ -73,6 +76,12 @@ const TABLES: &str = "
         until_slot INTEGER,
         UNIQUE(name, from_slot),
         UNIQUE(until_slot, id)
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_lineage(
+        id TEXT PRIMARY KEY,
+        parent TEXT,
+        lineage BLOB NOT NULL,
+        UNIQUE(parent, id)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_mark(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -200,7 +209,11 @@ pub(crate) fn created_by(
     operation: &Operation,
 ) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
     match operation {
-        Operation::Catalogue(CatalogueChange::Upload { name, .. } | CatalogueChange::RestoreDatabase { name, .. }) => {
+        Operation::Catalogue(
+            CatalogueChange::Upload { name, .. }
+            | CatalogueChange::RestoreDatabase { name, .. }
+            | CatalogueChange::Rename { to: name, .. },
+        ) => {
             let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE name = ? AND from_slot = ?";
             catalogue.own(sql)?.query_row(params![name.as_str(), slot.0], id_and_name).optional()
         }
@@ -244,6 +257,10 @@ pub(crate) fn change(
     change: &CatalogueChange,
 ) -> Result<Changed, OperationError> {
     let Entry { slot, keyed, .. } = entry;
+    let origin = keyed.operation.restore_origin();
+    if let Some(RestoreOrigin::Rollback(id)) = origin {
+        return lineage::roll_back(catalogue, entry, &keyed.operation.subject(), *id);
+    }
     match change {
         CatalogueChange::Upload { name, owner, file_id, .. }
         | CatalogueChange::RestoreDatabase { name, owner, file_id, .. } => {
@@ -254,12 +271,18 @@ pub(crate) fn change(
                     .with_hint("replace it explicitly, or choose another name")
                     .into());
             }
-            let offset = match change {
-                CatalogueChange::RestoreDatabase { .. } => PositionOffset::restored_at(entry.time_ms),
+            let offset = match origin {
+                Some(RestoreOrigin::Backup) => PositionOffset::restored_at(entry.time_ms),
                 _ => inherited_offset(replaced),
             };
             let id = new_id(name, keyed.key.as_str(), slot).with_offset(offset);
             let before = owner_of(catalogue, name)?;
+            let changes_owner = !owner.is_empty() && before.as_ref() != Some(owner);
+            let lineage = match (origin, replaced) {
+                (Some(RestoreOrigin::Branch(parent)), _) => Some(lineage::of_branch(id, parent, entry)),
+                (_, Some(_)) if !changes_owner => lineage::find(|sql| catalogue.own(sql), name)?.map(|it| it.lineage),
+                _ => None,
+            };
             let owner = access::owner_after(entry.author, owner, before.as_deref());
             if replaced.is_some() {
                 access::check_may_replace(catalogue, entry.author, name, before.as_deref())?;
@@ -269,6 +292,7 @@ pub(crate) fn change(
                 .own("/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)")?
                 .execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
             record_created(catalogue, name, id, replaced, slot)?;
+            lineage.map_or(Ok(()), |lineage| lineage::store(catalogue, id, &lineage))?;
             Ok(Changed { id, name: name.clone(), replaced, result: None })
         }
         CatalogueChange::Delete { name, .. } => {
@@ -282,6 +306,7 @@ pub(crate) fn change(
             sinks::note_dropped(catalogue, name, slot)?;
             Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
         }
+        CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
         CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
         CatalogueChange::Restore { .. } => {
@@ -329,6 +354,7 @@ fn record_created(
 }
 
 fn record_dropped(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
+    lineage::remove(catalogue, id)?;
     catalogue
         .own("/*d3b*/UPDATE sqlite_d3b_history SET until_slot = ? WHERE id = ?")?
         .execute(params![slot.0, id.to_string()])

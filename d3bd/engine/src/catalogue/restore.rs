@@ -78,7 +78,7 @@ impl LocalBackup {
             let Some((blob, path)) = self.databases.get(old) else {
                 return Err(ApplyError::Internal("a database in the backup has no file".to_owned()));
             };
-            let Err(error) = install::install_copy(directory, *id, slot, *blob, path) else {
+            let Err(error) = install::install_copy(directory, *id, slot, *blob, path, &|_| Ok(())) else {
                 continue;
             };
             if let InstallError::Rejected(_) = error {

@@ -103,6 +103,11 @@ impl Serials {
         self.duplicates.contains(&slot)
     }
 
+    /// The slots for which [`Serials::was_duplicate`] is true.
+    pub fn into_duplicates(self) -> BTreeSet<Slot> {
+        self.duplicates
+    }
+
     /// Whether [`Serials::was_duplicate`] is accurate for all entries after `slot`.
     pub fn is_complete_after(&self, slot: Slot) -> bool {
         self.duplicates.len() < RETAINED_DUPLICATES || self.duplicates.first().is_some_and(|oldest| *oldest <= slot)

@@ -78,6 +78,15 @@ pub(crate) fn note_dropped(catalogue: &Database, db: &DatabaseName, slot: Slot) 
     Ok(())
 }
 
+/// Moves a database's sinks to its new name.
+pub(crate) fn note_renamed(catalogue: &Database, db: &DatabaseName, to: &DatabaseName) -> rusqlite::Result<()> {
+    if catalogue.own(FIND_TABLE)?.exists([])? {
+        let sql = "/*d3b*/UPDATE sqlite_d3b_sinks SET db = ? WHERE db = ? AND dropped IS NULL";
+        catalogue.own(sql)?.execute([to.as_str(), db.as_str()])?;
+    }
+    Ok(())
+}
+
 /// Copies the sinks of the restored databases. They start paused, because the cluster may be a test copy. Their
 /// position is before the first retained change, so receivers are notified of a gap.
 pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) -> Result<(), OperationError> {

@@ -1,7 +1,8 @@
 //! Carries idempotency keys over to the next database with the same name, so that a retried request is not executed twice.
 //!
 //! A replacement copies the keys and their stored results into the new file. A drop moves the keys to the catalogue, without
-//! their results, because the next database may have another owner.
+//! their results, because the next database may have another owner. A rename is a drop for the old name, and keeps the
+//! keys in the file.
 //!
 //! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
@@ -215,7 +216,7 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
 }
 
 /// Copies the keys of dropped databases named `name` into the database that `entry` creates. If a key was used more
-/// than once, the last use wins.
+/// than once, the last use wins. Keys that the database already has are kept.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -225,11 +226,11 @@ pub(crate) fn copy_dropped_keys(
     // Replicas delete expired rows at different times, so those must not be visible here.
     let sql = format!(
         "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND slot < ? AND time_ms >= ? AND key <> ? \
-         ORDER BY slot",
+         ORDER BY slot DESC",
         KeyRow::COLUMNS
     );
     let mut read = catalogue.prepare(&sql)?;
-    let mut write = to.prepare(&format!("INSERT OR REPLACE {INSERT}"))?;
+    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     let dropped = requests::dropped_result();
     let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
     let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
@@ -237,7 +238,12 @@ pub(crate) fn copy_dropped_keys(
 }
 
 /// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
-pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created: Slot) -> rusqlite::Result<()> {
+pub(crate) fn add_unapplied(
+    writes: &[UnappliedWrite],
+    to: &Connection,
+    created: Slot,
+    with_media: bool,
+) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     for UnappliedWrite { key, effect } in writes {
         // If the key already exists, the write was a duplicate.
@@ -245,9 +251,11 @@ pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created:
             continue;
         }
         match effect {
-            InheritedEffect::Media(change) => _ = media::apply_to(to, change, requests::slot_of(key.slot, created))?,
+            InheritedEffect::Media(change) if with_media => {
+                _ = media::apply_to(to, change, requests::slot_of(key.slot, created))?
+            }
             InheritedEffect::KeepChanges(keep) => changes::set_enabled_in_new(to, *keep, created)?,
-            InheritedEffect::None | InheritedEffect::Unknown => {}
+            InheritedEffect::None | InheritedEffect::Media(_) | InheritedEffect::Unknown => {}
         }
     }
     Ok(())

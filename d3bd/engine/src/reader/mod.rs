@@ -5,7 +5,7 @@
 //!
 //! * `query` runs user statements, and `export` copies a database for download.
 //! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
-//! * `names` resolves database names.
+//! * `names` resolves database names, and `lineage` reads what branches and rollbacks need.
 //! * `summaries` caches the per-database details shown in listings.
 //! * [`shape`] reads the row subsets that subscribers keep in sync.
 //! * [`overlay`] runs interactive transactions on a private copy-on-write view.
@@ -22,6 +22,7 @@ mod describe;
 mod export;
 mod filter_functions;
 mod inspect;
+mod lineage;
 mod names;
 mod outcomes;
 pub mod overlay;
@@ -68,6 +69,7 @@ pub use changes::{ChangedEntry, ChangesPage};
 pub use compare::{Comparisons, PinnedSnapshot};
 pub use describe::{DatabasePage, Describer, StoredRequest};
 pub use inspect::Inspection;
+pub use lineage::LineageReader;
 pub use names::NameReader;
 pub(crate) use pool::failed;
 pub use pool::timed_out;

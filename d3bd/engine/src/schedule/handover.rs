@@ -20,6 +20,10 @@ pub(crate) struct Handovers(BTreeMap<Slot, Handover>);
 /// Transfers a name to a new database, or releases it on a drop.
 pub(crate) struct Handover {
     name: DatabaseName,
+    /// The old name, if this is a rename.
+    released: Option<DatabaseName>,
+    /// The slot of an unfinished task that is still saving the idempotency keys of `name`, other than the predecessor's.
+    after: Option<Slot>,
     /// The queue that holds the task: that of the new database, or a temporary one for a drop.
     queue: DatabaseId,
     /// The queue that must be drained first.
@@ -52,10 +56,16 @@ impl Handovers {
         let ended = catalogue::ended_at(catalogue, entry.slot)?;
         let created = catalogue::created_by(catalogue, entry.slot, entry.operation())?;
         let Some((_, name)) = created.clone().or(ended.clone()) else { return Ok(None) };
+        let released = entry.operation().new_name().map(|_| entry.operation().subject());
+        let is_rename = released.is_some();
         let ended = ended.map(|(id, _)| id);
-        let earlier_drop = || self.0.values().rfind(|earlier| earlier.name == name).map(|earlier| earlier.queue);
+        let earlier = self.0.iter().rfind(|(_, earlier)| earlier.concerns(&name));
+        // The queue of an earlier rename belongs to a database that is still in use, so it is not a predecessor.
+        let earlier_drop = || earlier.filter(|(_, earlier)| earlier.name == name).map(|(_, earlier)| earlier.queue);
         let handover = Handover {
             name: name.clone(),
+            released,
+            after: earlier.filter(|(_, earlier)| is_rename || earlier.name != name).map(|(slot, _)| *slot),
             queue: match &created {
                 Some((id, _)) => *id,
                 None => DatabaseId::derive(&name, &format!("drop at {}", entry.slot)),
@@ -67,7 +77,9 @@ impl Handovers {
         };
         let source = ended.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
         let mut result = result.clone();
-        if entry.voided && !handover.is_drop {
+        // A rename only keeps the previous contents, so voiding it changes nothing.
+        let is_voided = entry.voided && !is_rename;
+        if is_voided && !handover.is_drop {
             let rejection =
                 Rejection::new(Code::Voided, "installing the file crashed every replica, so the cluster voided it")
                     .with_hint(
@@ -80,9 +92,9 @@ impl Handovers {
         entry.task = Some(Box::new(FileTask {
             name,
             result,
-            is_voided: entry.voided,
+            is_voided,
             inheritance: Inheritance { source, unapplied: Vec::new() },
-            kind: if handover.is_drop { TaskKind::Drop(None) } else { TaskKind::Create },
+            kind: if handover.is_drop || is_rename { TaskKind::Drop(None) } else { TaskKind::Create },
         }));
         Ok(Some(NewTask { handover, entry }))
     }
@@ -116,11 +128,17 @@ impl Handovers {
             if handover.is_drop {
                 dropped_later.insert(handover.name.clone());
             }
-            if !scheduler.has_state(handover.queue, RecordState::Waiting) {
+            // A rename needs every row, so it waits for its predecessor whatever follows.
+            let is_dropped_later = handover.released.is_none() && dropped_later.contains(&handover.name);
+            if let Some(released) = &handover.released {
+                dropped_later.remove(released);
+            }
+            handover.after.take_if(|after| finished.contains(after));
+            if handover.after.is_some() || !scheduler.has_state(handover.queue, RecordState::Waiting) {
                 continue;
             }
             if !handover.is_started {
-                handover.is_started = handover.start(dropped_later.contains(&handover.name), scheduler);
+                handover.is_started = handover.start(is_dropped_later, scheduler);
             } else if !scheduler.load().is_changing_catalogue {
                 handover.store_keys(catalogue, oldest_ms, scheduler)?;
             }
@@ -130,7 +148,7 @@ impl Handovers {
 
     /// Whether an unfinished task affects `name`.
     pub fn concern(&self, name: &DatabaseName) -> bool {
-        self.0.values().any(|handover| handover.name == *name)
+        self.0.values().any(|handover| handover.concerns(name))
     }
 
     /// Whether the file of a new database may not exist yet.
@@ -145,6 +163,10 @@ impl Handovers {
 }
 
 impl Handover {
+    fn concerns(&self, name: &DatabaseName) -> bool {
+        self.name == *name || self.released.as_ref() == Some(name)
+    }
+
     /// Returns the slot if the task has left its queue.
     fn finish(&self, slot: Slot, scheduler: &mut Scheduler) -> Option<Slot> {
         if scheduler.record(self.queue).and_then(DatabaseRecord::first) == Some(slot) {
@@ -206,8 +228,8 @@ impl Handover {
         scheduler: &Scheduler,
     ) -> Option<Inheritance> {
         let own_task = scheduler.record(self.queue).and_then(|own| own.backlog.next()?.task.as_deref());
-        // A voided replacement keeps all rows.
-        let mut is_predictable = own_task.is_none_or(|task| !task.is_voided);
+        // A rename or a voided replacement keeps all rows.
+        let mut is_predictable = self.released.is_none() && own_task.is_none_or(|task| !task.is_voided);
         let mut inheritance = Inheritance { source: InheritanceSource::Database(id), unapplied: Vec::new() };
         for queued in &record.backlog.entries {
             let entry = queued.entry();
@@ -232,14 +254,15 @@ impl Handover {
         self.resume(scheduler, |task| {
             let export = task.export().expect("only an export waits after its task has started");
             let keys = export.batch.take().unwrap_or_default();
+            let name = self.released.as_ref().unwrap_or(&self.name);
             let store =
-                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, &self.name, &keys, oldest_ms));
+                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, name, &keys, oldest_ms));
             // After a checkpoint the WAL restarts, and reuses the space that it already has.
             let retry =
                 |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
             match store().or_else(retry) {
                 Err(error) if is_full(&error) && !export.is_finished() => {
-                    tracing::warn!(name = %self.name, "not enough free space to save the idempotency keys of a dropped database");
+                    tracing::warn!(%name, "not enough free space to save the idempotency keys of a dropped database");
                     export.give_up();
                     Ok(())
                 }

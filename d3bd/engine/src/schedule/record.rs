@@ -254,7 +254,11 @@ impl QueuedEntry {
     pub fn is_voided_by_task(&self) -> bool {
         matches!(
             self.operation(),
-            Operation::Catalogue(CatalogueChange::Upload { .. } | CatalogueChange::RestoreDatabase { .. })
+            Operation::Catalogue(
+                CatalogueChange::Upload { .. }
+                    | CatalogueChange::RestoreDatabase { .. }
+                    | CatalogueChange::Rename { .. }
+            )
         )
     }
 

@@ -89,6 +89,7 @@ impl Router {
         let id = entry.database.unwrap_or_else(DatabaseId::catalogue);
         if id == DatabaseId::catalogue() {
             progress.set_in_catalogue(entry.operation().subject(), slot);
+            entry.operation().new_name().into_iter().for_each(|to| progress.set_in_catalogue(to.clone(), slot));
             self.barrier = entry.operation().may_concern_any().then_some(slot);
         }
         scheduler.push(id, entry);

@@ -77,6 +77,17 @@ impl DatabaseApi<'_> {
             .await
     }
 
+    pub(crate) async fn is_owner_or_admin(
+        self,
+        db: &DatabaseName,
+        owner: &str,
+        author: &Author,
+    ) -> Result<bool, ApiError> {
+        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
+        let rights = self.handle.accounts().await?.rights_of(author, d3b::time::now_ms());
+        Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
+    }
+
     /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.
     pub(super) async fn check_may_erase(
         self,
@@ -85,11 +96,8 @@ impl DatabaseApi<'_> {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        let handle = self.handle;
         let owner = self.info(db.clone(), options).await?.owner;
-        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
-        let rights = handle.accounts().await?.rights_of(author, d3b::time::now_ms());
-        if is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)) {
+        if self.is_owner_or_admin(db, &owner, author).await? {
             return Ok(());
         }
         let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");

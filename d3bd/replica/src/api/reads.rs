@@ -191,7 +191,7 @@ impl Handle {
     }
 
     /// Waits until `db` satisfies the consistency level, then runs `work` on a blocking thread.
-    pub(super) async fn on_database<T: Send + 'static>(
+    pub(crate) async fn on_database<T: Send + 'static>(
         &self,
         db: DatabaseName,
         options: ReadOptions,

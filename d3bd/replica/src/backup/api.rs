@@ -8,6 +8,8 @@ use d3b::access::Accounts;
 use d3b::api::CorruptDatabase;
 use d3b::api::access::{AccountInfo, CredentialList};
 use d3b::api::backup::BackupStatus;
+use d3b::lineage::RestoreOrigin;
+use d3b::restore::RestorePoint;
 use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Slot};
 use d3b_backup::archive::{ArchivedMember, Header};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
@@ -16,25 +18,32 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
 use crate::apply::ApplierRequest;
+use crate::backup::download::download;
 use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, StagedFiles, Unpacked};
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};
 use crate::tasks::event_loop::replies::UnsentWrite;
 use d3b_backup::repository::Repository;
+use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_driver::WriteRequest;
-use d3b_engine::reader::{DatabasePage, Demand};
+use d3b_engine::reader::{DatabasePage, Demand, LineageReader};
 
 /// Number of archive bytes to send at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of chunks buffered for the client or the unpacking thread.
 const CHUNKS_MAX: usize = 4;
 /// Maximum number of files offered to other replicas concurrently.
-const OFFERS_MAX: usize = 8;
+pub(super) const OFFERS_MAX: usize = 8;
 
 /// Maximum number of media files when restoring a single database, because its log entry lists them all.
-const MEDIA_MAX: usize = 200_000;
+pub(super) const MEDIA_MAX: usize = 200_000;
 /// How long an interrupted restore can be resumed.
 const STAGED_MAX: Duration = Duration::from_secs(86_400);
+
+/// How long a download waits for the checkpoint that tells it which writes were skipped.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How many checkpoints it requests. One may leave out a slow database.
+const CHECKPOINTS_MAX: usize = 3;
 
 /// How long to wait for the continuous backup during shutdown, and the poll interval.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(4);
@@ -81,6 +90,17 @@ impl Write for ChannelWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Where a restore reads the backup.
+#[derive(Debug, Clone, Copy)]
+pub enum RestoreSource {
+    /// An uploaded archive. If `more` is set, archives of later backups follow it, oldest first.
+    Archive { more: bool },
+    /// The files of the [`d3b_backup::archive::StagedRestore`] with this digest.
+    Staged(Digest),
+    /// This cluster's continuous backup. Only for a single database.
+    Own,
 }
 
 /// Feeds an incoming archive to the thread that unpacks it.
@@ -274,8 +294,29 @@ impl BackupApi<'_> {
         is_here
     }
 
-    /// Starts receiving an archive, or uses the files of the [`d3b_backup::archive::StagedRestore`] with digest
-    /// `staged`. If `more` is set, archives of later backups follow the first one, oldest first.
+    /// Downloads the part of this cluster's continuous backup that `plan` needs.
+    pub(super) async fn download(self, mut plan: RestorePlan) -> Result<Unpacked, ApiError> {
+        let parts = self.handle.parts();
+        plan.voided.extend(parts.status.borrow().voided.slots().map(|slot| slot.0));
+        let range = Slot(plan.snapshot.header.from)..Slot(plan.slot);
+        let skipped_writes = || {
+            let readers = parts.readers.clone();
+            let range = range.clone();
+            blocking(move || LineageReader(&readers).skipped_writes(range.start, range.end))
+        };
+        let mut skipped = skipped_writes().await??;
+        for _ in 0..CHECKPOINTS_MAX {
+            if skipped.is_some() {
+                break;
+            }
+            self.handle.admin().checkpoint(Instant::now() + CHECKPOINT_TIMEOUT).await?;
+            skipped = skipped_writes().await??;
+        }
+        let blobs = parts.blobs.clone();
+        self.on_store(move |_| download(&plan, skipped.as_ref(), &blobs)).await
+    }
+
+    /// Starts reading a backup.
     ///
     /// # Errors
     ///
@@ -283,8 +324,7 @@ impl BackupApi<'_> {
     pub async fn begin_restore(
         self,
         target: RestoreTarget,
-        staged: Option<Digest>,
-        more: bool,
+        source: RestoreSource,
         key: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<RestoreUpload, ApiError> {
@@ -317,13 +357,29 @@ impl BackupApi<'_> {
             permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already restoring a backup"))?;
         let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
         let blobs = self.handle.parts().blobs.clone();
+        if let RestoreSource::Own = source {
+            let Some((db, _)) = target.database.clone() else {
+                return Err(ApiError::new(
+                    Code::BadRequest,
+                    "only a single database can be restored from this cluster's own backup",
+                ));
+            };
+            let point = target.point;
+            let plan = move |repository: &Repository| {
+                Inventory::read(repository)?.plan(point, Some(db.as_str()), d3b::time::now_ms())
+            };
+            let plan = self.on_store(plan).await?;
+            let unpacked = self.download(plan).await;
+            let target = RestoreTarget { point: RestorePoint::End, ..target };
+            return Ok(RestoreUpload { target, sender, unpacked: blocking(|| unpacked), _permit: permit });
+        }
         let unpacked = blocking(move || {
-            if let Some(list) = staged {
+            if let RestoreSource::Staged(list) = source {
                 return Unpacked::staged(&list, &blobs);
             }
             let mut from = ChannelReader { receiver, chunk: Bytes::new() };
             let mut unpacked = Unpacked::first(&mut from, &blobs)?;
-            if more {
+            if let RestoreSource::Archive { more: true } = source {
                 loop {
                     unpacked.later(&mut from)?;
                     if matches!(from.fill_buf(), Ok([])) {
@@ -378,7 +434,14 @@ impl BackupApi<'_> {
                 let owner = if is_same_owner { owner } else { String::new() };
                 let file_id = crate::api::databases::file_id(&name);
                 let media = manifest.media.clone();
-                CatalogueChange::RestoreDatabase { name, owner, file_id, blob: only.file, media }
+                CatalogueChange::RestoreDatabase {
+                    name,
+                    owner,
+                    file_id,
+                    blob: only.file,
+                    media,
+                    origin: Box::new(RestoreOrigin::Backup),
+                }
             }
             (Some(_), None) => {
                 let problem = left_out.first().map_or("", |it| &it.problem);
@@ -418,7 +481,7 @@ impl BackupApi<'_> {
     }
 
     /// Ensures that a majority has a blob. Each replica keeps it for the grace period.
-    async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
+    pub(super) async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
         let ticket = self.handle.ticket();
         let pin = self.handle.parts().pin_blob(&blob)?;
         let parts = self.handle.parts();

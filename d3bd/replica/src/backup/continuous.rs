@@ -11,14 +11,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
-use d3b::{ApiError, BlobReference, Code, ReplicaId, Slot};
+use d3b::{ApiError, BlobReference, Code, Operation, ReplicaId, Slot, command};
 use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
-use d3b_backup::repository::{BackupFile, LoggedEntry, Repository};
+use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
 use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
 use d3b_driver::Phase;
 use d3b_driver::entries::{Needed, operation_on_files};
-use d3b_paxos::types::{Ballot, Record};
+use d3b_paxos::types::{Ballot, Payload, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
@@ -107,6 +107,23 @@ fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
     };
     let bound = parts.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
     Slot(parts.backup.status().map_or(0, |status| status.settled)).max(bound)
+}
+
+fn scope_of(record: &Record) -> EntryScope {
+    let Payload::Command(bytes) = &record.entry.payload else { return EntryScope::Nothing };
+    if let Some((_, db)) = command::target(bytes).filter(|(_, db)| !db.is_catalogue()) {
+        return EntryScope::Database(db.to_string());
+    }
+    let Ok(decoded) = command::decode(bytes) else { return EntryScope::Nothing };
+    let operation = decoded.keyed.operation;
+    let subject = operation.subject();
+    match operation.new_name() {
+        Some(to) => EntryScope::Rename([subject.to_string(), to.to_string()]),
+        None if matches!(operation, Operation::Sink(_) | Operation::Compare { .. }) => EntryScope::Nothing,
+        None if subject.is_catalogue() || operation.may_concern_any() => EntryScope::All,
+        None if operation.database().is_catalogue() => EntryScope::Name(subject.to_string()),
+        None => EntryScope::Database(subject.to_string()),
+    }
 }
 
 /// The continuous backup for one leadership term.
@@ -285,7 +302,7 @@ impl Term {
         // Replicas may have accepted the entry at different ballots.
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
         let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
-        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files })
+        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope: scope_of(&record) })
     }
 }
 

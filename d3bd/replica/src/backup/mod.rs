@@ -9,11 +9,14 @@
 //! 3. It offers the resulting files to the other replicas and proposes the restore operation.
 //!
 //! A [continuous] backup keeps the same copies and log in a bucket, for point-in-time recovery. To restore one, d3bctl
-//! uploads the files individually, which replaces step 1.
+//! uploads the files individually, which replaces step 1. For a single database, a replica can also [download] them
+//! itself. That is how [branches] and rollbacks reach the past.
 
 pub(crate) mod api;
+pub(crate) mod branches;
 pub(crate) mod continuous;
 mod create;
+mod download;
 mod records;
 mod replay;
 mod status;

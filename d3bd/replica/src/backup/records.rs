@@ -8,12 +8,12 @@ pub(super) fn encode(records: &[Record]) -> Vec<u8> {
     postcard::to_extend(records, vec![VERSION]).expect("serialization cannot fail")
 }
 
-/// Decodes the log range `first..=last` from untrusted bytes.
+/// Decodes the log range `first..=last` from untrusted bytes. If `is_sparse`, slots may be missing.
 ///
 /// # Errors
 ///
 /// Fails if the bytes are malformed or do not contain exactly those slots.
-pub(super) fn decode(bytes: &[u8], first: u64, last: u64) -> Result<Vec<Record>, String> {
+pub(super) fn decode(bytes: &[u8], first: u64, last: u64, is_sparse: bool) -> Result<Vec<Record>, String> {
     if bytes.len() as u64 > LOG_BYTES_MAX {
         return Err(format!("log slots {first} to {last} are too large ({} bytes)", bytes.len()));
     }
@@ -22,7 +22,7 @@ pub(super) fn decode(bytes: &[u8], first: u64, last: u64) -> Result<Vec<Record>,
         Some((version, _)) => return Err(format!("unsupported log version {version} (expected {VERSION})")),
         None => return Err("a log part is empty".to_owned()),
     };
-    if records.iter().map(|record| record.slot.0).eq(first..=last) {
+    if is_sparse || records.iter().map(|record| record.slot.0).eq(first..=last) {
         Ok(records)
     } else {
         Err(format!("log slots {first} to {last} are incomplete"))

@@ -62,7 +62,8 @@ pub(crate) fn replay(
     // corruption.
     let _quiet =
         target.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
-    let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
+    let options = d3b_engine::Options { replays_backup: true, ..d3b_engine::Options::default() };
+    let mut engine = Engine::open(&unpacked.databases(), options).map_err(unusable)?;
     if engine.resume_after().0 != unpacked.header.from {
         return Err(corrupt("the catalogue's slot does not match the header"));
     }
@@ -154,7 +155,8 @@ impl ArchivedLog<'_> {
                 return Err(corrupt("the log has gaps"));
             }
             let bytes = std::fs::read(path).map_err(io_error)?;
-            let mut records = records::decode(&bytes, *first, *last).map_err(|reason| corrupt(&reason))?;
+            let mut records =
+                records::decode(&bytes, *first, *last, self.unpacked.is_sparse).map_err(|reason| corrupt(&reason))?;
             records.retain(|record| (next..=upto.0).contains(&record.slot.0));
             visit(&records)?;
             next = last + 1;

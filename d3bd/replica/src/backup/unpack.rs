@@ -27,6 +27,8 @@ pub(crate) struct Unpacked {
     blobs: BTreeSet<Digest>,
     /// Slots voided by entries past the end of this log.
     pub(crate) voided: Vec<u64>,
+    /// Whether the log omits entries that cannot affect the database to restore.
+    pub(crate) is_sparse: bool,
     /// The files of a [`StagedRestore`], which are in the blob store.
     staged: BTreeMap<Digest, BlobPin>,
 }
@@ -54,6 +56,7 @@ impl Unpacked {
             log,
             blobs,
             voided: Vec::new(),
+            is_sparse: false,
             staged: BTreeMap::new(),
         })
     }
@@ -64,21 +67,27 @@ impl Unpacked {
     ///
     /// Fails if one of its files is missing or the disk is full.
     pub(crate) fn staged(list: &Digest, store: &BlobStore) -> Result<Unpacked, ApiError> {
+        let _pin = store.pin(list);
+        let list = File::open(staged_path(list, store)?).map_err(io_error)?.take(d3b::restore::BYTES_MAX);
+        let list = serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(&error.to_string()))?;
+        Unpacked::from_list(list, store)
+    }
+
+    /// Like [`Unpacked::staged`], for a list that is already in memory.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Unpacked::staged`].
+    pub(crate) fn from_list(list: StagedRestore, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let mut staged = BTreeMap::new();
         let mut path = |digest: &Digest| {
             staged.insert(*digest, store.pin(digest));
-            store.path(digest).ok_or_else(|| {
-                ApiError::new(Code::NotFound, format!("staged file {digest} is missing on this replica"))
-                    .with_hint("retry the restore")
-            })
+            staged_path(digest, store)
         };
-        let malformed = |cause: String| ApiError::new(Code::BadRequest, format!("malformed file list: {cause}"));
-        let list = File::open(path(list)?).map_err(io_error)?.take(d3b::restore::BYTES_MAX);
-        let StagedRestore { header, log, voided } =
-            serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(error.to_string()))?;
+        let StagedRestore { header, log, voided } = list;
         if header.slot < header.from || header.slot > i64::MAX as u64 || log.iter().any(|(it, _)| it.last > header.slot)
         {
-            return Err(malformed("inconsistent slot range".to_owned()));
+            return Err(malformed("inconsistent slot range"));
         }
         let log = log.iter().map(|(range, digest)| Ok((range.first, (range.last, path(digest)?))));
         let log = log.collect::<Result<_, ApiError>>()?;
@@ -93,7 +102,18 @@ impl Unpacked {
         seal_databases(directory.path(), &header)?;
         let last = header.slot;
         let blobs = BTreeSet::new();
-        Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms: 0, log, blobs, voided, staged })
+        Ok(Unpacked {
+            directory,
+            store: store.clone(),
+            header,
+            last,
+            taken_ms: 0,
+            log,
+            blobs,
+            voided,
+            is_sparse: false,
+            staged,
+        })
     }
 
     /// Returns whether a file is already in the blob store.
@@ -134,6 +154,17 @@ impl Unpacked {
     pub(crate) fn copies(&self) -> PathBuf {
         self.directory.path().join("copies")
     }
+}
+
+fn staged_path(digest: &Digest, store: &BlobStore) -> Result<PathBuf, ApiError> {
+    store.path(digest).ok_or_else(|| {
+        ApiError::new(Code::NotFound, format!("staged file {digest} is missing on this replica"))
+            .with_hint("retry the restore")
+    })
+}
+
+fn malformed(cause: &str) -> ApiError {
+    ApiError::new(Code::BadRequest, format!("malformed file list: {cause}"))
 }
 
 fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use d3b::{ApiError, BlobReference, Digest};
-use d3b_backup::repository::{BackupFile, LoggedEntry};
+use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry};
 use d3b_backup::restore::RestorePlan;
 
 use d3b_tests::rng::Random;
@@ -67,7 +67,8 @@ impl AgreedLog {
         }
         self.states.push(state);
         let file = media_of(media).map(|blob| BackupFile { blob, tag, db: Some(NAMES[db].to_owned()), is_media: true });
-        self.entries.push(LoggedEntry { time_ms, bytes: bytes.into(), files: file.into_iter().collect() });
+        let scope = EntryScope::Database(NAMES[db].to_owned());
+        self.entries.push(LoggedEntry { time_ms, bytes: bytes.into(), files: file.into_iter().collect(), scope });
     }
 
     /// The content of a media file, if the log or a database refers to it.

@@ -91,8 +91,10 @@ impl Oracle {
             CatalogueChange::RawUpload { statement, blob, .. } => {
                 (name(statement.sql.split('\'').nth(1).unwrap()), Some(*blob))
             }
-            CatalogueChange::Restore { .. } | CatalogueChange::RestoreDatabase { .. } => {
-                unreachable!("no generated log restores a backup")
+            CatalogueChange::Restore { .. }
+            | CatalogueChange::RestoreDatabase { .. }
+            | CatalogueChange::Rename { .. } => {
+                unreachable!("no generated log restores a backup or renames a database")
             }
             // The deleted database is unknown, so stop comparing all of them.
             CatalogueChange::RawDelete { .. } => {

@@ -7,6 +7,7 @@ use d3b::api::log::SHORT_STATEMENTS_MAX;
 use d3b::api::{ByteSize, LogEntryInfo};
 use d3b::command::{self, Command};
 use d3b::json::{self, Integers, NonJsonValues, Style};
+use d3b::lineage::RestoreOrigin;
 use d3b::script::{ScriptReader, ScriptText};
 use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
@@ -301,9 +302,12 @@ fn describe_catalogue_change(change: &CatalogueChange) -> String {
         CatalogueChange::RawUpload { file_id, blob, .. } => {
             format!("create database from {file_id}, {} bytes, sha256 {}", blob.size, blob.digest)
         }
-        CatalogueChange::RestoreDatabase { blob, .. } => {
-            format!("restore database from a backup of {} bytes", blob.size)
-        }
+        CatalogueChange::RestoreDatabase { blob, origin, .. } => match **origin {
+            RestoreOrigin::Backup => format!("restore database from a backup of {} bytes", blob.size),
+            RestoreOrigin::Branch(_) => format!("create a branch of {} bytes", blob.size),
+            RestoreOrigin::Rollback(_) => format!("roll back database to a copy of {} bytes", blob.size),
+        },
+        CatalogueChange::Rename { to, .. } => format!("rename database to {to}"),
         CatalogueChange::Restore { manifest } => format!("restore a backup, manifest sha256 {}", manifest.digest),
         CatalogueChange::RawDelete { file_id, .. } => format!("drop the database of {file_id}"),
     }

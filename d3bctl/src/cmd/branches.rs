@@ -1,0 +1,70 @@
+//! The `branch`, `rollback`, `rename` and `lineage` commands.
+
+use std::time::Duration;
+
+use d3b::api::DatabaseChange;
+use d3b::api::branches::{self, BranchInfo, LineageInfo};
+use d3b::client::Request;
+
+use super::confirm;
+use crate::cli::{Branch, Rename, Rollback};
+use crate::error::Result;
+use crate::output::progress::Indicator;
+use crate::output::{Output, columns, fields, text};
+use crate::session::Session;
+
+/// Timeout for the cluster to copy a database. Matches d3bd's default.
+const COPY_WAIT: Duration = Duration::from_secs(1800);
+
+pub(super) fn branch(arguments: &Branch, session: &Session, output: &mut Output) -> Result<()> {
+    let Branch { db, new, at, at_slot } = arguments;
+    let body = branches::NewBranch { name: new.clone(), at: at.clone(), slot: *at_slot };
+    let request = Request::post(&["v1", "db", db, "branches"]).json(&body);
+    send(session.change(request, new), &format!("{new} branched from {db}"), session, output)
+}
+
+pub(super) fn roll_back(arguments: &Rollback, session: &Session, output: &mut Output) -> Result<()> {
+    let Rollback { db, at, at_slot } = arguments;
+    let point = at.clone().unwrap_or_else(|| format!("slot {}", at_slot.unwrap_or_default()));
+    confirm(session, &format!("roll back database {db} to {point}"))?;
+    let body = branches::Rollback { at: at.clone(), slot: *at_slot };
+    let request = Request::post(&["v1", "db", db, "rollback"]).json(&body);
+    send(session.change(request, db), &format!("{db} rolled back"), session, output)
+}
+
+pub(super) fn rename(arguments: &Rename, session: &Session, output: &mut Output) -> Result<()> {
+    let Rename { db, new } = arguments;
+    let request = Request::post(&["v1", "db", db, "rename"]).json(&branches::Rename { name: new.clone() });
+    send(session.change(request, db), &format!("{db} renamed to {new}"), session, output)
+}
+
+/// Sends a request that copies a database, and reports that `what` has happened.
+fn send(request: Request, what: &str, session: &Session, output: &mut Output) -> Result<()> {
+    let progress = Indicator::waiting(&session.settings, "waiting for the cluster to copy the database");
+    let timeout = session.settings.timeout;
+    let response =
+        session.write(&request.waiting(timeout.unwrap_or(COPY_WAIT), timeout.is_some()).probing("readyz"))?;
+    drop(progress);
+    let Some(response) = response else { return Ok(()) };
+    let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
+    output.change(&body, &format!("{what} at slot {}", change.slot), fields(&change, columns![name, id, slot]))
+}
+
+pub(super) fn lineage(db: &str, session: &Session, output: &mut Output) -> Result<()> {
+    let (lineage, body): (LineageInfo, _) =
+        session.send(&session.local(&["v1", "db", db, "lineage"]))?.json_and_bytes()?;
+    let describe = |it: &BranchInfo| format!("{} (as of {})", it.name, it.time);
+    let list = |items: Vec<String>| text(items.join(", "));
+    let fields = vec![
+        ("since", text(&lineage.since)),
+        ("parent", list(lineage.parent.iter().map(describe).collect())),
+        (
+            "former_names",
+            list(lineage.former_names.iter().map(|it| format!("{} (until {})", it.name, it.until)).collect()),
+        ),
+        ("branches", list(lineage.branches.iter().map(describe).collect())),
+        ("windows", list(lineage.windows.iter().map(|it| format!("{} to {}", it.from, it.to)).collect())),
+        ("problem", text(lineage.problem.unwrap_or_default())),
+    ];
+    output.object(&body, fields)
+}

@@ -1,0 +1,126 @@
+//! Renames and rollbacks, and the [`Lineage`] that they preserve.
+//!
+//! A database ID has one name and one history for its whole life. Both operations therefore end the current database and
+//! create a successor, whose file a [`FileTask`](super::file_task::FileTask) builds.
+//!
+//! `sqlite_d3b_lineage` has a row for each existing database that is a branch or a successor. `parent` is the root of the
+//! lineage that a branch was copied from.
+
+use d3b::lineage::{FormerName, Lineage, Parent};
+use d3b::{Code, DatabaseId, DatabaseName, FileId, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
+use rusqlite::{CachedStatement, OptionalExtension as _, Row, params};
+
+use super::{Changed, access, check_reserved, id_of, live, new_id, not_found, record_created, sinks};
+use crate::database::Database;
+use crate::entry::Entry;
+
+/// An existing database with its lineage.
+#[derive(Debug, Clone)]
+pub struct LiveDatabase {
+    pub id: DatabaseId,
+    /// Empty if it has no owner.
+    pub owner: String,
+    pub lineage: Lineage,
+}
+
+/// Looks up the database that currently has a name.
+pub(crate) fn find<'c>(
+    prepare: impl Fn(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
+    name: &DatabaseName,
+) -> rusqlite::Result<Option<LiveDatabase>> {
+    // A raw client can store values of any type in `tables`.
+    let text = |row: &Row<'_>, column| row.get::<_, String>(column).unwrap_or_default();
+    let read = |row: &Row<'_>| {
+        let id = id_of(row, 0)?;
+        let lineage = match row.get_ref(4)?.as_blob_or_null()? {
+            Some(_) => decode(row, 4)?,
+            None => Lineage::new(id, Slot(row.get(1)?), d3b::time::parse(&text(row, 3)).unwrap_or_default()),
+        };
+        Ok(LiveDatabase { id, owner: text(row, 2), lineage })
+    };
+    let sql = "/*d3b*/SELECT h.id, h.from_slot, t.owner, t.created, l.lineage FROM tables AS t \
+               JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
+               LEFT JOIN sqlite_d3b_lineage AS l ON l.id = h.id WHERE t.name = ?";
+    prepare(sql)?.query_row([name.as_str()], read).optional()
+}
+
+/// Decodes the `lineage` column.
+pub(crate) fn decode(row: &Row<'_>, column: usize) -> rusqlite::Result<Lineage> {
+    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
+}
+
+pub(super) fn of_branch(id: DatabaseId, parent: &Parent, entry: Entry<'_>) -> Lineage {
+    Lineage { parent: Some(parent.clone()), ..Lineage::new(id, entry.slot, entry.time_ms) }
+}
+
+pub(super) fn store(catalogue: &Database, id: DatabaseId, lineage: &Lineage) -> rusqlite::Result<()> {
+    let parent = lineage.parent.as_ref().map(|parent| parent.root.to_string());
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_lineage(id, parent, lineage) VALUES(?, ?, ?)";
+    catalogue.own(sql)?.execute(params![id.to_string(), parent, access::encode(lineage)]).map(drop)
+}
+
+pub(super) fn remove(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_lineage WHERE id = ?")?.execute([id.to_string()]).map(drop)
+}
+
+/// Replaces the database `name`, if it is still the one with ID `expected`.
+pub(super) fn roll_back(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    name: &DatabaseName,
+    expected: DatabaseId,
+) -> Result<Changed, OperationError> {
+    let current = find_owned(catalogue, entry, name)?;
+    if current.id != expected {
+        let detail = format!("database {name} was replaced while its rollback was being prepared");
+        return Err(Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; try again").into());
+    }
+    let id = add_successor(catalogue, entry, name, name, &current)?;
+    Ok(Changed { id, name: name.clone(), replaced: Some(expected), result: None })
+}
+
+pub(super) fn rename(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    name: &DatabaseName,
+    to: &DatabaseName,
+    file_id: &FileId,
+) -> Result<Changed, OperationError> {
+    check_reserved(to)?;
+    let mut current = find_owned(catalogue, entry, name)?;
+    access::check_may_create(catalogue, entry.author, to)?;
+    if live(catalogue, to)?.is_some() {
+        let rejection = Rejection::new(Code::Exists, format!("database {to} already exists"));
+        return Err(rejection.with_hint("nothing was changed; choose another name").into());
+    }
+    current.lineage.add_former_name(FormerName { name: name.clone(), until: entry.slot, until_ms: entry.time_ms });
+    let id = add_successor(catalogue, entry, name, to, &current)?;
+    catalogue.own("/*d3b*/UPDATE tables SET fileid = ? WHERE name = ?")?.execute([file_id.as_str(), to.as_str()])?;
+    sinks::note_renamed(catalogue, name, to)?;
+    Ok(Changed { id, name: to.clone(), replaced: None, result: None })
+}
+
+/// Looks up a database that the entry's author may replace.
+fn find_owned(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> Result<LiveDatabase, OperationError> {
+    check_reserved(name)?;
+    let current = find(|sql| catalogue.own(sql), name)?.ok_or_else(|| not_found(name))?;
+    access::check_may_replace(catalogue, entry.author, name, Some(&current.owner))?;
+    Ok(current)
+}
+
+/// Ends the database `name`, and hands its owner, creation time and lineage to a new one called `to`.
+fn add_successor(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    name: &DatabaseName,
+    to: &DatabaseName,
+    current: &LiveDatabase,
+) -> rusqlite::Result<DatabaseId> {
+    let id = new_id(to, entry.keyed.key.as_str(), entry.slot).with_offset(current.id.offset());
+    let sql = "/*d3b*/UPDATE tables SET id = ?, name = ? WHERE name = ?";
+    catalogue.own(sql)?.execute(params![id.to_string(), to.as_str(), name.as_str()])?;
+    record_created(catalogue, to, id, Some(current.id), entry.slot)?;
+    store(catalogue, id, &current.lineage)?;
+    Ok(id)
+}

@@ -1,0 +1,469 @@
+//! Branches, rollbacks and renames.
+//!
+//! A branch or rollback is prepared on the replica that receives the request, from the live database or from the continuous
+//! backup. The file then travels like an upload, and media files are shared by digest. The log has no entry "copy this
+//! database", because in a snapshot the source may be ahead of that entry.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use d3b::api::branches::{BranchInfo, FormerNameInfo, LineageInfo, RecoveryWindow};
+use d3b::lineage::{Lineage, Parent, RestoreOrigin};
+use d3b::restore::RestorePoint;
+use d3b::time::{now_ms, rfc3339};
+use d3b::{
+    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseId, DatabaseName, Operation, OperationResult, Role,
+    Slot,
+};
+use d3b_backup::restore::{Inventory, RestorePlan};
+use d3b_driver::Need;
+use d3b_engine::reader::{Demand, LineageReader};
+use d3b_engine::{CheckError, LiveDatabase, Readers, SnapshotError};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+
+use super::api::{MEDIA_MAX, OFFERS_MAX};
+use super::{RestoreTarget, replay};
+use crate::api::databases::{fence_catalogue, file_id};
+use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, acquire_permit};
+use crate::error::{io_error, with_causes};
+use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::storage::copies::TempFile;
+use crate::tasks::blocking::{blocking, on_own_thread};
+
+/// How often a request checks whether the backup has caught up.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const WINDOWS_HINT: &str = "nothing was changed; d3bctl lineage DB shows the times that can be restored, in UTC";
+
+/// Branches, rolls back and renames one database.
+#[derive(Clone, Copy)]
+pub struct BranchApi<'h> {
+    pub handle: &'h Handle,
+    pub db: &'h DatabaseName,
+    /// For the initial checks. Copying and replicating the database are limited by [`WriteOptions::deadline`].
+    pub read: ReadOptions,
+}
+
+/// A state of a database, in this replica's blob store.
+struct DatabaseCopy {
+    id: DatabaseId,
+    file: BlobReference,
+    media: Vec<BlobReference>,
+    /// The time of the state, in milliseconds since the Unix epoch.
+    time_ms: u64,
+    _pins: Vec<BlobPin>,
+}
+
+impl BranchApi<'_> {
+    /// Copies the database as of `point` to `name`. [`RestorePoint::End`] is the current state, and needs no backup. An
+    /// admin of all databases can also branch from the past of a database that has been dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, `precondition` without
+    /// a continuous backup, or `not-found` if the backup does not cover `point`.
+    pub async fn branch(
+        self,
+        name: DatabaseName,
+        point: RestorePoint,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        self.once(
+            &options,
+            Box::pin(async {
+                let author = author_of(&options)?;
+                let source = match self.find_owned(&author).await {
+                    Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
+                        let rights = self.handle.accounts().await?.rights_of(&author, now_ms());
+                        if !rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)) {
+                            return Err(error);
+                        }
+                        None
+                    }
+                    found => Some(found?),
+                };
+                self.check_unused(&name).await?;
+                let copy = match &source {
+                    Some(source) if point == RestorePoint::End => {
+                        self.copy_current(source.id, options.deadline).await?
+                    }
+                    _ => self.copy_past(source.as_ref().map(|it| it.lineage.clone()), point, options.deadline).await?,
+                };
+                let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
+                let origin = RestoreOrigin::Branch(Parent { name: self.db.clone(), root, time_ms: copy.time_ms });
+                self.install(name, owner, origin, copy, options.clone()).await
+            }),
+        )
+        .await
+    }
+
+    /// Replaces the database with its state at `point`.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::branch`]. Returns `conflict` if the database is replaced in the meantime.
+    pub async fn roll_back(self, point: RestorePoint, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        self.once(
+            &options,
+            Box::pin(async {
+                let LiveDatabase { id, owner, lineage } = self.find_owned(&author_of(&options)?).await?;
+                let copy = self.copy_past(Some(lineage), point, options.deadline).await?;
+                self.install(self.db.clone(), owner, RestoreOrigin::Rollback(id), copy, options.clone()).await
+            }),
+        )
+        .await
+    }
+
+    /// Renames the database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, or `disk-full`.
+    pub async fn rename(self, to: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        self.once(
+            &options,
+            Box::pin(async {
+                let id = self.find_owned(&author_of(&options)?).await?.id;
+                self.check_unused(&to).await?;
+                // Every replica copies the file after the rename is chosen. By then it is too late to find that none can.
+                let trial = move |readers: &Readers, blobs: &BlobStore| {
+                    Ok(copy_file(readers, blobs, id)?.0.metadata().map_err(io_error)?.len())
+                };
+                let size = self.on_copy_thread(options.deadline, trial).await?;
+                self.handle.parts().check_disk_space(Need::Blob { here: size, elsewhere: size }, 0)?;
+                let change = CatalogueChange::Rename { name: self.db.clone(), file_id: file_id(&to), to };
+                self.handle.write(Operation::Catalogue(change), options.clone()).await
+            }),
+        )
+        .await
+    }
+
+    /// Describes the database's origin, its branches that `may_read` accepts, and the times that can be restored.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or `forbidden` unless the author is the owner or an admin. A failure of the backup store is
+    /// reported in the result.
+    pub async fn lineage(
+        self,
+        author: &Author,
+        may_read: impl Fn(&DatabaseName) -> bool,
+    ) -> Result<LineageInfo, ApiError> {
+        let Lineage { root, since_ms, parent, former_names, .. } = self.find_owned(author).await?.lineage;
+        let branches = self.on_catalogue(move |readers| Ok(LineageReader(readers).branches(root)?)).await?;
+        let describe = |name: &DatabaseName, time_ms| BranchInfo { name: name.to_string(), time: rfc3339(time_ms) };
+        let mut branches: Vec<BranchInfo> = branches
+            .into_iter()
+            .filter(|(name, _)| may_read(name))
+            .filter_map(|(name, lineage)| Some(describe(&name, lineage.parent?.time_ms)))
+            .collect();
+        branches.sort_by(|one, other| one.name.cmp(&other.name));
+        let since = rfc3339(since_ms);
+        let (windows, problem) = match self.windows(&since).await {
+            Ok(windows) => {
+                let is_late = self.handle.parts().backup.status().is_some_and(|status| status.is_late());
+                (windows, is_late.then(|| "the continuous backup is failing or lagging".to_owned()))
+            }
+            Err(error) => (Vec::new(), Some(error.detail)),
+        };
+        let former =
+            |it: &d3b::lineage::FormerName| FormerNameInfo { name: it.name.to_string(), until: rfc3339(it.until_ms) };
+        Ok(LineageInfo {
+            since,
+            parent: parent.map(|parent| describe(&parent.name, parent.time_ms)),
+            former_names: former_names.iter().map(former).collect(),
+            branches,
+            windows,
+            problem,
+        })
+    }
+
+    /// Returns the backup's windows from the RFC 3339 time `since` onwards.
+    async fn windows(self, since: &str) -> Result<Vec<RecoveryWindow>, ApiError> {
+        self.check_configured()?;
+        let status = self.handle.parts().backup.status().unwrap_or_default();
+        let complete = rfc3339(now_ms().saturating_sub(status.age_ms));
+        let spans =
+            self.handle.backups().on_store(|store| Ok(Inventory::read(store).map_err(hide_store)?.spans())).await?;
+        let windows = spans.into_iter().map(|span| {
+            // An idle cluster writes no entries, but its last state remains valid.
+            let is_newest = status.slot.is_some_and(|slot| (span.first_slot..=span.last_slot).contains(&slot));
+            let to = if is_newest { span.last_time.max(complete.clone()) } else { span.last_time };
+            RecoveryWindow { from: span.first_time.max(since.to_owned()), to }
+        });
+        Ok(windows.filter(|window| window.from <= window.to).collect())
+    }
+
+    /// Runs `attempt`, unless the request is a retry of one that has been executed.
+    async fn once(
+        self,
+        options: &WriteOptions,
+        attempt: impl Future<Output = Result<WriteResponse, ApiError>>,
+    ) -> Result<WriteResponse, ApiError> {
+        if let Some(stored) = self.stored(options, self.read.deadline).await? {
+            return Ok(stored);
+        }
+        match attempt.await {
+            // The original request may have taken effect in the meantime.
+            Err(error) if matches!(error.code, Code::Exists | Code::DatabaseNotFound) => {
+                self.stored(options, options.deadline).await?.ok_or(error)
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the outcome of an earlier, identical request.
+    async fn stored(self, options: &WriteOptions, deadline: Instant) -> Result<Option<WriteResponse>, ApiError> {
+        author_of(options)?;
+        let Some(key) = options.key.clone() else { return Ok(None) };
+        let api = BranchApi { read: ReadOptions { deadline, ..self.read }, ..self };
+        let stored =
+            api.on_catalogue(move |readers| Ok(readers.describe().request(&DatabaseName::catalogue(), &key)?));
+        let Some(stored) = stored.await?.filter(|stored| stored.request == options.request) else { return Ok(None) };
+        let result = stored.outcome?;
+        if let OperationResult::Catalogue { name, .. } = &result {
+            self.handle.wait(Demand::All(Some(name)), stored.slot, options.deadline).await?;
+        }
+        Ok(Some(WriteResponse { result, slot: stored.slot, key: options.key.clone() }))
+    }
+
+    async fn on_catalogue<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&Readers) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let options = ReadOptions { level: Level::Linearizable, ..self.read };
+        self.handle.on_database(DatabaseName::catalogue(), options, move |readers, _, _| read(readers)).await
+    }
+
+    /// Looks up the database, once this replica has all of its acknowledged writes.
+    async fn find_owned(self, author: &Author) -> Result<LiveDatabase, ApiError> {
+        let db = self.db;
+        fence_catalogue(db)?;
+        let options = ReadOptions { level: Level::Linearizable, ..self.read };
+        let found = self.handle.on_database(db.clone(), options, |readers, db, _| Ok(LineageReader(readers).find(db)?));
+        let Some(found) = found.await? else {
+            return Err(
+                ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str())
+            );
+        };
+        if self.handle.databases().is_owner_or_admin(db, &found.owner, author).await? {
+            return Ok(found);
+        }
+        let detail = format!("permission denied: only the owner or an admin of {db} may do this");
+        Err(ApiError::new(Code::Forbidden, detail).with_db(db.as_str()))
+    }
+
+    /// Fails before the slow work if the catalogue would reject the name.
+    async fn check_unused(self, name: &DatabaseName) -> Result<(), ApiError> {
+        fence_catalogue(name)?;
+        let wanted = name.clone();
+        if self.on_catalogue(move |readers| Ok(LineageReader(readers).find(&wanted)?)).await?.is_none() {
+            return Ok(());
+        }
+        let error = ApiError::new(Code::Exists, format!("database {name} already exists"));
+        Err(error.with_hint("nothing was changed; choose another name").with_db(name.as_str()))
+    }
+
+    fn check_configured(self) -> Result<(), ApiError> {
+        if self.handle.parts().backup.settings.is_some() {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Code::Precondition,
+            "earlier states are not available: this cluster has no continuous backup",
+        )
+        .with_hint("nothing was changed; set backup.url on every replica to keep earlier states from then on"))
+    }
+
+    /// Runs work that copies a database on a blocking thread.
+    async fn on_copy_thread<T: Send + 'static>(
+        self,
+        deadline: Instant,
+        work: impl FnOnce(&Readers, &BlobStore) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let permit = acquire_permit(&self.handle.inner.limits.exports, Some(deadline)).await?;
+        let readers = self.handle.parts().readers.clone();
+        let blobs = self.handle.parts().blobs.clone();
+        blocking(move || (work(&readers, &blobs), permit).0).await?
+    }
+
+    async fn copy_current(self, id: DatabaseId, deadline: Instant) -> Result<DatabaseCopy, ApiError> {
+        self.on_copy_thread(deadline, move |readers, blobs| {
+            let time_ms = now_ms();
+            let copy = copy_file(readers, blobs, id)?;
+            let mut media = BTreeMap::new();
+            d3b_engine::media_of_file(&copy.0, &mut |file| _ = media.insert(file.digest, file))
+                .map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+            let mut pins: Vec<BlobPin> = media.keys().map(|digest| blobs.pin(digest)).collect();
+            d3b_engine::check_restorable(&copy.0, id).map_err(CheckError::into_rejection)?;
+            let (file, pin) = blobs.import_database(&copy.0, &mut |_| Ok(())).map_err(io_error)?;
+            pins.push(pin);
+            Ok(DatabaseCopy { id, file, media: media.into_values().collect(), time_ms, _pins: pins })
+        })
+        .await
+    }
+
+    /// Replays the database from the backup. Without a `lineage`, it is the one that had the name at `point`.
+    async fn copy_past(
+        self,
+        lineage: Option<Lineage>,
+        point: RestorePoint,
+        deadline: Instant,
+    ) -> Result<DatabaseCopy, ApiError> {
+        self.check_configured()?;
+        let newest = self.handle.read_index(deadline).await?;
+        let is_future = match point {
+            RestorePoint::End => false,
+            RestorePoint::Slot(slot) => slot > newest.0,
+            RestorePoint::Time(time_ms) => time_ms > now_ms(),
+        };
+        if is_future {
+            return Err(
+                ApiError::new(Code::NotFound, format!("{} is in the future", describe(point))).with_hint(WINDOWS_HINT)
+            );
+        }
+        // The backup lags by about a second.
+        let backup = &self.handle.parts().backup;
+        while backup.status().is_some_and(|it| !it.is_late() && it.slot < Some(newest.0)) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let db = self.db.clone();
+        let backups = self.handle.backups();
+        let (name, plan) = backups
+            .on_store(move |store| {
+                let inventory = Inventory::read_around(store, point).map_err(hide_store)?;
+                plan_restore(&inventory, &db, lineage.as_ref(), point, newest)
+            })
+            .await?;
+        let unpacked = backups.download(plan).await.map_err(hide_store)?;
+        let target = RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)) };
+        let restored = self.on_copy_thread(deadline, move |_, blobs| replay(&unpacked, &target, blobs)).await?;
+        let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
+            let detail = format!("the backup has no intact copy of database {} at {}", self.db, describe(point));
+            return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was changed; try another time"));
+        };
+        let time_ms = if let RestorePoint::Time(time_ms) = point { time_ms } else { restored.time_ms };
+        Ok(DatabaseCopy { id: only.id, file: only.file, media: restored.manifest.media, time_ms, _pins: restored.pins })
+    }
+
+    async fn install(
+        self,
+        name: DatabaseName,
+        owner: String,
+        origin: RestoreOrigin,
+        copy: DatabaseCopy,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        if copy.media.len() > MEDIA_MAX {
+            return Err(ApiError::new(Code::TooLarge, format!("the database has more than {MEDIA_MAX} media files")));
+        }
+        let deadline = options.deadline;
+        let media = futures_util::stream::iter(copy.media.clone()).map(Ok);
+        media.try_for_each_concurrent(OFFERS_MAX, |file| self.retain_media(file, deadline)).await?;
+        let change = CatalogueChange::RestoreDatabase {
+            file_id: file_id(&name),
+            name,
+            owner,
+            blob: copy.file,
+            media: copy.media.clone(),
+            origin: Box::new(origin),
+        };
+        self.handle.write(Operation::Catalogue(change), options).await
+    }
+
+    /// Ensures that a media file outlives its deletion from the source. Replicas that have it only renew its grace period.
+    async fn retain_media(self, file: BlobReference, deadline: Instant) -> Result<(), ApiError> {
+        let parts = self.handle.parts();
+        if !parts.blobs.contains(&file.digest) {
+            if let Some(bucket) = parts.blobs.bucket().filter(|bucket| bucket.takes(&file))
+                && on_own_thread(move || bucket.live_copy(&file)).await?.is_ok_and(|copy| copy.is_some())
+            {
+                return Ok(());
+            }
+            let others = parts.other_replicas();
+            parts.fetcher.fetch(file, &others).await.map_err(|error| {
+                ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
+                    .with_hint("nothing was changed; retry")
+            })?;
+        }
+        self.handle.backups().hold(file, deadline).await
+    }
+}
+
+fn author_of(options: &WriteOptions) -> Result<Author, ApiError> {
+    options.author.clone().map_err(|error| *error)
+}
+
+/// Copies and verifies a database. Blocks.
+fn copy_file(readers: &Readers, blobs: &BlobStore, id: DatabaseId) -> Result<TempFile, ApiError> {
+    let copy = TempFile::new(blobs);
+    let copied = readers.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
+    copied.map(|()| copy).map_err(|error| match error {
+        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_error(error),
+        SnapshotError::Corrupt { .. } => {
+            readers.suspect(id);
+            ApiError::new(Code::DatabaseFenced, error.to_string())
+        }
+        SnapshotError::NotReady(_) => {
+            ApiError::new(Code::Conflict, "the database was replaced or dropped in the meantime")
+        }
+        SnapshotError::Sqlite { .. } => ApiError::new(Code::NotReady, with_causes(&error)),
+    })
+}
+
+/// Returns the name that `db` had at `point`, and the plan to restore it. `newest` is the last slot of the cluster's log.
+fn plan_restore(
+    inventory: &Inventory,
+    db: &DatabaseName,
+    lineage: Option<&Lineage>,
+    point: RestorePoint,
+    newest: Slot,
+) -> Result<(DatabaseName, RestorePlan), ApiError> {
+    let not_found = |detail: String| ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT);
+    let not_covered = || not_found(format!("the backup does not cover {}", describe(point)));
+    let slot = match point {
+        // Later writes may be missing from the backup.
+        RestorePoint::Time(time_ms) if inventory.end() < newest.0 && inventory.ends_before(time_ms + 1) => {
+            return Err(not_covered());
+        }
+        RestorePoint::Time(time_ms) => inventory.slot_at(time_ms).map_err(hide_store)?,
+        RestorePoint::Slot(slot) => slot,
+        RestorePoint::End => inventory.end(),
+    };
+    let name = match lineage {
+        None => db,
+        Some(lineage) => lineage.name_after(Slot(slot), db).ok_or_else(|| {
+            not_found(format!(
+                "database {db} did not exist at {}; it was created at {}",
+                describe(point),
+                rfc3339(lineage.since_ms)
+            ))
+        })?,
+    };
+    match inventory.plan(point, Some(name.as_str()), now_ms()) {
+        // The name and the permission apply to that slot only.
+        Ok(plan) if plan.slot == slot => Ok((name.clone(), plan)),
+        Err(error) if error.code != Code::NotFound => Err(hide_store(error)),
+        Ok(_) | Err(_) => Err(not_covered()),
+    }
+}
+
+fn describe(point: RestorePoint) -> String {
+    match point {
+        RestorePoint::End => "the latest state".to_owned(),
+        RestorePoint::Slot(slot) => format!("slot {slot}"),
+        RestorePoint::Time(time_ms) => rfc3339(time_ms),
+    }
+}
+
+/// Logs an error of the backup store and returns a generic one, because the cause may name the bucket or other databases.
+fn hide_store(cause: ApiError) -> ApiError {
+    let (code, detail) = match cause.code {
+        Code::DiskFull | Code::Overloaded => return cause,
+        Code::DigestMismatch => (Code::DigestMismatch, "a part of the backup is missing or corrupt"),
+        _ => (Code::NotReady, "cannot read the backup"),
+    };
+    tracing::warn!(error = cause.detail, hint = cause.hint, recurring = true, "cannot read the continuous backup");
+    ApiError::new(code, detail)
+        .with_hint("nothing was changed; an admin can find the cause with d3bctl backup verify --all")
+}

@@ -1,0 +1,180 @@
+//! Branches, rollbacks and renames.
+
+use d3b::Code;
+use d3b::api::branches::LineageInfo;
+use d3b::api::{DatabaseInfo, LogEntryInfo};
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
+use serde_json::{Value, json};
+
+use super::continuous::{TestBucket, ctl, wait_for_backup};
+use crate::security::access::AuthCluster;
+
+fn with_backup(bucket: &TestBucket) -> Cluster {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--backup-url", &bucket.url()));
+    wait_for_backup(&cluster, |backup| backup.slot.is_some());
+    cluster
+}
+
+fn insert(replica: &TestReplica, db: &str, x: u64) -> u64 {
+    replica.try_sql(db, "INSERT INTO t VALUES(?)", json!([x])).expect(200).slot()
+}
+
+fn rows(replica: &TestReplica, db: &str) -> Value {
+    replica.value(db, "SELECT coalesce(group_concat(x), '') FROM t")
+}
+
+fn keyed(cluster: &Cluster, key: &str, path: &str, body: &Value) -> TestResponse {
+    cluster.http.post_keyed(&cluster.replica(1).url(path), key, body)
+}
+
+#[test]
+fn branch_and_rename_reach_every_replica() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(3));
+    cluster.create_with("shop", "t(x)");
+    cluster.replica(1).put("/v1/db/shop/media/cat", b"a cat").expect(201);
+    let write = json!({ "sql": "INSERT INTO t VALUES(1)" });
+    keyed(&cluster, "write", "/v1/db/shop/query", &write).expect(200);
+    let lagging = cluster.others(cluster.leader()).into_iter().find(|id| *id != 1).expect("expected a follower");
+    cluster.replica_mut(lagging).kill();
+    let replica = cluster.replica(1);
+
+    let branch = || keyed(&cluster, "branch", "/v1/db/shop/branches", &json!({ "name": "copy" })).expect(201).text();
+    assert_eq!(branch(), branch());
+    replica.delete("/v1/db/shop/media/cat").expect(200);
+    // A branch has none of its parent's keys.
+    keyed(&cluster, "write", "/v1/db/copy/query", &write).expect(200);
+    assert!(ctl(&cluster, 6, "branch shop copy").contains("already exists"));
+    assert!(ctl(&cluster, 6, "rename shop copy").contains("already exists"));
+    assert!(ctl(&cluster, 6, "branch shop old --at 2026-01-01").contains("backup.url"));
+    ctl(&cluster, 5, "rename nothing other");
+    ctl(&cluster, 4, "rename shop schemas");
+
+    let begun: Value = replica.post("/v1/db/shop/transactions", &json!({ "mode": "concurrent" })).expect(201).json();
+    let id = begun["transaction"].as_str().expect("expected an ID");
+    replica.post(&format!("/v1/db/shop/query?transaction={id}"), &write).expect(200);
+    let rename = || keyed(&cluster, "rename", "/v1/db/shop/rename", &json!({ "name": "old" })).expect(200).text();
+    assert_eq!(rename(), rename());
+    replica.get("/v1/db/shop").expect_error(Code::DatabaseNotFound);
+    ctl(&cluster, 0, "rename copy shop");
+    replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect_error(Code::Conflict);
+    // A retry is not executed on the next database with the name.
+    ctl(&cluster, 0, "rename shop new");
+    cluster.create_with("shop", "t(x)");
+    assert_ne!(keyed(&cluster, "write", "/v1/db/shop/query", &write).status, 200);
+    insert(replica, "new", 2);
+
+    cluster.revive(lagging);
+    let replica = cluster.replica(lagging);
+    assert_eq!(["old", "new", "shop"].map(|db| rows(replica, db)), ["1", "1,1,2", ""]);
+    assert_eq!(replica.get("/v1/db/new/media/cat").expect(200).text(), "a cat");
+    let lineage = |db: &str| replica.get(&format!("/v1/db/{db}/lineage")).expect(200).json::<LineageInfo>();
+    let new = lineage("new");
+    assert_eq!(new.parent.expect("expected a parent").name, "shop");
+    assert_eq!(new.former_names.iter().map(|it| &it.name).collect::<Vec<_>>(), ["copy", "shop"]);
+    assert!(new.windows.is_empty() && new.problem.is_some());
+    assert_eq!(lineage("old").branches[0].name, "new");
+    assert!(lineage("shop").branches.is_empty());
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn rollback_and_restore_cross_renames() {
+    let bucket = TestBucket::new();
+    let mut cluster = with_backup(&bucket);
+    cluster.create_with("first", "t(x)");
+    let replica = cluster.replica(1);
+    replica.put("/v1/db/first/media/cat", b"a cat").expect(201);
+    let good = insert(replica, "first", 1);
+    // This also makes later entries newer than `time`.
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(good));
+    let time = replica.get(&format!("/v1/log/{good}")).json::<LogEntryInfo>().time;
+    ctl(&cluster, 0, "rename first shop");
+    replica.put("/v1/db/shop/changes", b"").expect(200);
+    replica.delete("/v1/db/shop/media/cat").expect(200);
+    let write = json!({ "sql": "INSERT INTO t VALUES(2)" });
+    let bad = keyed(&cluster, "write", "/v1/db/shop/query", &write).expect(200).slot();
+    let shape = replica.get("/v1/db/shop/shape?table=t&offset=now").expect(200);
+
+    for outside in ["2020-01-01", "2999-01-01"] {
+        ctl(&cluster, 5, &format!("rollback shop --yes --at {outside}"));
+    }
+    ctl(&cluster, 0, &format!("rollback shop --yes --at {time}"));
+    keyed(&cluster, "write", "/v1/db/shop/query", &write).expect(200);
+    assert_eq!(rows(replica, "shop"), "1");
+    assert_eq!(replica.get("/v1/db/shop/media/cat").expect(200).text(), "a cat");
+    replica.get(&format!("/v1/db/shop/changes?from={bad}")).expect_error(Code::SlotCompacted);
+    let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| shape.header(name).expect(name));
+    replica.get(&format!("/v1/db/shop/shape?table=t&offset={offset}&handle={handle}&live=true")).expect(409);
+    let windows = replica.get("/v1/db/shop/lineage").expect(200).json::<LineageInfo>().windows;
+    assert!(windows.iter().any(|window| window.from <= time && time <= window.to), "{windows:?}");
+
+    ctl(&cluster, 0, &format!("branch shop undone --at-slot {bad}"));
+    assert_eq!(rows(replica, "undone"), "1,2");
+    let last = insert(replica, "shop", 3);
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(last));
+    let url = bucket.url();
+    ctl(&cluster, 0, &format!("restore {url} --db shop --as again"));
+    cluster.replica_mut(1).kill();
+    cluster.revive(1);
+    assert_eq!(["shop", "again"].map(|db| rows(cluster.replica(1), db)), ["1,3", "1,3"]);
+
+    for options in ["", " --db shop"] {
+        let fresh = Cluster::with(ClusterOptions::replicas(1));
+        ctl(&fresh, 0, &format!("restore {url}{options}"));
+        assert_eq!(rows(fresh.replica(1), "shop"), "1,3");
+        assert_eq!(fresh.replica(1).get("/v1/db/shop/media/cat").expect(200).text(), "a cat");
+    }
+}
+
+#[test]
+fn branch_does_not_read_segments_of_other_databases() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    cluster.create_with("small", "t(x)");
+    cluster.create_with("busy", "t(x)");
+    let write = |db, x| {
+        let slot = insert(replica, db, x);
+        wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
+        slot
+    };
+    write("small", 1);
+    let slot = write("busy", 1);
+    let has_slot = |path: &std::path::PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy()[14..27].parse().is_ok_and(|last: u64| last >= slot))
+    };
+    let segment = bucket.objects("/log/").into_iter().find(has_slot).expect("expected a segment");
+    let last = write("small", 2);
+    let length = std::fs::read(&segment).expect("file I/O failed").len();
+    std::fs::write(&segment, vec![0; length]).expect("file I/O failed");
+    ctl(&cluster, 0, &format!("branch small copy --at-slot {last}"));
+    assert_eq!(rows(replica, "copy"), "1,2");
+    ctl(&cluster, 9, &format!("branch busy other --at-slot {last}"));
+}
+
+#[test]
+fn owner_reaches_only_own_past() {
+    let bucket = TestBucket::new();
+    let auth = AuthCluster::on(with_backup(&bucket));
+    let ann = auth.account("ann", "writer", &["notes", "draft"]);
+    let post = |token: &str, path: &str, body: Value| auth.send(1, token, "POST", &format!("/v1/db/{path}"), &body);
+    auth.create(&auth.root, "notes").expect(201);
+    let foreign = auth.sql(&auth.root, "notes", "CREATE TABLE secret(x)").expect(200).slot();
+    post(&ann, "notes/branches", json!({ "name": "draft" })).expect_error(Code::Forbidden);
+    post(&ann, "notes/rename", json!({ "name": "draft" })).expect_error(Code::Forbidden);
+    post(&ann, "notes/rollback", json!({ "slot": foreign })).expect_error(Code::Forbidden);
+    auth.send(1, &auth.root, "DELETE", "/v1/db/notes", &Value::Null).expect(200);
+    let from_foreign = |name: &str| json!({ "name": name, "slot": foreign });
+    post(&ann, "notes/branches", from_foreign("draft")).expect_error(Code::DatabaseNotFound);
+    post(&auth.root, "notes/branches", from_foreign("undropped")).expect(201);
+
+    auth.create(&ann, "notes").expect(201);
+    let own = auth.sql(&ann, "notes", "CREATE TABLE t(x)").expect(200).slot();
+    auth.create(&ann, "notes").expect(200);
+    post(&ann, "notes/branches", from_foreign("draft")).expect_error(Code::NotFound);
+    post(&ann, "notes/branches", json!({ "name": "ungranted" })).expect_error(Code::Forbidden);
+    post(&ann, "notes/rename", json!({ "name": "ungranted" })).expect_error(Code::Forbidden);
+    post(&ann, "notes/branches", json!({ "name": "draft", "slot": own })).expect(201);
+    auth.sql(&ann, "draft", "SELECT * FROM t").expect(200);
+    assert_eq!(auth.get(&ann, "/v1/db/draft").expect(200).json::<DatabaseInfo>().owner, "ann");
+}
