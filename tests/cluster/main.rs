@@ -81,6 +81,7 @@ mod recovery {
 
 mod replication {
     pub mod blobs;
+    pub mod catch_up;
     pub mod consistency;
     pub mod deferred;
     pub mod failures;

@@ -267,6 +267,8 @@ pub enum Effect<D> {
         from: ReplicaId,
         /// The blob that lists the snapshot's files.
         manifest: BlobReference,
+        /// Whether every database must be replaced. Otherwise those that match the snapshot need not be downloaded.
+        rebuild: bool,
     },
     /// Restart the replica from a downloaded snapshot.
     InstallSnapshot { manifest: Digest },

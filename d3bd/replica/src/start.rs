@@ -40,7 +40,7 @@ use crate::storage::disk::DiskSpace;
 use crate::storage::log::{self, LogError};
 use crate::storage::quarantine;
 use crate::storage::removal::Removal;
-use crate::storage::snapshot::exchange::{SnapshotFetcher, Snapshotter};
+use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
 use crate::tasks::disk_monitor::{self, DiskPressure};
 use crate::tasks::event_loop::effects::EffectRunner;
@@ -458,6 +458,11 @@ impl OpenReplica {
                 blobs: blobs.clone(),
                 fetcher: fetcher.clone(),
                 events: events.clone(),
+                local: Some(LocalDatabases {
+                    readers: repairer.readers.clone(),
+                    status: status_watch.clone(),
+                    stop: Arc::clone(&stop),
+                }),
                 staged: Arc::default(),
                 busy: OneAtATime::default(),
             },

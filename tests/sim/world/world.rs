@@ -467,7 +467,7 @@ impl<M: Machine> World<M> {
                 Ok(())
             }
             Effect::TakeSnapshot { to, configuration, above } => self.take_snapshot(id, to, configuration, above),
-            Effect::FetchSnapshot { from, manifest } => {
+            Effect::FetchSnapshot { from, manifest, .. } => {
                 self.fetch_snapshot(id, from, manifest);
                 Ok(())
             }

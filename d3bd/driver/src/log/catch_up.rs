@@ -153,7 +153,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         catch_up.manifest = Some(manifest.digest);
         catch_up.vouched = vouched;
         catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
-        self.local.effects.push(Effect::FetchSnapshot { from, manifest });
+        self.local.effects.push(Effect::FetchSnapshot { from, manifest, rebuild: catch_up.rebuild });
     }
 
     pub(crate) fn handle_snapshot_unavailable(&mut self, from: ReplicaId, reason: &str) {

@@ -159,7 +159,12 @@ impl Watermarks {
         }))
     }
 
-    fn load(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
+    /// The watermark that the catalogue has stored. The database is durable up to it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn load(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
         let mut catalogue = lock(&self.catalogue);
         let (connection, guard) = match catalogue.take() {
             Some(open) => open,

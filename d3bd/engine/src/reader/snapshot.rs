@@ -286,6 +286,29 @@ impl Readers {
     }
 }
 
+/// Whether a database is in service on this replica.
+#[must_use]
+pub fn is_served(readers: &Readers, id: DatabaseId) -> bool {
+    readers.fenced(id).is_none()
+}
+
+/// Whether this replica's file of a database is durably in the given state, so that it can take the place of a
+/// snapshot's copy. If the state matches, also verifies every page. Never true for the catalogue, which holds the
+/// snapshot's slot.
+#[must_use]
+pub fn has_durable_copy(readers: &Readers, id: DatabaseId, slot: Slot, fingerprint: Fingerprint) -> bool {
+    let check = || -> Result<bool, DatabaseError> {
+        let (connection, _guard, state) = readers.watermarks.open_reader(id)?;
+        let durable = readers.watermarks.load(id)?.map_or(state.created, |watermark| watermark.slot);
+        if (state.slot, state.fingerprint, durable) != (slot, fingerprint, slot) {
+            return Ok(false);
+        }
+        checksum::read_all_pages(&connection)?;
+        Ok(true)
+    };
+    id != DatabaseId::catalogue() && readers.watermarks.path(id).exists() && check().unwrap_or(false)
+}
+
 /// Computes the scrubber's digest of all rows. Returns `None` if they are unreadable, which the copy then reports.
 fn content_digest(source: &Connection, pace: Pace<'_>) -> Result<Option<[u8; 16]>, SnapshotError> {
     let mut unpaced = 0;

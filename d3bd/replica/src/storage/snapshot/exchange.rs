@@ -6,24 +6,29 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
-use d3b_engine::Engine;
+use d3b_engine::snapshot::{has_durable_copy, is_served};
+use d3b_engine::{Engine, Fingerprint, Readers};
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Configuration, Payload, Record};
+use tokio::sync::watch;
 
 use crate::error::{Failure, with_causes};
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::copies::{self, OneAtATime};
 use crate::storage::log::LogReader;
-use crate::storage::snapshot::{self, Manifest, PublishedSnapshot, Reservation, Staging, TakeError};
+use crate::storage::snapshot::{self, Manifest, ManifestDatabase, PublishedSnapshot, Reservation, Staging, TakeError};
 use crate::tasks::blocking::blocking;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
 use crate::tasks::throttle::RateLimiter;
-use d3b_driver::Event;
+use d3b_driver::{DriverStatus, Event};
 
 /// If a peer was denied a snapshot because of a corrupt database and asks again within this time, it has found no
 /// better source. It then gets a snapshot without that database.
 const REFUSAL_VALID: Duration = Duration::from_secs(300);
+
+/// How often a fetch reports its progress, so that the driver does not time out on a large file.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The purpose of a copy of all databases.
 #[derive(Debug)]
@@ -185,6 +190,27 @@ impl Snapshotter {
     }
 }
 
+/// This replica's own databases, which a snapshot need not replace if they are unchanged.
+#[derive(Clone)]
+pub(crate) struct LocalDatabases {
+    pub(crate) readers: Readers,
+    pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
+    pub(crate) stop: Arc<Stop>,
+}
+
+impl LocalDatabases {
+    /// Whether the local file can take the place of the snapshot's. Reads the whole file if its state matches.
+    fn has(&self, database: &ManifestDatabase) -> bool {
+        !self.stop.asked()
+            && self.is_trusted(database.id)
+            && has_durable_copy(&self.readers, database.id, database.slot, Fingerprint(database.fingerprint))
+    }
+
+    fn is_trusted(&self, id: DatabaseId) -> bool {
+        is_served(&self.readers, id) && !self.status.borrow().disputed.contains(&id)
+    }
+}
+
 /// Fetches snapshots, one at a time.
 #[derive(Clone)]
 pub(crate) struct SnapshotFetcher {
@@ -192,13 +218,15 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) events: Events,
+    /// `None` to fetch every database.
+    pub(crate) local: Option<LocalDatabases>,
     /// The fully fetched snapshot that is ready to install, with its manifest digest.
     pub(crate) staged: Arc<Mutex<Option<(Digest, Staging)>>>,
     pub(crate) busy: OneAtATime,
 }
 
 impl SnapshotFetcher {
-    /// Fetches a snapshot file by file, skipping files fetched by earlier attempts.
+    /// Fetches a snapshot file by file, skipping unchanged databases and files fetched by earlier attempts.
     pub(crate) async fn run(self, from: ReplicaId, manifest: BlobReference) {
         let Some(permit) = self.busy.begin() else {
             return;
@@ -215,38 +243,46 @@ impl SnapshotFetcher {
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
         let mut staging = on_blocking_thread(move || Staging::begin(&data_dir, &manifest, &blobs)).await?;
-        let of: u64 =
-            staging.manifest().databases.iter().map(|database| database.file.size).fold(0, u64::saturating_add);
+        let of = total_size(staging.manifest().databases.iter().map(|database| &database.file));
         let slot = staging.manifest().slot;
-        // Fail early rather than after nearly filling the disk.
-        let wanted = staging.missing().iter().map(|file| file.size).fold(0, u64::saturating_add);
-        self.blobs.space().and_then(|space| space.for_file(wanted)).map_err(|error| {
-            format!("not enough disk space for the remaining {wanted} bytes of the snapshot: {error}")
-        })?;
+        let report = |here| _ = self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here, of });
+        if let Some(local) = &self.local {
+            staging = find_unchanged(staging, local.clone(), || report(0)).await?;
+        }
         loop {
-            let missing = staging.missing();
-            let here = of.saturating_sub(missing.iter().map(|file| file.size).fold(0, u64::saturating_add));
-            let report = |more: u64| {
-                let _ =
-                    self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here: here + more, of });
-            };
-            report(0);
-            let Some(file) = missing.first().copied() else { break };
-            let _pin = self.blobs.pin(&file.digest);
-            self.fetch_file(file, from, report).await?;
-            let blobs = self.blobs.clone();
-            staging = on_blocking_thread(move || staging.stage(&file.digest, &blobs).map(|()| staging)).await?;
+            // A database may have turned out to be corrupt while the others were fetched.
+            staging.reused.retain(|id| self.local.as_ref().is_some_and(|local| local.is_trusted(*id)));
+            let missing;
+            (missing, staging) = blocking(move || (staging.missing(), staging)).await?;
+            let wanted = total_size(&missing);
+            let mut here = of.saturating_sub(wanted);
+            report(here);
+            if missing.is_empty() {
+                break;
+            }
+            // Fail early rather than after nearly filling the disk.
+            self.blobs.space().and_then(|space| space.for_file(wanted)).map_err(|error| {
+                format!("not enough disk space for the remaining {wanted} bytes of the snapshot: {error}")
+            })?;
+            for file in missing {
+                let _pin = self.blobs.pin(&file.digest);
+                self.fetch_file(file, from, |more| report(here + more)).await?;
+                let blobs = self.blobs.clone();
+                staging = on_blocking_thread(move || staging.stage(&file.digest, &blobs).map(|()| staging)).await?;
+                here += file.size;
+                report(here);
+            }
         }
         *self.staged.lock().expect("mutex poisoned") = Some((manifest.digest, staging));
         Ok(slot)
     }
 
-    /// Fetches one file, reporting progress about once per second so that the driver does not time out on a large file.
+    /// Fetches one file, reporting the number of bytes received so far.
     async fn fetch_file(&self, file: BlobReference, from: ReplicaId, report: impl Fn(u64)) -> Result<(), String> {
         let sources = [from];
         let fetched = self.fetcher.fetch(file, &sources);
         tokio::pin!(fetched);
-        let mut progress_timer = tokio::time::interval(Duration::from_secs(1));
+        let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
         let mut known = 0;
         loop {
             tokio::select! {
@@ -276,6 +312,28 @@ impl SnapshotFetcher {
             Some(_) | None => Err("the snapshot is not staged".to_owned()),
         }
     }
+}
+
+/// Marks the missing databases that this replica already has as reused. Calls `report` periodically.
+async fn find_unchanged(mut staging: Staging, local: LocalDatabases, report: impl Fn()) -> Result<Staging, String> {
+    let found = blocking(move || {
+        let missing = staging.missing();
+        let databases = missing.iter().filter_map(|file| staging.find(&file.digest));
+        staging.reused = databases.filter(|database| local.has(database)).map(|database| database.id).collect();
+        staging
+    });
+    tokio::pin!(found);
+    let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
+    loop {
+        tokio::select! {
+            staging = &mut found => return Ok(staging?),
+            _ = progress_timer.tick() => report(),
+        }
+    }
+}
+
+fn total_size<'a>(files: impl IntoIterator<Item = &'a BlobReference>) -> u64 {
+    files.into_iter().map(|file| file.size).fold(0, u64::saturating_add)
 }
 
 async fn on_blocking_thread<T: Send + 'static, E: std::error::Error + Send + 'static>(

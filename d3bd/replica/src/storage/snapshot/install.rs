@@ -1,19 +1,20 @@
 //! Installs a fetched snapshot at startup:
 //!
 //! 1. Move the log base to the snapshot's slot, in one transaction.
-//! 2. Swap in the snapshot's databases by renaming directories.
-//! 3. Delete the old databases and the rest of the snapshot's directory.
+//! 2. Move the files of reused databases into the snapshot.
+//! 3. Swap in the snapshot's databases by renaming directories.
+//! 4. Delete the old databases and the rest of the snapshot's directory.
 //!
 //! Every step is idempotent, so the next startup resumes after a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use d3b::Slot;
 use d3b::fs::{if_exists, sync_directory};
+use d3b::{DatabaseId, Slot};
 
 use super::ManifestError;
-use super::staging::{DATABASES, INSTALL, MANIFEST, read_manifest};
+use super::staging::{DATABASES, INSTALL, MANIFEST, read_manifest, read_reused};
 use crate::storage::disk::remove_directory;
 use crate::storage::log::{Locked, LogError};
 
@@ -55,7 +56,7 @@ pub(super) fn install_by_steps(
     let mut installed = None;
     // The databases are moved last, so all steps are repeated as long as they are still here.
     if path.join(DATABASES).exists() {
-        let manifest = match read_manifest(&path) {
+        let (manifest, reused) = match read_manifest(&path).and_then(|manifest| Ok((manifest, read_reused(&path)?))) {
             Err(ManifestError::Corrupt) => {
                 tracing::error!("the manifest of a fetched snapshot is corrupt; deleting the snapshot");
                 return clean(&data, &path, step).map(|()| None).map_err(failed);
@@ -68,9 +69,10 @@ pub(super) fn install_by_steps(
             // made from them. After a crash here, the next process repeats this.
             super::published::withdraw(&data).map_err(failed)?;
             crate::storage::quarantine::remove(&data).map_err(failed)?;
-            move_databases(&data, &path, step).map_err(failed)?;
+            move_databases(&data, &path, &reused, step).map_err(failed)?;
             installed = Some(manifest.slot);
-            tracing::info!(slot = %manifest.slot, databases = manifest.databases.len(), "installed a snapshot");
+            let databases = manifest.databases.len();
+            tracing::info!(slot = %manifest.slot, databases, reused = reused.len(), "installed a snapshot");
         } else {
             tracing::warn!(slot = %manifest.slot, "deleting a fetched snapshot that is older than the log base");
         }
@@ -79,10 +81,20 @@ pub(super) fn install_by_steps(
     Ok(installed)
 }
 
-fn move_databases(data: &Path, install: &Path, step: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+fn move_databases(data: &Path, install: &Path, reused: &[DatabaseId], step: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
     let databases = data.join(DATABASES);
     let old = data.join(OLD);
     if databases.exists() {
+        let staged = install.join(DATABASES);
+        for id in reused {
+            for name in ["sqlite3", "sqlite3-sums", "sqlite3-wal"].map(|extension| format!("{id}.{extension}")) {
+                step()?;
+                // An earlier attempt may have moved it, and the WAL is optional.
+                if_exists(std::fs::rename(databases.join(&name), staged.join(&name)))?;
+            }
+        }
+        sync_directory(&staged)?;
+        sync_directory(&databases)?;
         // An earlier installation may have left its replaced databases behind.
         step()?;
         remove_directory(&old)?;

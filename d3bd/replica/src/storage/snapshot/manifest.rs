@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Read as _;
 
-use d3b::{BlobReference, DatabaseId, DatabaseName, Slot};
+use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Slot};
 use d3b_paxos::types::{Configuration, Record};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ const BYTES_MAX: u64 = 64 << 20;
 /// Describes a snapshot's log position and files.
 ///
 /// Invariants, checked on decoding: `record` is the record at `slot`, the catalogue is among the databases, and no
-/// database is listed twice.
+/// database or file is listed twice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The files contain every entry up to this slot. The receiver needs the log after it.
@@ -111,7 +111,7 @@ impl Manifest {
         let file = blobs.open_file(&reference.digest).map_err(|error| ManifestError::Unread(error.to_string()))?;
         let mut bytes = Vec::new();
         file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| ManifestError::Unread(error.to_string()))?;
-        if d3b::Digest::of(&bytes) != reference.digest {
+        if Digest::of(&bytes) != reference.digest {
             blobs.set_aside(&reference.digest);
             return Err(ManifestError::Corrupt);
         }
@@ -122,6 +122,7 @@ impl Manifest {
         let slots = [self.slot, self.record.slot, self.configuration.slot];
         let slots = slots.into_iter().chain(self.databases.iter().map(|database| database.slot));
         let ids: BTreeSet<DatabaseId> = self.databases.iter().map(|database| database.id).collect();
+        let files: BTreeSet<Digest> = self.databases.iter().map(|database| database.file.digest).collect();
         match () {
             () if self.slot == Slot::ZERO || self.record.slot != self.slot => Err("the record does not match the slot"),
             // The log is stored in SQLite, whose integers are signed.
@@ -129,6 +130,7 @@ impl Manifest {
             () if !self.configuration.is_valid() => Err("the configuration is invalid"),
             () if !ids.contains(&DatabaseId::catalogue()) => Err("the catalogue is missing"),
             () if ids.len() != self.databases.len() => Err("a database is listed twice"),
+            () if files.len() != self.databases.len() => Err("a file is listed twice"),
             () => Ok(()),
         }
     }

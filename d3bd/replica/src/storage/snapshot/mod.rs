@@ -4,7 +4,7 @@
 //!    lists them and the slot at which the log continues ([`make_snapshot`]).
 //! 2. The peer publishes the snapshot ([`PublishedSnapshot`]). `DATA/snapshot` points to its manifest.
 //! 3. The replica fetches the manifest and files like any other blobs, and stages them in `DATA/incoming/DIGEST/`
-//!    ([`Staging`]).
+//!    ([`Staging`]). It skips the databases that it already has in the same state, unless it is being rebuilt.
 //! 4. Once all files are staged, a rename to `DATA/install/` commits to the snapshot ([`Staging::schedule_install`]).
 //! 5. At its next startup, the replica replaces its databases and the start of its log with the snapshot ([`install`]).
 

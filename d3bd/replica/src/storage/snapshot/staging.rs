@@ -1,15 +1,17 @@
 //! Stages a snapshot's files as they are fetched.
 
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use d3b::fs::sync_directory;
-use d3b::{BlobReference, Digest};
+use d3b::fs::{if_exists, sync_directory};
+use d3b::{BlobReference, DatabaseId, Digest};
 use d3b_engine::checksum;
 
 use super::{Manifest, ManifestDatabase, ManifestError};
 use crate::storage::blobs::BlobStore;
 use crate::storage::disk::{remove_directory, with_checksum, without_checksum, write_atomically};
+use crate::storage::quarantine;
 
 /// Directory for staged snapshots.
 const INCOMING: &str = "incoming";
@@ -17,6 +19,8 @@ const INCOMING: &str = "incoming";
 pub(super) const INSTALL: &str = "install";
 /// The manifest file in a snapshot directory.
 pub(super) const MANIFEST: &str = "manifest";
+/// The file in a snapshot directory that lists the databases whose local files take the place of the snapshot's.
+const REUSED: &str = "reused";
 /// The database subdirectory of a snapshot directory. File names match those in the data directory.
 pub(super) const DATABASES: &str = "databases";
 
@@ -38,6 +42,8 @@ pub enum StagingError {
     Incomplete(usize),
     #[error("another snapshot is already scheduled for installation")]
     Scheduled,
+    #[error("the replica was quarantined, so it cannot reuse its own databases")]
+    Quarantined,
 }
 
 /// A snapshot being staged. `DATA/incoming/DIGEST/` holds its manifest and, under `databases/`, the files fetched so
@@ -47,6 +53,10 @@ pub struct Staging {
     data_directory: PathBuf,
     path: PathBuf,
     manifest: Manifest,
+    /// Indexes into the manifest's databases.
+    by_digest: HashMap<Digest, usize>,
+    /// The databases that need not be fetched, because this replica has them in the snapshot's state.
+    pub(super) reused: BTreeSet<DatabaseId>,
 }
 
 impl Staging {
@@ -64,7 +74,9 @@ impl Staging {
         let manifest = Manifest::load(blobs, reference)?;
         let incoming = data_directory.join(INCOMING);
         let path = incoming.join(reference.digest.to_string());
-        let staging = Staging { data_directory: data_directory.to_owned(), path, manifest };
+        let by_digest = manifest.databases.iter().map(|database| database.file.digest).zip(0..).collect();
+        let staging =
+            Staging { data_directory: data_directory.to_owned(), path, manifest, by_digest, reused: BTreeSet::new() };
         staging.make(&incoming).map_err(|source| StagingError::Io { path: staging.path.clone(), source })?;
         Ok(staging)
     }
@@ -88,7 +100,7 @@ impl Staging {
     /// Takes over the files that another staged snapshot has in common with this one.
     fn inherit(&self, other: &Path) -> io::Result<()> {
         let Ok(manifest) = read_manifest(other) else { return Ok(()) };
-        for database in manifest.databases.iter().filter(|database| self.manifest.databases.contains(database)) {
+        for database in manifest.databases.iter().filter(|database| self.find(&database.file.digest) == Some(database)) {
             let from = file(other, database);
             if is_staged(&from) && !file(&self.path, database).exists() {
                 checksum::rename(&from, &file(&self.path, database))?;
@@ -97,16 +109,21 @@ impl Staging {
         sync_directory(&self.path.join(DATABASES))
     }
 
+    /// Returns the database whose file has this digest.
+    pub(super) fn find(&self, digest: &Digest) -> Option<&ManifestDatabase> {
+        self.by_digest.get(digest).map(|index| &self.manifest.databases[*index])
+    }
+
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Returns the files that still have to be fetched.
+    /// Returns the files that still have to be fetched. Checks the disk for every database.
     #[must_use]
     pub fn missing(&self) -> Vec<BlobReference> {
-        let missing = self.manifest.databases.iter().filter(|database| !file(&self.path, database).exists());
-        missing.map(|database| database.file).collect()
+        let needed = self.manifest.databases.iter().filter(|database| !self.reused.contains(&database.id));
+        needed.filter(|database| !file(&self.path, database).exists()).map(|database| database.file).collect()
     }
 
     /// Moves a fetched, verified file from the blob store into the snapshot. Does nothing if the file is not in the
@@ -116,24 +133,21 @@ impl Staging {
     ///
     /// Fails if the file has the wrong size or cannot be moved.
     pub fn stage(&self, digest: &Digest, blobs: &BlobStore) -> Result<(), StagingError> {
-        for database in self.manifest.databases.iter().filter(|database| database.file.digest == *digest) {
-            let to = file(&self.path, database);
-            let failed = |source| StagingError::Io { path: to.clone(), source };
-            let Some(from) = blobs.path(digest) else { continue };
-            let found = std::fs::metadata(&from).map_err(failed)?.len();
-            if found != database.file.size {
-                return Err(StagingError::Size { database: Box::new(database.clone()), found });
-            }
-            // Write the checksums first, because a staged file is considered complete.
-            checksum::seal(&from, &to, digest).and_then(|()| checksum::sync(&to)).map_err(|error| {
-                if error.kind() == io::ErrorKind::InvalidData {
-                    blobs.set_aside(digest);
-                }
-                failed(error)
-            })?;
-            blobs.take_out(digest, &to).map_err(failed)?;
+        let (Some(database), Some(from)) = (self.find(digest), blobs.path(digest)) else { return Ok(()) };
+        let to = file(&self.path, database);
+        let failed = |source| StagingError::Io { path: to.clone(), source };
+        let found = std::fs::metadata(&from).map_err(failed)?.len();
+        if found != database.file.size {
+            return Err(StagingError::Size { database: Box::new(database.clone()), found });
         }
-        Ok(())
+        // Write the checksums first, because a staged file is considered complete.
+        checksum::seal(&from, &to, digest).and_then(|()| checksum::sync(&to)).map_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                blobs.set_aside(digest);
+            }
+            failed(error)
+        })?;
+        blobs.take_out(digest, &to).map(drop).map_err(failed)
     }
 
     /// Schedules this snapshot for installation at the next startup, with a single durable rename. The replica must
@@ -141,7 +155,8 @@ impl Staging {
     ///
     /// # Errors
     ///
-    /// Fails if a file is missing, another snapshot is already scheduled, or on a file system error.
+    /// Fails if a file is missing, another snapshot is already scheduled, a quarantined replica would reuse its
+    /// databases, or on a file system error.
     pub fn schedule_install(self) -> Result<(), StagingError> {
         let missing = self.missing().len();
         if missing > 0 {
@@ -151,7 +166,13 @@ impl Staging {
         if install.exists() {
             return Err(StagingError::Scheduled);
         }
-        std::fs::rename(&self.path, &install)
+        // The installation lifts the quarantine.
+        if !self.reused.is_empty() && !matches!(quarantine::read(&self.data_directory), Ok(None)) {
+            return Err(StagingError::Quarantined);
+        }
+        let reused = postcard::to_allocvec(&self.reused).expect("serializing to a Vec cannot fail");
+        write_atomically(&self.path.join(REUSED), "new", &with_checksum(reused))
+            .and_then(|()| std::fs::rename(&self.path, &install))
             .and_then(|()| sync_directory(&self.data_directory))
             .and_then(|()| sync_directory(&self.data_directory.join(INCOMING)))
             .map_err(|source| StagingError::Io { path: install, source })
@@ -171,4 +192,11 @@ fn is_staged(file: &Path) -> bool {
 pub(super) fn read_manifest(directory: &Path) -> Result<Manifest, ManifestError> {
     let bytes = std::fs::read(directory.join(MANIFEST)).map_err(|error| ManifestError::Unread(error.to_string()))?;
     Manifest::decode(without_checksum(&bytes).ok_or(ManifestError::Corrupt)?)
+}
+
+/// Reads the reused databases from the directory of a scheduled snapshot.
+pub(super) fn read_reused(directory: &Path) -> Result<Vec<DatabaseId>, ManifestError> {
+    let bytes = if_exists(std::fs::read(directory.join(REUSED)));
+    let bytes = bytes.map_err(|error| ManifestError::Unread(error.to_string()))?.unwrap_or_default();
+    without_checksum(&bytes).and_then(|bytes| postcard::from_bytes(bytes).ok()).ok_or(ManifestError::Corrupt)
 }

@@ -276,6 +276,40 @@ fn install_recovers_from_crash_at_any_step() {
 }
 
 #[test]
+fn reused_databases_survive_a_crash_at_any_step() {
+    let source = replica(20, 14);
+    let from = open_blobs(source.path());
+    let taken = take_snapshot(source.path(), None);
+    let all = records().len();
+    let decided = replica(all, all);
+    let blobs = open_blobs(decided.path());
+    let (catalogue, others) = taken.manifest.databases.split_first().unwrap();
+    [taken.reference, catalogue.file].iter().for_each(|file| fetch(&from, file, &blobs));
+    let stage = || {
+        let mut staging = Staging::begin(decided.path(), &taken.reference, &blobs).unwrap();
+        staging.stage(&catalogue.file.digest, &blobs).unwrap();
+        staging.reused = others.iter().map(|database| database.id).collect();
+        staging
+    };
+    crate::storage::quarantine::write(decided.path(), "diverged").unwrap();
+    assert!(matches!(stage().schedule_install(), Err(StagingError::Quarantined)));
+    crate::storage::quarantine::remove(decided.path()).unwrap();
+    stage().schedule_install().unwrap();
+    // Each attempt gets one step further than the one that crashed before it.
+    let mut locked = log::lock(decided.path(), ReplicaId(1), DISK).unwrap();
+    for crash in 0.. {
+        let mut steps = 0..crash;
+        let mut step = || steps.next().map(drop).ok_or(io::ErrorKind::Interrupted.into());
+        if install_by_steps(&mut locked, &mut step).is_ok() {
+            break;
+        }
+    }
+    drop(locked);
+    assert_eq!(start(decided.path()).0, taken.manifest.slot);
+    assert_eq!(state(decided.path()), state(source.path()));
+}
+
+#[test]
 fn discards_snapshot_older_than_log() {
     let source = replica(20, 14);
     let taken = take_snapshot(source.path(), None);
@@ -362,6 +396,7 @@ async fn resumes_interrupted_snapshot_fetch() {
         blobs: blobs.clone(),
         fetcher: Fetcher::new(blobs.clone(), peer(from.clone()).await),
         events,
+        local: None,
         staged: Arc::default(),
         busy: crate::storage::copies::OneAtATime::default(),
     };

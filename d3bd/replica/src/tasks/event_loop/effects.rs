@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use d3b::{BlobReference, ClusterId, ReplicaId};
 use d3b_driver::{Effect, Event};
@@ -22,6 +23,9 @@ use crate::tasks::event_loop::replies::Replies;
 use crate::tasks::event_loop::timeline::Timeline;
 use crate::tasks::process::Stop;
 use crate::tasks::repair::Repairer;
+
+/// How long a snapshot fetch waits for the local databases to become durable.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components that effects act on.
 pub(crate) struct EffectRunner {
@@ -122,9 +126,7 @@ impl EffectRunner {
                     return Some(Event::SnapshotTaken { to, result });
                 }
             }
-            Effect::FetchSnapshot { from, manifest } => {
-                self.runtime.spawn(self.snapshots.clone().run(from, manifest));
-            }
+            Effect::FetchSnapshot { from, manifest, rebuild } => self.fetch_snapshot(from, manifest, rebuild),
             Effect::InstallSnapshot { manifest } => match self.snapshots.schedule_install(manifest) {
                 Ok(()) => self.stop.request_restart(),
                 Err(reason) => {
@@ -144,6 +146,22 @@ impl EffectRunner {
         // The applier may have exited.
         let _ = self.orders.send(order);
         let _ = self.applier.send(Work::Wake);
+    }
+
+    fn fetch_snapshot(&self, from: ReplicaId, manifest: BlobReference, rebuild: bool) {
+        let mut snapshots = self.snapshots.clone();
+        snapshots.local.take_if(|_| rebuild);
+        let (reply, checkpointed) = tokio::sync::oneshot::channel();
+        if !rebuild {
+            // Only durable databases are reused. If there is no checkpoint, more of them are fetched.
+            let _ = self.applier_requests.try_send(ApplierRequest::Checkpoint(reply));
+        }
+        self.runtime.spawn(async move {
+            if !rebuild {
+                let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, checkpointed).await;
+            }
+            snapshots.run(from, manifest).await;
+        });
     }
 
     /// Fetches a blob offered by a peer, and notifies the driver once it is durable locally.
