@@ -7,6 +7,7 @@
 //! sizes spans a few seconds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 
@@ -236,8 +237,8 @@ impl Fingerprints {
         let latest: Vec<DatabaseId> =
             self.by_slot.iter().rev().take(GOSSIP_DATABASES_MAX).map(|(_, database)| *database).collect();
         let known: BTreeSet<DatabaseId> = latest.iter().copied().collect();
-        let after = self.cursor.take();
-        let later = self.histories.keys().filter(|database| after.is_none_or(|after| **database > after));
+        let after = self.cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.histories.range((after, Bound::Unbounded)).map(|(database, _)| database);
         let due: Vec<DatabaseId> = later.take(GOSSIP_DATABASES_MAX).copied().collect();
         // Start over at the end of a round.
         self.cursor = if due.len() < GOSSIP_DATABASES_MAX { None } else { due.last().copied() };

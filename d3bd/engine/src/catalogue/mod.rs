@@ -75,7 +75,8 @@ const TABLES: &str = "
         from_slot INTEGER NOT NULL,
         until_slot INTEGER,
         UNIQUE(name, from_slot),
-        UNIQUE(until_slot, id)
+        UNIQUE(until_slot, id),
+        UNIQUE(from_slot, id)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_lineage(
         id TEXT PRIMARY KEY,
@@ -133,7 +134,9 @@ const TABLES: &str = "
         expires_ms INTEGER,
         is_session INTEGER NOT NULL,
         slot INTEGER NOT NULL,
-        parent TEXT
+        parent TEXT,
+        UNIQUE(account, id),
+        UNIQUE(expires_ms, id)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_revoked(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -230,10 +233,11 @@ fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, Databas
     Ok((id_of(row, 0)?, name))
 }
 
-/// Returns the database that currently has the name.
+/// Returns the database that currently has the name. The `+` rules out the index on `until_slot`, in which all existing
+/// databases have the same key.
 fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
     catalogue
-        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
+        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
         .query_row([name.as_str()], |row| id_of(row, 0))
         .optional()
 }

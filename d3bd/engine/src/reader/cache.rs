@@ -41,6 +41,8 @@ pub(super) struct Cache {
     /// Incremented on every catalogue change.
     generation: AtomicU64,
     names: Mutex<Names>,
+    /// Incremented on every change of accounts or tokens.
+    accounts_generation: AtomicU64,
     /// The accounts, with the generation they were read at.
     accounts: Mutex<Option<(u64, Arc<Accounts>)>>,
     statements: Mutex<Statements>,
@@ -68,10 +70,15 @@ struct Properties {
 }
 
 impl Cache {
-    /// Invalidates the names and accounts after a catalogue change. The engine calls this before it publishes the
+    /// Invalidates the names after a catalogue change. The engine calls this before it publishes the
     /// change's slot.
     pub fn forget_names(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Like [`Cache::forget_names`], after a change of accounts or tokens.
+    pub fn forget_accounts(&self) {
+        self.accounts_generation.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns the cached ID for a name or, on a miss, the current generation to pass to [`Cache::set_id`].
@@ -105,7 +112,7 @@ impl Cache {
     ///
     /// Returns the current generation on a cache miss.
     pub fn accounts(&self) -> Result<Arc<Accounts>, u64> {
-        let generation = self.generation.load(Ordering::Acquire);
+        let generation = self.accounts_generation.load(Ordering::Acquire);
         match &*lock(&self.accounts) {
             Some((known, accounts)) if *known == generation => Ok(Arc::clone(accounts)),
             Some(_) | None => Err(generation),

@@ -105,7 +105,7 @@ impl Describer<'_> {
             catalogue
                 .own(
                     "/*d3b*/SELECT t.name, h.id, t.owner, t.created FROM tables AS t \
-                     JOIN sqlite_d3b_history AS h ON h.name = t.name AND h.until_slot IS NULL \
+                     JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
                      WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 \
                      AND (?4 = '[]' OR t.name IN (SELECT value FROM json_each(?4))) ORDER BY t.name LIMIT ?3",
                 )?
@@ -148,7 +148,7 @@ impl Describer<'_> {
     pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
         self.0.on_catalogue(|catalogue| {
             catalogue
-                .own("/*d3b*/SELECT from_slot FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
+                .own("/*d3b*/SELECT from_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
                 .query_row([db], |row| row.get(0).map(Slot))
                 .optional()
         })

@@ -138,9 +138,11 @@ impl Readers {
     }
 
     /// Invalidates caches after a catalogue change. Called before the change's slot is published.
-    pub(crate) fn forget_names(&self) {
+    pub(crate) fn catalogue_changed(&self, has_changed_accounts: bool) {
         self.shared.cache.forget_names();
-        self.shared.summaries.set_catalogue_changed();
+        if has_changed_accounts {
+            self.shared.cache.forget_accounts();
+        }
     }
 
     /// Stops serving reads from a corrupt database.

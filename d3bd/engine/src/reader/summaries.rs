@@ -57,7 +57,7 @@ struct SummariesState {
     outdated: HashMap<DatabaseId, LastChange>,
     /// Sequence number of the newest [`LastChange`].
     changes: u64,
-    /// Whether the databases have been enumerated since the last catalogue change.
+    /// Whether the databases have been enumerated. The job that creates a database later marks it as outdated.
     has_all_databases: bool,
 }
 
@@ -68,10 +68,6 @@ struct LastChange {
 }
 
 impl Summaries {
-    pub fn set_catalogue_changed(&self) {
-        self.lock().has_all_databases = false;
-    }
-
     pub fn forget(&self, id: DatabaseId) {
         let mut state = self.lock();
         state.known.remove(&id);

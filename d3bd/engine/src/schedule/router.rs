@@ -150,8 +150,8 @@ impl Router {
         self.was_last = true;
         // A barrier is the last entry in the queue.
         self.barrier = self.barrier.filter(|_| first.is_some());
+        scheduler.readers.catalogue_changed(self.revoked.changed != work.revoked.changed);
         self.revoked.changed = work.revoked.changed;
-        scheduler.readers.forget_names();
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
     }
 

@@ -81,7 +81,12 @@ pub(super) fn install_by_steps(
     Ok(installed)
 }
 
-fn move_databases(data: &Path, install: &Path, reused: &[DatabaseId], step: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+fn move_databases(
+    data: &Path,
+    install: &Path,
+    reused: &[DatabaseId],
+    step: &mut dyn FnMut() -> io::Result<()>,
+) -> io::Result<()> {
     let databases = data.join(DATABASES);
     let old = data.join(OLD);
     if databases.exists() {

@@ -100,7 +100,8 @@ impl Staging {
     /// Takes over the files that another staged snapshot has in common with this one.
     fn inherit(&self, other: &Path) -> io::Result<()> {
         let Ok(manifest) = read_manifest(other) else { return Ok(()) };
-        for database in manifest.databases.iter().filter(|database| self.find(&database.file.digest) == Some(database)) {
+        for database in manifest.databases.iter().filter(|database| self.find(&database.file.digest) == Some(database))
+        {
             let from = file(other, database);
             if is_staged(&from) && !file(&self.path, database).exists() {
                 checksum::rename(&from, &file(&self.path, database))?;
