@@ -1,6 +1,6 @@
 //! Log and database listings stay small and cheap regardless of the cluster's contents.
 
-use d3b::api::{LogEntryInfo, LogPage};
+use d3b::api::{DatabaseInfo, LogEntryInfo, LogPage};
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
@@ -33,6 +33,26 @@ fn import_is_summarized_as_one_log_line() {
     assert_eq!((whole.sql.len(), whole.args.len(), whole.shortened), (9_001, 9_001, false));
     let full = ctl(&cluster, 0, &["-o", "line", "log", "list", "--full"], "").out;
     assert_eq!(full.matches("INSERT INTO toys").count(), 18_000);
+}
+
+#[test]
+fn listing_after_a_restart_opens_no_database() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--scrub-bytes-per-second", "0"));
+    cluster.create("empty");
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica_mut(1);
+    replica.put("/v1/db/shop/media/cat", b"meow").expect(201);
+    replica.run("shop", "INSERT INTO t VALUES(zeroblob(50000))");
+    let read = ["empty", "shop"].map(|db| replica.get(&format!("/v1/db/{db}")).expect(200).json());
+    let details = |info: &DatabaseInfo| (info.size, info.slot, info.fingerprint.clone(), info.media);
+    let expected: Vec<_> = read.iter().map(details).collect();
+    assert_eq!(replica.databases().iter().map(details).collect::<Vec<_>>(), expected);
+    replica.post("/v1/admin/snapshot", &json!({})).expect(200);
+    replica.kill();
+    replica.start_ready();
+    // A listing that opened them would not find them.
+    read.iter().for_each(|info| std::fs::remove_file(replica.database_file(&info.id)).expect("failed to delete"));
+    assert_eq!(replica.databases().iter().map(details).collect::<Vec<_>>(), expected);
 }
 
 #[test]

@@ -101,7 +101,8 @@ const TABLES: &str = "
     CREATE TABLE sqlite_d3b_watermarks(
         id TEXT PRIMARY KEY,
         slot INTEGER NOT NULL,
-        fingerprint BLOB NOT NULL
+        fingerprint BLOB NOT NULL,
+        summary BLOB
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_dropped_requests(
         name TEXT NOT NULL,

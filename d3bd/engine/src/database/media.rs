@@ -12,6 +12,7 @@ use crate::database::Database;
 /// Applies a media change to its database. Returns the rejection, if any.
 pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> rusqlite::Result<Option<Rejection>> {
     database.guard.set(Mode::Internal);
+    database.media_count.set(None);
     apply_to(&database.connection, change, slot)
 }
 

@@ -18,11 +18,13 @@ pub(crate) mod rowids;
 pub(crate) mod script;
 mod shadow_tables;
 pub(crate) mod statement;
+pub(crate) mod summary;
 pub(crate) mod temporary;
 pub(crate) mod transaction;
 pub(crate) mod vacuum;
 pub(crate) mod watermarks;
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,6 +43,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
+use crate::database::summary::Summary;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 use crate::mutants;
@@ -97,6 +100,9 @@ const TABLES: &str = "
 /// Capacity of each connection's prepared statement cache.
 const STATEMENTS_MAX: usize = 256;
 
+/// A commit counts at most this many media files. If there are more, the next listing counts them.
+const MEDIA_COUNTED_MAX: u64 = 1_000;
+
 /// The row of `sqlite_d3b_state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct State {
@@ -120,6 +126,10 @@ pub(crate) struct Database {
     committed: State,
     /// Raised on every commit; `None` for a private copy.
     watermarks: Option<Arc<Watermarks>>,
+    /// Set together with `watermarks`.
+    file: Option<wal_index::FileIdentity>,
+    /// Number of media files, or `None` if the next commit must count them. [`u64::MAX`] means too many to count.
+    media_count: Cell<Option<u64>>,
     /// Whether this struct has started a transaction that it has not committed or rolled back.
     in_transaction: bool,
     admission: Admission,
@@ -249,6 +259,8 @@ impl Database {
             state,
             committed: state,
             watermarks: None,
+            file: None,
+            media_count: Cell::new(None),
             in_transaction: false,
             admission: Admission::default(),
             touched_schema: false,
@@ -350,6 +362,11 @@ impl Database {
             return Err(sqlite_failure(ffi::SQLITE_INTERRUPT, None));
         }
         forget_foreign_syncs(self.id);
+        if self.file.is_some() && self.media_count.get().is_none() {
+            let sql = "/*d3b*/SELECT count(*) FROM (SELECT 1 FROM sqlite_d3b_media LIMIT ?)";
+            let count: u64 = self.own(sql)?.query_row([MEDIA_COUNTED_MAX], |row| row.get(0))?;
+            self.media_count.set(Some(if count < MEDIA_COUNTED_MAX { count } else { u64::MAX }));
+        }
         let keys_late = mutant!(KeysOutsideTransaction);
         if keys_late {
             self.guard.set(Mode::Internal);
@@ -371,7 +388,9 @@ impl Database {
         self.in_transaction = false;
         self.committed = self.state;
         if let Some(watermarks) = &self.watermarks {
-            watermarks.raise(self.id, self.state);
+            let size = self.file.and_then(wal_index::checkpointed_bytes).filter(|size| *size > 0);
+            let media = self.media_count.get().filter(|count| *count < u64::MAX);
+            watermarks.raise(self.id, self.state, size.zip(media).map(|(size, media)| Summary { size, media }));
         }
         if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
     }

@@ -7,8 +7,11 @@
 //!
 //! A commit raises the watermark in memory. A checkpoint stores the watermarks of the databases that it has synced in the
 //! catalogue, in the same transaction as the durable mark. They are loaded on first use, so idle databases cost nothing.
+//!
+//! A watermark also carries the [`Summary`] of that state, if it is known.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -16,9 +19,10 @@ use d3b::{DatabaseId, Slot, lock};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::{checksum, connection};
 use foldhash::HashMap;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
+use crate::database::summary::Summary;
 use crate::database::{self, Database, State};
 use crate::error::DatabaseError;
 
@@ -45,11 +49,29 @@ pub(crate) fn is_replayable(reason: &str) -> bool {
 pub(crate) struct Watermark {
     pub slot: Slot,
     pub fingerprint: Fingerprint,
+    pub summary: Option<Summary>,
+}
+
+impl Watermark {
+    /// Reads the columns `slot`, `fingerprint` and `summary`, starting at `first`. They are NULL if there is no watermark.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a column has the wrong type.
+    pub fn from_row(row: &Row<'_>, first: usize) -> rusqlite::Result<Option<Watermark>> {
+        let Some(slot) = row.get(first)? else { return Ok(None) };
+        let summary = row.get_ref(first + 2)?.as_blob_or_null()?.and_then(|bytes| postcard::from_bytes(bytes).ok());
+        Ok(Some(Watermark { slot: Slot(slot), fingerprint: row.get(first + 1)?, summary }))
+    }
+
+    pub fn is_at(&self, state: State) -> bool {
+        (self.slot, self.fingerprint) == (state.slot, state.fingerprint)
+    }
 }
 
 impl From<State> for Watermark {
     fn from(state: State) -> Watermark {
-        Watermark { slot: state.slot, fingerprint: state.fingerprint }
+        Watermark { slot: state.slot, fingerprint: state.fingerprint, summary: None }
     }
 }
 
@@ -101,7 +123,10 @@ impl Watermarks {
             database.close_quickly();
             return Err(error);
         }
-        self.raise(id, database.state);
+        let summary = watermark.filter(|watermark| watermark.is_at(database.state)).and_then(|it| it.summary);
+        self.raise(id, database.state, summary);
+        database.media_count.set(summary.map(|summary| summary.media));
+        database.file = self.path(id).metadata().ok().map(|file| (file.dev(), file.ino()));
         database.watermarks = Some(Arc::clone(self));
         Ok(database)
     }
@@ -147,13 +172,12 @@ impl Watermarks {
     ///
     /// Fails if the watermark is not in memory and cannot be loaded from the catalogue.
     pub fn get(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
-        let known = |table: &Table| table.unsaved.get(&id).copied().map(Some).or(table.cached.get(&id).copied());
-        if let Some(known) = known(&self.lock()) {
+        if let Some(known) = self.lock().known(id) {
             return Ok(known);
         }
         let loaded = self.load(id)?;
         let mut table = self.lock();
-        Ok(known(&table).unwrap_or_else(|| {
+        Ok(table.known(id).unwrap_or_else(|| {
             table.cache(id, loaded);
             loaded
         }))
@@ -179,16 +203,46 @@ impl Watermarks {
         };
         guard.set(Mode::Internal);
         let stored = connection
-            .prepare_cached("/*d3b*/SELECT slot, fingerprint FROM sqlite_d3b_watermarks WHERE id = ?")?
-            .query_row([id.to_string()], |row| Ok(Watermark { slot: Slot(row.get(0)?), fingerprint: row.get(1)? }))
-            .optional()?;
+            .prepare_cached("/*d3b*/SELECT slot, fingerprint, summary FROM sqlite_d3b_watermarks WHERE id = ?")?
+            .query_row([id.to_string()], |row| Watermark::from_row(row, 0))
+            .optional()?
+            .flatten();
         *catalogue = Some((connection, guard));
         Ok(stored)
     }
 
     /// Records a commit.
-    pub fn raise(&self, id: DatabaseId, state: State) {
-        self.lock().unsaved.insert(id, state.into());
+    pub fn raise(&self, id: DatabaseId, state: State, summary: Option<Summary>) {
+        self.lock().unsaved.insert(id, Watermark { summary, ..state.into() });
+    }
+
+    /// Like [`Watermarks::get`], for a caller that has just read the `stored` watermark from the catalogue.
+    pub fn get_or(&self, id: DatabaseId, stored: Option<Watermark>) -> Option<Watermark> {
+        self.lock().known(id).unwrap_or(stored)
+    }
+
+    /// Reads the state and summary of a database, and remembers them unless it has changed since.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Watermarks::check`].
+    pub fn summarize(&self, id: DatabaseId) -> Result<Watermark, DatabaseError> {
+        let (connection, guard) = connection::open_reader(&self.path(id))?;
+        guard.set(Mode::Internal);
+        connection.execute_batch("BEGIN")?;
+        let state = self.check(id, &connection)?;
+        let read = Watermark { summary: Some(Summary::read(&connection)?), ..state.into() };
+        checksum::check(&connection)?;
+        let Table { unsaved, cached, syncing, synced, .. } = &mut *self.lock();
+        // A new file is durable as soon as it exists.
+        let is_durable = |stored: &Option<Watermark>| stored.map_or(state.created, |it| it.slot) == state.slot;
+        if !unsaved.contains_key(&id) && cached.get(&id).is_some_and(is_durable) {
+            unsaved.insert(id, read);
+            synced.insert(id, read);
+        }
+        let pending = [unsaved.get_mut(&id), syncing.get_mut(&id), synced.get_mut(&id)];
+        pending.into_iter().flatten().filter(|watermark| watermark.is_at(state)).for_each(|it| *it = read);
+        Ok(read)
     }
 
     /// Records that a durable copy has replaced the file. The copy may be at an earlier slot, if the engine has yet to queue the
@@ -234,10 +288,12 @@ impl Watermarks {
     /// Fails if the catalogue cannot be written.
     pub fn store(&self, catalogue: &Database) -> rusqlite::Result<()> {
         let synced = self.lock().synced.clone();
-        let mut insert = catalogue
-            .own("/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint) VALUES(?, ?, ?)")?;
+        let mut insert = catalogue.own(
+            "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint, summary) VALUES(?, ?, ?, ?)",
+        )?;
         for (id, watermark) in synced {
-            insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint])?;
+            let summary = watermark.summary.and_then(|summary| postcard::to_allocvec(&summary).ok());
+            insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint, summary])?;
         }
         Ok(())
     }
@@ -254,6 +310,12 @@ impl Watermarks {
 }
 
 impl Table {
+    /// The outer `None` means that the watermark is not in memory.
+    #[expect(clippy::option_option, reason = "a cache lookup of an optional value")]
+    fn known(&self, id: DatabaseId) -> Option<Option<Watermark>> {
+        self.unsaved.get(&id).copied().map(Some).or(self.cached.get(&id).copied())
+    }
+
     fn cache(&mut self, id: DatabaseId, watermark: Option<Watermark>) {
         if self.cached.len() >= CACHED_MAX {
             self.cached.clear();

@@ -8,10 +8,11 @@ use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
 use super::connection::ReadConnection;
-use super::summaries::DatabaseSummary;
 use super::{CancelToken, Readers, deadline, timed_out};
 use crate::catalogue::not_found;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::summary::Summary;
+use crate::database::watermarks::Watermark;
 use crate::database::{self, requests};
 
 /// Maximum page size for media listings.
@@ -91,7 +92,7 @@ impl Describer<'_> {
         Some((name, self.0.watermarks.get(id).ok()??.slot))
     }
 
-    /// Lists the selected databases, ordered by name. Only recently changed databases are opened.
+    /// Lists the selected databases, ordered by name. Only databases without a [`Summary`] are opened.
     ///
     /// # Errors
     ///
@@ -104,29 +105,32 @@ impl Describer<'_> {
         let mut rows = self.0.on_catalogue(|catalogue| {
             catalogue
                 .own(
-                    "/*d3b*/SELECT t.name, h.id, t.owner, t.created FROM tables AS t \
+                    "/*d3b*/SELECT t.name, h.id, t.owner, t.created, w.slot, w.fingerprint, w.summary FROM tables AS t \
                      JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
+                     LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
                      WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 \
                      AND (?4 = '[]' OR t.name IN (SELECT value FROM json_each(?4))) ORDER BY t.name LIMIT ?3",
                 )?
-                .query_map(params![page.after, page.find, limit, only], info_of)?
-                .collect::<rusqlite::Result<Vec<DatabaseInfo>>>()
+                .query_map(params![page.after, page.find, limit, only], |row| {
+                    Ok((info_of(row)?, Watermark::from_row(row, 4)?))
+                })?
+                .collect::<rusqlite::Result<Vec<_>>>()
         })?;
         let mut next = None;
         if let Some(limit) = page.limit.map(|limit| limit as usize)
             && rows.len() > limit
         {
             rows.truncate(limit);
-            next = rows.last().map(|last| last.name.clone());
+            next = rows.last().map(|(last, _)| last.name.clone());
         }
         let mut databases = Vec::with_capacity(rows.len());
-        for info in rows {
+        for (info, stored) in rows {
             let Ok(id) = info.id.parse() else { continue };
             if token.is_cancelled() {
                 return Err(timed_out());
             }
-            match self.summary(id) {
-                Ok(summary) => databases.push(summary.complete(info)),
+            match self.summarized(id, stored) {
+                Ok(watermark) => databases.push(complete(info, watermark)),
                 // It was dropped after the catalogue was read, or its file is still being built.
                 Err(rejection) if rejection.code == Code::DatabaseNotFound => {
                     let Ok(name) = DatabaseName::new(info.name.clone()) else { continue };
@@ -138,6 +142,16 @@ impl Describer<'_> {
             }
         }
         Ok(DatabaseList { databases, next })
+    }
+
+    /// Returns the committed state of a database with its summary. `stored` is its watermark in the catalogue.
+    fn summarized(&self, id: DatabaseId, stored: Option<Watermark>) -> Result<Watermark, Rejection> {
+        let watermarks = &self.0.watermarks;
+        let known = watermarks.get_or(id, stored).filter(|watermark| watermark.summary.is_some());
+        let is_served = self.0.fenced(id).is_none();
+        let found = if is_served { known.or_else(|| watermarks.summarize(id).ok()) } else { None };
+        // The pool classifies errors, and decides whether a fenced database may be read.
+        found.map_or_else(|| self.0.on_database(id, deadline(), read_summary), Ok)
     }
 
     /// Returns the slot that created the database currently named `db`.
@@ -173,7 +187,7 @@ impl Describer<'_> {
             None => return Err(not_found(db)),
         };
         let complaint = self.0.warnings().of(id);
-        let info = self.0.on_database(id, deadline(), DatabaseSummary::read)?.complete(info);
+        let info = complete(info, self.0.on_database(id, deadline(), read_summary)?);
         Ok(DatabaseInfo { complaint, ..info })
     }
 
@@ -309,6 +323,20 @@ impl Describer<'_> {
         }
         Ok(None)
     }
+}
+
+fn read_summary(connection: &mut ReadConnection) -> Result<Watermark, OperationError> {
+    connection.snapshot(|connection| {
+        let (slot, fingerprint) = connection.state()?;
+        Ok(Watermark { slot, fingerprint, summary: Some(Summary::read(connection.connection())?) })
+    })
+}
+
+/// Adds the details that come from the database itself.
+fn complete(info: DatabaseInfo, watermark: Watermark) -> DatabaseInfo {
+    let Watermark { slot, fingerprint, summary: Some(Summary { size, media }) } = watermark else { return info };
+    let position = info.id.parse().map_or(slot.0, |id: DatabaseId| id.offset().position(slot).0);
+    DatabaseInfo { size, slot: slot.0, position, fingerprint: fingerprint.to_string(), media, ..info }
 }
 
 /// Builds a [`DatabaseInfo`] from catalogue metadata only.

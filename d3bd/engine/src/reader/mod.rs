@@ -6,7 +6,6 @@
 //! * `query` runs user statements, and `export` copies a database for download.
 //! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
 //! * `names` resolves database names, and `lineage` reads what branches and rollbacks need.
-//! * `summaries` caches the per-database details shown in listings.
 //! * [`shape`] reads the row subsets that subscribers keep in sync.
 //! * [`overlay`] runs interactive transactions on a private copy-on-write view.
 //! * `pool` manages the read connections.
@@ -35,7 +34,6 @@ pub mod scrub;
 pub mod shape;
 mod sinks;
 pub mod snapshot;
-mod summaries;
 #[cfg(test)]
 mod tests;
 
@@ -61,7 +59,6 @@ use connection::ReadConnection;
 use outcomes::LastOutcomes;
 use overlay::OverlayPool;
 use pool::Pool;
-use summaries::Summaries;
 
 pub use cache::{Kind, Origin};
 pub use cancel_token::CancelToken;
@@ -103,7 +100,6 @@ struct ReadersState {
     cache: Cache,
     progress: CommitProgress,
     outcomes: LastOutcomes,
-    summaries: Summaries,
     warnings: Mutex<IntegrityWarnings>,
     /// Databases queued for a priority scrub, without duplicates.
     suspects: Mutex<VecDeque<DatabaseId>>,
@@ -125,7 +121,6 @@ impl Readers {
                 cache,
                 progress,
                 outcomes,
-                summaries: Summaries::default(),
                 warnings: Mutex::default(),
                 suspects: Mutex::default(),
             }),
@@ -151,7 +146,6 @@ impl Readers {
         self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
-        self.shared.summaries.forget(id);
     }
 
     /// Discards all state for a dropped database.
@@ -160,7 +154,6 @@ impl Readers {
         self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
-        self.shared.summaries.forget(id);
     }
 
     /// Closes connections that have been idle for too long.

@@ -340,13 +340,10 @@ fn databases_are_listed_and_described() {
 }
 
 #[test]
-fn listing_opens_only_changed_databases() {
+fn listing_opens_no_database() {
     let (mut lab, readers) = shop();
     let (closed, _) = catalogue_result(&lab.one(create("closed")));
     let list = || readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
-    assert_eq!(readers.describe().read_summaries(Duration::from_secs(3_600), 10), 0, "all databases changed recently");
-    let opened = [1, 10, 10].map(|count_max| readers.describe().read_summaries(Duration::ZERO, count_max));
-    assert_eq!(opened, [1, 1, 0]);
 
     // If the listing opened this database, it would fail to find it.
     fs::remove_file(database::path(readers.directory(), closed)).unwrap();
@@ -356,7 +353,6 @@ fn listing_opens_only_changed_databases() {
     let after = list();
     assert_eq!(after, [before[0].clone(), readers.describe().database(&name("shop")).unwrap()]);
     assert!(after[1].slot == written.slot.0 && after[1].size > before[1].size, "{after:?}");
-    assert_eq!(readers.describe().read_summaries(Duration::ZERO, 10), 0, "the listing cached the summaries");
 }
 
 #[test]

@@ -354,6 +354,8 @@ impl Job {
         let incomplete = KeyExport::empty(ExportStatus::Incomplete, queued.entry());
         let task = queued.task.insert(task);
         match progress {
+            // If this fails, the first listing opens the database.
+            Ok(TaskProgress::Finished) if matches!(task.kind, TaskKind::Create) => drop(watermarks.summarize(self.id)),
             Ok(TaskProgress::Finished) => {}
             Ok(TaskProgress::NeedsBlob(blob)) => {
                 self.missing_file = Some(blob);

@@ -309,9 +309,6 @@ impl Scheduler {
     /// Fails if the catalogue has failed.
     pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
-        if job.committed_bytes > 0 {
-            self.readers.describe().set_changed(id);
-        }
         let is_catalogue = id == DatabaseId::catalogue();
         let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
         if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {

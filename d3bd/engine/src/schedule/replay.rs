@@ -109,7 +109,7 @@ impl Replay {
         }
         let Some(name) = catalogue::live_name(&router.catalogue, id)? else { return Ok(None) };
         // Without a watermark, no checkpoint has covered a write to the database.
-        let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]) };
+        let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = scheduler.readers.watermarks.get(id)?.unwrap_or(unwritten);
         let fenced_at = catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(durable);
         let scratch = scheduler.directory.join(format!("{SCRATCH}{}", REPLAYS.fetch_add(1, Ordering::Relaxed)));
@@ -168,7 +168,7 @@ impl Replay {
     fn copy(&mut self, source: &Connection, log_base: Slot, pace: Pace<'_>) -> Result<Slot, ReplayError> {
         source.execute_batch("BEGIN")?;
         let state @ State { slot, .. } = database::read_state(source, self.id)?;
-        self.is_verified = slot > self.watermark.slot || Watermark::from(state) == self.watermark;
+        self.is_verified = slot > self.watermark.slot || self.watermark.is_at(state);
         if !self.is_verified && log_base > self.watermark.slot {
             return Err(ReplayError::Compacted(slot));
         }

@@ -46,10 +46,6 @@ const BURST_FACTOR: u64 = 16;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often to check whether a read has hit corruption.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of databases to summarize per interval, so that listing databases does not have to open them.
-const SUMMARIES_MAX: usize = 100;
-/// Databases that changed this recently are not summarized, since they are likely to change again.
-const SUMMARY_QUIET: Duration = Duration::from_secs(5);
 /// Maximum number of unfetchable blobs to retry in the next round.
 const MISSING_MAX: usize = 1_024;
 /// Maximum number of rounds in which such a blob is retried.
@@ -87,7 +83,6 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
         while speed.rest() {
             readers.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrub(id, &pace)));
-            readers.describe().read_summaries(SUMMARY_QUIET, SUMMARIES_MAX);
             speed.pause(SUSPECT_INTERVAL);
         }
     };

@@ -1,0 +1,24 @@
+//! The details of a database that listings show. They are stored with its [watermark](super::watermarks), so that a listing
+//! need not open the database.
+
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    /// The size of the file once its WAL is checkpointed, in bytes.
+    pub size: u64,
+    /// Number of media files.
+    pub media: u64,
+}
+
+impl Summary {
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub fn read(connection: &Connection) -> rusqlite::Result<Summary> {
+        let number = |sql: &str| connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, u64>(0));
+        let size = number("/*d3b*/PRAGMA page_count")? * number("/*d3b*/PRAGMA page_size")?;
+        Ok(Summary { size, media: number("/*d3b*/SELECT count(*) FROM sqlite_d3b_media")? })
+    }
+}
