@@ -277,10 +277,10 @@ fn install_recovers_from_crash_at_any_step() {
 
 #[test]
 fn reused_databases_survive_a_crash_at_any_step() {
-    let source = replica(20, 14);
+    let all = records().len();
+    let source = replica(all, all);
     let from = open_blobs(source.path());
     let taken = take_snapshot(source.path(), None);
-    let all = records().len();
     let decided = replica(all, all);
     let blobs = open_blobs(decided.path());
     let (catalogue, others) = taken.manifest.databases.split_first().unwrap();
