@@ -14,11 +14,12 @@ pub mod branches;
 pub mod history;
 pub mod log;
 pub mod sinks;
+pub mod usage;
 
 /// Response to `GET /v1/db`: all databases except the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseList {
-    /// The databases, ordered by name.
+    /// The databases, ordered by name unless `sort` is given.
     pub databases: Vec<DatabaseInfo>,
     /// The `after` parameter for the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,6 +47,9 @@ pub struct DatabaseInfo {
     pub fingerprint: String,
     /// The number of media files.
     pub media: u64,
+    /// Logical size, quota and activity.
+    #[serde(flatten)]
+    pub usage: usage::Usage,
     /// A problem reported by SQLite's integrity check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complaint: Option<IntegrityWarning>,
@@ -190,7 +194,8 @@ pub struct LogEntryInfo {
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
     pub state: String,
-    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes`, `sink` or `compare`.
+    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes`, `sink`, `quota` or
+    /// `compare`.
     pub kind: String,
     /// The name of the database that the entry changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]

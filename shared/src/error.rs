@@ -126,6 +126,8 @@ codes! {
     Cancelled = "cancelled", 409, 1, Never, "Request cancelled";
     /// A transaction held the database's write lock for the whole busy timeout. The request had no effect.
     Busy = "busy", 409, 6, Never, "Database is locked";
+    /// The write would grow the database beyond its storage quota. It had no effect.
+    QuotaExceeded = "quota-exceeded", 413, 1, Never, "Storage quota exceeded";
 }
 
 /// Whether a client should retry after an error.

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::usage::QuotaSetting;
 use crate::lineage::RestoreOrigin;
 use crate::script::ScriptText;
 use crate::sink::SinkChange;
@@ -345,6 +346,13 @@ pub enum Operation {
         /// The operation's [`Operation::earliest_ms`].
         earliest_ms: u64,
     },
+    /// Sets the storage quota for the entries after this one.
+    Quota {
+        /// The database name, or `None` for the cluster default.
+        db: Option<DatabaseName>,
+        /// The new quota.
+        setting: QuotaSetting,
+    },
 }
 
 impl Operation {
@@ -380,6 +388,7 @@ impl Operation {
             | Operation::Catalogue(_)
             | Operation::Access(_)
             | Operation::Sink(_)
+            | Operation::Quota { .. }
             | Operation::Compare { .. }
             | Operation::SetTransactionMode { .. } => false,
         }
@@ -397,7 +406,9 @@ impl Operation {
             | Operation::Large { db, .. }
             | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
-            Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
+            Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) | Operation::Quota { .. } => {
+                DatabaseName::catalogue()
+            }
         }
     }
 
@@ -437,8 +448,8 @@ impl Operation {
         matches!(self, Operation::Access(_) | Operation::Catalogue(CatalogueChange::Restore { .. }))
     }
 
-    /// Returns true if the operation may affect databases other than [`Operation::subject`]. Account changes affect all
-    /// databases, and a raw operation names its target only in its SQL.
+    /// Returns true if the operation may affect databases other than [`Operation::subject`]. Account and quota changes affect
+    /// all databases, and a raw operation names its target only in its SQL.
     #[must_use]
     pub fn may_concern_any(&self) -> bool {
         match self {
@@ -457,7 +468,7 @@ impl Operation {
                 | CatalogueChange::Rename { .. }
                 | CatalogueChange::RestoreDatabase { .. },
             ) => false,
-            Operation::Catalogue(_) | Operation::Access(_) => true,
+            Operation::Catalogue(_) | Operation::Access(_) | Operation::Quota { .. } => true,
         }
     }
 
@@ -490,6 +501,7 @@ impl Operation {
             | Operation::Compare { .. }
             | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
+            | Operation::Quota { .. }
             | Operation::Sink(_) => {
                 return None;
             }
@@ -510,6 +522,7 @@ impl Operation {
             | Operation::Compare { .. }
             | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
+            | Operation::Quota { .. }
             | Operation::Sink(_) => None,
             Operation::Script { text: ScriptText::Blob(blob), .. } | Operation::Large { blob, .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,

@@ -13,15 +13,17 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("link", &["d3bctl link shop shop.sqlite3"]),
     ("run", &["d3bctl run -- python manage.py runserver"]),
     ("unlink", &["d3bctl unlink shop.sqlite3"]),
-    ("list", &["d3bctl list"]),
+    ("list", &["d3bctl list", "d3bctl list --sort cpu --limit 10"]),
     ("info", &["d3bctl info shop"]),
     ("settings", &["d3bctl settings shop", "d3bctl settings shop --begin-concurrent true"]),
+    ("quota", &["d3bctl quota shop --size 500MB", "d3bctl quota --default --size 1GiB", "d3bctl quota shop"]),
     ("schema", &["d3bctl schema shop users"]),
     (
         "migrate",
         &[
             "d3bctl migrate shop migrations   # with 0001_users.sql, 0002_orders.sql",
             "d3bctl migrate shop migrations --status",
+            "d3bctl migrate 'sh*' migrations   # every database that matches",
         ],
     ),
     (

@@ -19,6 +19,7 @@ mod local;
 mod login;
 mod programs;
 mod sinks;
+mod usage;
 
 pub use branches::{Branch, Rename, Rollback};
 pub use diagnosis::{DebugCommand, Requests};
@@ -29,6 +30,7 @@ pub use login::{LoginArguments, LoginCommand};
 pub use programs::{Link, Run, Unlink};
 pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
 pub use sql::{Migrate, Query, ShellArguments, Watch};
+pub use usage::{List, Quota, SortKey};
 
 /// Command-line client for d3b, a RESTful distributed database server.
 ///
@@ -78,12 +80,14 @@ pub enum RemoteCommand {
     Rename(Rename),
     /// Show a database's origin, its branches and the times that can be restored
     Lineage(DatabaseArgument),
-    /// List databases
-    List,
+    /// List databases and their usage
+    List(List),
     /// Show details of a database
     Info(DatabaseArgument),
     /// Show or change a database's settings
     Settings(DatabaseSettings),
+    /// Show or change a database's storage quota, or the cluster default
+    Quota(Quota),
     /// Show a database's schema
     Schema(TableArguments),
     /// Run one SQL statement, or several atomically
@@ -94,7 +98,7 @@ pub enum RemoteCommand {
     Import(Import),
     /// Dump a database as SQL that sqlite3 and d3bctl shell can load
     Dump(TableArguments),
-    /// Apply pending numbered SQL migrations from a directory, in order
+    /// Apply pending numbered SQL migrations from a directory to one database or many
     Migrate(Migrate),
     /// Stream a database's row changes (change data capture)
     Watch(Watch),

@@ -37,7 +37,7 @@ pub struct ShellArguments {
 
 #[derive(Debug, Args)]
 pub struct Migrate {
-    /// Database name
+    /// Database name, or a quoted pattern with *, ? or [...], such as 'tenant-*'
     pub db: String,
     /// Directory of numbered .sql files, or one created by Diesel, sqlx, golang-migrate, Drizzle, Prisma or D1
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
@@ -52,6 +52,9 @@ pub struct Migrate {
     /// Continue even if an applied migration has no file
     #[arg(long)]
     pub ignore_missing: bool,
+    /// With a pattern: how many databases to migrate at the same time
+    #[arg(short, long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    pub jobs: u8,
 }
 
 #[derive(Debug, Args)]

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::ValueEnum as _;
+use clap::builder::PossibleValue;
 use d3b::Code;
 use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject};
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
@@ -195,21 +197,49 @@ pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result
 
 const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];
 
-pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
-    let mut listing = Listing::new(output, Some("databases"), COLUMNS);
+const USAGE_COLUMNS: &[Column<DatabaseInfo>] = columns![
+    "bytes" = |info| cell(info.usage.bytes),
+    "media_bytes" = |info| cell(info.usage.media_bytes),
+    "quota" = |info| cell(info.usage.quota),
+    "reads" = |info| cell(info.usage.reads),
+    "writes" = |info| cell(info.usage.writes),
+    "cpu_us" = |info| cell(info.usage.cpu_us),
+];
+
+pub(super) fn list(arguments: &cli::List, session: &Session, output: &mut Output) -> Result<()> {
+    let sort = arguments.sort.and_then(|key| key.to_possible_value());
+    let columns = if sort.is_some() { [&COLUMNS[..2], USAGE_COLUMNS].concat() } else { COLUMNS.to_vec() };
+    let mut listing = Listing::new(output, Some("databases"), &columns);
+    if sort.is_none() && arguments.limit.is_none() {
+        for_each(session, None, |info| listing.add(&info))?;
+    } else {
+        let request = session.read(&["v1", "db"]).optional("sort", sort.as_ref().map(PossibleValue::get_name));
+        let list: DatabaseList = session.send(&request.optional("limit", arguments.limit))?.json()?;
+        list.databases.iter().try_for_each(|info| listing.add(info))?;
+    }
+    listing.end()
+}
+
+/// Calls `visit` with each database in name order, or only with those whose names contain `find`.
+pub(super) fn for_each(
+    session: &Session,
+    find: Option<&str>,
+    mut visit: impl FnMut(DatabaseInfo) -> Result<()>,
+) -> Result<()> {
     let mut after = None;
     loop {
-        let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("after", after);
-        let page: DatabaseList = session.send(&request)?.json()?;
-        page.databases.iter().try_for_each(|info| listing.add(info))?;
-        let Some(next) = page.next else { return listing.end() };
+        let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("find", find);
+        let page: DatabaseList = session.send(&request.optional("after", after))?.json()?;
+        page.databases.into_iter().try_for_each(&mut visit)?;
+        let Some(next) = page.next else { return Ok(()) };
         after = Some(next);
     }
 }
 
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
-    let mut fields = [fields(&info, COLUMNS), fields(&info, columns![id, fingerprint])].concat();
+    let mut fields =
+        [fields(&info, COLUMNS), fields(&info, USAGE_COLUMNS), fields(&info, columns![id, fingerprint])].concat();
     if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }

@@ -18,6 +18,7 @@ mod media;
 mod members;
 mod migrate;
 mod query;
+mod quota;
 mod requests;
 pub mod run;
 mod script;
@@ -74,9 +75,10 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Rollback(arguments) => branches::roll_back(arguments, session, output),
         RemoteCommand::Rename(arguments) => branches::rename(arguments, session, output),
         RemoteCommand::Lineage(arguments) => branches::lineage(&arguments.db, session, output),
-        RemoteCommand::List => database::list(session, output),
+        RemoteCommand::List(arguments) => database::list(arguments, session, output),
         RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),
         RemoteCommand::Settings(arguments) => database::settings(arguments, session, output),
+        RemoteCommand::Quota(arguments) => quota::run(arguments, session, output),
         RemoteCommand::Schema(arguments) => database::schema(arguments, session, output),
         RemoteCommand::Backup(arguments) => backup::backup(arguments, session, output),
         RemoteCommand::Restore(arguments) => backup::restore(arguments, session, output),
@@ -132,6 +134,15 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Whoami => login::whoami(session, output),
         RemoteCommand::Bench(arguments) => bench::run(arguments, session, output),
     }
+}
+
+/// Maximum number of databases that a message names.
+const NAMES_MAX: usize = 20;
+
+/// Lists databases in a message.
+fn some_names(names: &[String]) -> String {
+    let (shown, omitted) = names.split_at(names.len().min(NAMES_MAX));
+    if omitted.is_empty() { shown.join(", ") } else { format!("{} and {} more", shown.join(", "), omitted.len()) }
 }
 
 /// Asks the user to confirm an irreversible action, such as "delete database shop". Without a terminal, requires

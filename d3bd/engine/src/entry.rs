@@ -18,6 +18,8 @@ pub(crate) struct Entry<'a> {
     pub budget: Option<WriteBudget>,
     /// The operation's limits; `None` for the defaults.
     pub limits: Option<WriteLimits>,
+    /// The database's storage quota as of this slot, in bytes.
+    pub quota: Option<u64>,
     /// The operation's author, if recorded in the log.
     pub author: Option<&'a Author>,
     /// Whether duplicates are detected by a [`d3b::Serial`], in which case nothing is stored under the key.

@@ -39,6 +39,7 @@ pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
 pub use database::files::{Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption};
 pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
+pub use database::size::{MEDIA_ROW_BYTES, size_of_file};
 pub use engine::Engine;
 pub use entry::ApplyResult;
 pub use error::Fatal;

@@ -339,6 +339,11 @@ impl Limited {
         Limited::enter(Usage { memory: 0, work: 0, check_at: 0, ..usage })
     }
 
+    /// Enters a nested scope without limits, for internal work that must not be rejected.
+    pub fn lifted() -> Limited {
+        Limited::enter(UNLIMITED)
+    }
+
     /// Enters the scope of a read, which ends at its deadline or when its connection is interrupted. The connection
     /// must outlive the guard.
     pub fn read(connection: &Connection, deadline: Instant, client: ReadingClient) -> Limited {

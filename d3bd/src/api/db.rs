@@ -62,19 +62,51 @@ struct ListQuery {
     after: Option<String>,
     /// Maximum number of databases
     limit: Option<u32>,
+    /// Order by this measure, highest first, instead of by name; the result has only one page
+    sort: Option<SortKey>,
+}
+
+#[derive(Clone, Copy, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+#[schemars(inline)]
+enum SortKey {
+    Bytes,
+    MediaBytes,
+    Size,
+    Reads,
+    Writes,
+    Cpu,
+}
+
+impl SortKey {
+    fn of(self, info: &DatabaseInfo) -> u64 {
+        match self {
+            SortKey::Bytes => info.usage.bytes,
+            SortKey::MediaBytes => info.usage.media_bytes,
+            SortKey::Size => info.size,
+            SortKey::Reads => info.usage.reads,
+            SortKey::Writes => info.usage.writes,
+            SortKey::Cpu => info.usage.cpu_us,
+        }
+    }
 }
 
 async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let after = query.after.unwrap_or_default();
     let find = query.find.unwrap_or_default();
     let limit = page_size(query.limit, PAGE_MAX)?;
-    let page = DatabasePage { after, find, limit, only: ctx.caller.rights().databases.clone() };
+    let page_limit = limit.filter(|_| query.sort.is_none());
+    let page = DatabasePage { after, find, limit: page_limit, only: ctx.caller.rights().databases.clone() };
     let databases = ctx.handle().databases();
     let options = ctx.read_options();
-    let list = match ctx.options.level {
+    let mut list = match ctx.options.level {
         Some(_) => databases.list(page, options).await?,
         None => databases.list_at_once(page, options).await?,
     };
+    if let Some(key) = query.sort {
+        list.databases.sort_by_cached_key(|info| std::cmp::Reverse(key.of(info)));
+        list.databases.truncate(limit.map_or(usize::MAX, |limit| limit as usize));
+    }
     Ok(ctx.read_response(&DatabaseName::catalogue(), list).await)
 }
 

@@ -29,6 +29,7 @@ mod multipart;
 mod openapi;
 pub(crate) mod parameters;
 mod query;
+mod quotas;
 mod range;
 mod raw;
 pub(crate) mod results;

@@ -11,8 +11,8 @@ use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
 use super::router::{Endpoint, Router, path};
 use super::{
-    accounts, admin, backup, branches, changes, cluster, console, db, libsql, log, media, query, raw, settings, shape,
-    sinks, status, transactions,
+    accounts, admin, backup, branches, changes, cluster, console, db, libsql, log, media, query, quotas, raw, settings,
+    shape, sinks, status, transactions,
 };
 use crate::Result;
 use crate::auth::access::Permission;
@@ -38,6 +38,7 @@ fn declare(root: &mut Router) {
         db::routes(api);
         changes::routes(api);
         settings::routes(api);
+        quotas::database_routes(api);
         branches::routes(api);
         sinks::database_routes(api);
     });
@@ -48,6 +49,7 @@ fn declare(root: &mut Router) {
         log::routes(api);
         accounts::routes(api);
         sinks::routes(api);
+        quotas::routes(api);
         admin::routes(api);
         backup::routes(api);
     });

@@ -1,7 +1,7 @@
 //! Health checks and monitoring: `/livez`, `/readyz`, `/metrics` and `/version`.
 
 use d3b::api::{ClusterInfo, Version};
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Role};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -31,7 +31,9 @@ async fn livez(_ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn metrics(ctx: &mut RequestContext) -> Result<Response> {
-    let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests);
+    let mut busiest = ctx.handle().usage().busiest().await;
+    busiest.retain(|(db, _)| ctx.caller.rights().include(Role::Reader, db));
+    let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests, &busiest);
     Ok(respond("text/plain; version=0.0.4; charset=utf-8", text))
 }
 

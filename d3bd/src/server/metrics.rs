@@ -4,6 +4,8 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use d3b::DatabaseName;
+use d3b::api::usage::Usage;
 use d3b::api::{ClusterInfo, ReplicaInfo};
 use d3b_replica::Measurements;
 use d3b_replica::metrics::Histogram;
@@ -79,8 +81,12 @@ impl Scrape {
     }
 
     fn counter(&mut self, name: &str, help: &str, labels: Labels<'_>, value: u64) {
+        self.real_counter(name, help, labels, value as f64);
+    }
+
+    fn real_counter(&mut self, name: &str, help: &str, labels: Labels<'_>, value: f64) {
         let mut counter = proto::Counter::default();
-        counter.set_value(value as f64);
+        counter.set_value(value);
         self.add(name, help, MetricType::COUNTER, labels).set_counter(counter);
     }
 
@@ -124,7 +130,12 @@ impl Scrape {
 }
 
 /// Renders the response body for `/metrics`.
-pub(crate) fn text(cluster: &ClusterInfo, measured: &Measurements, requests: &RequestCounters) -> String {
+pub(crate) fn text(
+    cluster: &ClusterInfo,
+    measured: &Measurements,
+    requests: &RequestCounters,
+    busiest: &[(DatabaseName, Usage)],
+) -> String {
     let mut scrape = Scrape::default();
     collect_cluster(&mut scrape, cluster);
     requests.collect(&mut scrape);
@@ -154,6 +165,13 @@ pub(crate) fn text(cluster: &ClusterInfo, measured: &Measurements, requests: &Re
     for (queue, length) in measured.queues {
         let help = "Queued driver events, writes and read index requests.";
         scrape.gauge("d3b_queue_length", help, &[("queue", queue)], length as u64);
+    }
+    for (db, usage) in busiest {
+        let labels = [("db", db.as_str())];
+        scrape.counter("d3b_database_reads_total", "Reads of the busiest databases.", &labels, usage.reads);
+        scrape.counter("d3b_database_writes_total", "Writes to the busiest databases.", &labels, usage.writes);
+        let seconds = usage.cpu_us as f64 / 1e6;
+        scrape.real_counter("d3b_database_cpu_seconds_total", "CPU time of the busiest databases.", &labels, seconds);
     }
     if let Some((free, size)) = measured.disk {
         scrape.gauge("d3b_disk_free_bytes", "Free space on the data directory's file system.", &[], free);
@@ -245,7 +263,7 @@ mod tests {
             media_absent: 0,
             is_media_failing: false,
         };
-        text(&cluster, &measured, requests)
+        text(&cluster, &measured, requests, &[(DatabaseName::new("shop").unwrap(), Usage::default())])
     }
 
     fn none() -> RequestCounters {

@@ -39,7 +39,8 @@ static HOP_BY_HOP_HEADERS: [HeaderName; 6] =
 /// Timeout for a peer's response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Path prefixes of the routes that write to the catalogue without naming a database.
-const CATALOGUE_PATHS: [&str; 5] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks"];
+const CATALOGUE_PATHS: [&str; 6] =
+    ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks", "/v1/quota"];
 /// Maximum number of idle connections per replica.
 const IDLE_MAX: usize = 64;
 /// Kept short so that a write is unlikely to be sent over a dead connection, which would leave its outcome unknown.
@@ -58,6 +59,10 @@ impl RelayScope {
         match route.permission {
             Permission::Database(_) | Permission::Shape | Permission::Owner => {
                 // An invalid name is rejected locally.
+                parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
+            }
+            // The response to a quota change describes the database.
+            Permission::Admin if route.path == "/v1/db/{db}/quota" => {
                 parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
             }
             Permission::Account | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {

@@ -535,6 +535,7 @@ impl FakeData {
             | Operation::KeepChanges { .. }
             | Operation::Compare { .. }
             | Operation::SetTransactionMode { .. }
+            | Operation::Quota { .. }
             | Operation::Sink(_)
             | Operation::Large { .. }
             | Operation::Script { .. }
@@ -624,6 +625,7 @@ fn bytes_of(operation: &Operation) -> u64 {
         | Operation::Large { .. }
         | Operation::Script { .. }
         | Operation::Catalogue(_)
+        | Operation::Quota { .. }
         | Operation::Sink(_) => 0,
     }
 }

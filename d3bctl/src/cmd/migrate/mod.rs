@@ -7,6 +7,7 @@
 mod directory;
 mod file;
 mod history;
+mod many;
 
 use d3b::api::SlotResponse;
 use d3b::client::Body;
@@ -43,7 +44,13 @@ const COLUMNS: &[Column<MigrationStatus>] = columns![file, state, slot, note,];
 pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<()> {
     session.reject_key()?;
     let migrations = directory::read(&arguments.directory)?;
-    let mut run = MigrationRun { arguments, session, migrations: &migrations, lines: Vec::new() };
+    if let Some(last) = &arguments.baseline {
+        position(last, &migrations, arguments)?;
+    }
+    if arguments.db.contains(many::WILDCARDS) {
+        return many::run(arguments, &migrations, session, output);
+    }
+    let mut run = MigrationRun { db: &arguments.db, arguments, session, migrations: &migrations, lines: Vec::new() };
     let result = run.finish();
     // List the files even after an error.
     if !run.lines.is_empty() && (arguments.status || !session.settings.flags.dry_run) {
@@ -53,6 +60,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
 }
 
 struct MigrationRun<'a> {
+    db: &'a str,
     arguments: &'a Migrate,
     session: &'a Session,
     migrations: &'a [Migration],
@@ -62,10 +70,10 @@ struct MigrationRun<'a> {
 
 impl MigrationRun<'_> {
     fn finish(&mut self) -> Result<()> {
-        let Migrate { db, baseline, status, ignore_missing, .. } = self.arguments;
+        let Migrate { baseline, status, ignore_missing, .. } = self.arguments;
         let mut conflict = None;
         loop {
-            let mut plan = Plan::read(self.session, db, self.migrations, baseline.is_none())?;
+            let mut plan = Plan::read(self.session, self.db, self.migrations, baseline.is_none())?;
             self.show(&plan);
             // Retry only if another run has made progress.
             if let Some((number, error)) = conflict
@@ -117,10 +125,7 @@ impl MigrationRun<'_> {
     }
 
     fn baseline(&mut self, plan: &mut Plan, last: &str) -> Result<()> {
-        let Some(last) = self.migrations.iter().position(|migration| migration.name == last) else {
-            let cause = format!("{} has no migration named {last}", self.arguments.directory.display());
-            return Err(Exit::NotFound.with_hint(cause, "pass a name from the file column of --status"));
-        };
+        let last = position(last, self.migrations, self.arguments)?;
         if let State::Changed(number) = plan.states[last] {
             let sha256 = &self.migrations[last].sha256;
             let update = format!("UPDATE d3b_migrations SET sha256 = '{sha256}' WHERE number = {number}");
@@ -171,7 +176,7 @@ impl MigrationRun<'_> {
             };
             let suggests_baseline = plan.next == 1 && error.to_string().ends_with("already exists");
             let name = format!("{} line", migration.name);
-            match script::locate_in_file(error, &file.up, statement, &name, self.session, &self.arguments.db) {
+            match script::locate_in_file(error, &file.up, statement, &name, self.session, self.db) {
                 error if suggests_baseline => Exit::Rejected.with_hint(
                     error,
                     "if the database already has this schema, pass its last applied migration to --baseline",
@@ -188,9 +193,17 @@ impl MigrationRun<'_> {
 
     /// Runs a script. Returns its slot, or `None` in a dry run.
     fn send(&self, text: Body) -> Result<Option<u64>> {
-        let response = script::send(script::request(&self.arguments.db, text, self.session), self.session)?;
+        let response = script::send(script::request(self.db, text, self.session), self.session)?;
         response.map(|response| Ok(response.json::<SlotResponse>()?.slot)).transpose()
     }
+}
+
+/// Finds the migration that `--baseline` names.
+fn position(name: &str, migrations: &[Migration], arguments: &Migrate) -> Result<usize> {
+    migrations.iter().position(|migration| migration.name == name).ok_or_else(|| {
+        let cause = format!("{} has no migration named {name}", arguments.directory.display());
+        Exit::NotFound.with_hint(cause, "pass a name from the file column of --status")
+    })
 }
 
 fn row(number: i64, migration: &Migration) -> String {

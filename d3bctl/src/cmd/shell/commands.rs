@@ -45,7 +45,9 @@ impl Shell {
                 lines => self.print(&lines)?,
             },
             (".print", words) => self.print(&words.join(" "))?,
-            (".databases", []) => self.show(database::list)?,
+            (".databases", []) => {
+                self.show(|session, output| database::list(&crate::cli::List::default(), session, output))?
+            }
             ("\\du", []) => self.show(accounts::list)?,
             (".open", [db]) => self.open(db)?,
             (".tables" | "\\d", []) => describe::tables(self, "'table', 'view'", None)?,

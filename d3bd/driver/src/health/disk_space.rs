@@ -94,6 +94,7 @@ pub fn need(operation: &Operation) -> Need {
     match operation {
         Operation::Sql { media: Some(MediaChange::Delete { .. }), .. }
         | Operation::Access(_)
+        | Operation::Quota { .. }
         | Operation::Sink(_)
         | Operation::Compare { .. }
         | Operation::ReserveRowids { .. }

@@ -19,7 +19,7 @@ use rusqlite::{Connection, params};
 use crate::catalogue;
 use crate::catalogue::check::{CheckError, check_admitted, check_copy};
 use crate::database::fingerprint::Fingerprint;
-use crate::database::{self, changes, requests};
+use crate::database::{self, changes, requests, size};
 use crate::error::InstallError;
 
 /// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
@@ -86,7 +86,8 @@ impl Plan<'_> {
             let create = |connection: &Connection| {
                 let fingerprint = first_fingerprint(self.image.map(|(blob, _)| blob));
                 database::create_tables(connection, self.id, self.created, fingerprint)?;
-                (self.inherit)(connection)
+                (self.inherit)(connection)?;
+                size::initialize(connection)
             };
             let Some((blob, source)) = self.image else { return write(building, create) };
             copy(blob, source, building)?;

@@ -15,6 +15,7 @@ pub(crate) mod install;
 mod latin1;
 pub(crate) mod lineage;
 mod notices;
+pub(crate) mod quotas;
 mod restore;
 pub(crate) mod revoked;
 pub(crate) mod serials;
@@ -54,6 +55,7 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
+/// * `sqlite_d3b_quotas`: see [`crate::catalogue::quotas`].
 /// * `sqlite_d3b_revoked`: one row, see [`crate::catalogue::revoked`].
 const TABLES: &str = "
     CREATE TABLE users(
@@ -138,6 +140,13 @@ const TABLES: &str = "
         parent TEXT,
         UNIQUE(account, id),
         UNIQUE(expires_ms, id)
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_quotas(
+        name TEXT NOT NULL,
+        slot INTEGER NOT NULL,
+        time_ms INTEGER NOT NULL,
+        size INTEGER,
+        PRIMARY KEY(name, slot)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_revoked(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -309,6 +318,7 @@ pub(crate) fn change(
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             record_dropped(catalogue, id, slot)?;
             sinks::note_dropped(catalogue, name, slot)?;
+            quotas::release(catalogue, entry, name)?;
             Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
         }
         CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
@@ -430,6 +440,7 @@ pub(crate) fn restore(
     requests::restore(from, catalogue)?;
     access::restore(from, catalogue, entry)?;
     sinks::restore(from, catalogue, entry)?;
+    quotas::restore(from, catalogue, entry)?;
     Ok(made)
 }
 
@@ -519,6 +530,7 @@ fn raw_delete(
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
     record_dropped(catalogue, id, slot)?;
     sinks::note_dropped(catalogue, &name, slot)?;
+    quotas::release(catalogue, entry, &name)?;
     Ok(Changed { id, name, replaced: Some(id), result: Some(result) })
 }
 

@@ -10,6 +10,7 @@
 use std::io::Read as _;
 use std::sync::Arc;
 
+use d3b::api::usage::quota_exceeded;
 use d3b::script::ScriptText;
 use d3b::{
     BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
@@ -25,11 +26,12 @@ use d3b_sqlite::{random, vfs};
 use rusqlite::ErrorCode;
 
 use crate::catalogue;
-use crate::catalogue::{access, sinks};
+use crate::catalogue::{access, quotas, sinks};
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, Verdict};
+use crate::database::size::{self, Size};
 use crate::database::{changes, media, rowids, script, statement, temporary, transaction};
 use crate::entry::Entry;
 use crate::mutants;
@@ -149,6 +151,12 @@ fn execute_fresh(
         Operation::Sink(change) => {
             let changed = atomically(database, entry, false, |catalogue| sinks::change(catalogue, entry, change));
             return conclude_sql(database, entry, changed, &sinks::describe(change));
+        }
+        Operation::Quota { db, setting } => {
+            let set = |catalogue: &mut Database| quotas::change(catalogue, entry, db.as_ref(), *setting);
+            let set = atomically(database, entry, false, set).map(|()| Vec::new());
+            let name = db.as_ref().map_or("", DatabaseName::as_str);
+            return conclude_sql(database, entry, set, &format!("quota {name} {setting}"));
         }
         Operation::KeepChanges { keep, .. } => {
             let set = |database: &mut Database| changes::set_enabled(database, entry.slot, *keep);
@@ -407,6 +415,7 @@ pub(crate) fn atomically<T>(
     database.recorder.begin(database.keeps_changes, indexes);
     database.begin_operation()?;
     let slice = database.guard.slice();
+    let mut size = database.size;
     let result = {
         let _stamped = Stamped::enter(entry.limits);
         let steps_max = database.guard.steps_max();
@@ -426,6 +435,10 @@ pub(crate) fn atomically<T>(
         };
         let result = result.and_then(|value| flush_and_validate(database).map(|()| value));
         let result = temporary::check_schema(database, result);
+        let result = result.and_then(|value| {
+            size = check_quota(database, entry)?;
+            Ok(value)
+        });
         if let Some(txid) = txid.finish()
             && let Some(changes) = &mut *database.recorder.changes()
         {
@@ -441,6 +454,7 @@ pub(crate) fn atomically<T>(
                 database.defer_foreign_keys(false)?;
             }
             database.run_own("/*d3b*/RELEASE sqlite_d3b_operation")?;
+            database.size = size;
             return Ok(value);
         }
         Err(OperationError::Failed(error)) => return Err(OperationError::Failed(error)),
@@ -459,6 +473,29 @@ pub(crate) fn atomically<T>(
         database.reload_schema()?;
     }
     Err(rejected.into())
+}
+
+/// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota.
+fn check_quota(database: &Database, entry: Entry<'_>) -> Result<Size, OperationError> {
+    let before = database.size;
+    if database.id == DatabaseId::catalogue() {
+        return Ok(before);
+    }
+    let meter = database.recorder.meter();
+    let rows = before.rows.saturating_add(meter.rows.get());
+    let mut after = Size { rows, media: before.media.saturating_add(meter.media.get()), ..before };
+    if database.touched_schema || meter.touched_reserved.get() {
+        database.guard.set(Mode::Internal);
+        after.schema = size::measure_schema(&database.connection)?.0;
+    }
+    let Some(quota) = entry.quota.filter(|quota| after.total() > quota.cast_signed()) else {
+        return Ok(Size { admitted: after.total(), ..after });
+    };
+    let only_deletes = !meter.may_add.get() && database.guard.has_used_virtual();
+    if after.may_follow(before, only_deletes) {
+        return Ok(after);
+    }
+    Err(quota_exceeded(&entry.keyed.operation.database(), after.total().unsigned_abs(), quota).into())
 }
 
 /// Flushes and validates an operation's effects while it can still be rejected.

@@ -23,6 +23,7 @@ use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::database::changed_rows::Collector;
+use crate::database::size::Meter;
 
 /// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -85,6 +86,7 @@ struct Effects {
     changes: RefCell<Option<Collector>>,
     /// Tracks whether changed rows are adjacent; `None` if there is no write budget.
     neighbours: RefCell<Option<Neighbours>>,
+    meter: Meter,
 }
 
 /// Rows whose rowids differ by at most this much are assumed to be in the same or the next page.
@@ -136,6 +138,7 @@ impl Recorder {
             failed: Cell::new(false),
             changes: RefCell::new(None),
             neighbours: RefCell::new(None),
+            meter: Meter::default(),
         });
         let context = std::ptr::from_ref::<Effects>(&effects).cast_mut().cast();
         // SAFETY: the context is boxed, and outlives every statement of the connection by the contract above.
@@ -149,12 +152,18 @@ impl Recorder {
         self.discard();
         self.effects.neighbours.replace(indexes.map(|indexes| Neighbours { indexes, last: (Vec::new(), 0) }));
         self.effects.active.set(true);
+        self.effects.meter.reset();
         self.effects.changes.replace(keeps_changes.then(Collector::default));
     }
 
     /// The rows that the operation has changed; `None` if they are not being collected.
     pub fn changes(&self) -> RefMut<'_, Option<Collector>> {
         self.effects.changes.borrow_mut()
+    }
+
+    /// How the operation has changed the logical size.
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.effects.meter
     }
 
     /// Discards the effects of an operation that was rolled back.
@@ -288,6 +297,10 @@ unsafe extern "C" fn preupdate(
                 0
             })
         });
+        if database != c"temp" {
+            let added = i64::from(operation == ffi::SQLITE_INSERT) - i64::from(operation == ffi::SQLITE_DELETE);
+            effects.meter.note_row(table.to_bytes(), added, new.cast_signed() - old.cast_signed());
+        }
         let rowid = if operation == ffi::SQLITE_INSERT { new_rowid } else { old_rowid };
         let mut neighbours = effects.neighbours.borrow_mut();
         let is_scattered = neighbours.as_mut().is_some_and(|it| it.is_scattered(table.to_bytes(), rowid));

@@ -5,7 +5,7 @@ use std::path::Path;
 use d3b::{BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::guard::Mode;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension as _, params};
 
 use crate::database::Database;
 
@@ -13,6 +13,13 @@ use crate::database::Database;
 pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> rusqlite::Result<Option<Rejection>> {
     database.guard.set(Mode::Internal);
     database.media_count.set(None);
+    let (file_id, new) = match change {
+        MediaChange::Upload { file_id, blob, .. } => (file_id, Some(blob.size.cast_signed())),
+        MediaChange::Delete { file_id } => (file_id, None),
+    };
+    let sql = "/*d3b*/SELECT size FROM sqlite_d3b_media WHERE file_id = ?";
+    let old = database.own(sql)?.query_row([file_id.as_str()], |row| row.get(0)).optional()?;
+    database.recorder.meter().note_media(old, new);
     apply_to(&database.connection, change, slot)
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod requests;
 pub(crate) mod rowids;
 pub(crate) mod script;
 mod shadow_tables;
+pub(crate) mod size;
 pub(crate) mod statement;
 pub(crate) mod summary;
 pub(crate) mod temporary;
@@ -43,6 +44,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
+use crate::database::size::Size;
 use crate::database::summary::Summary;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
@@ -56,7 +58,7 @@ const FORMAT: u32 = 1;
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
 ///   it, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
-///   `reservations` holds the [reserved rowids](rowids), if there are any.
+///   `reservations` holds the [reserved rowids](rowids), if there are any. The `*_bytes` columns are its [`Size`].
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot.
 /// * `sqlite_d3b_media` lists the media files with their blob digests.
@@ -70,7 +72,11 @@ const TABLES: &str = "
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
         concurrent INTEGER NOT NULL DEFAULT 0,
-        reservations BLOB
+        reservations BLOB,
+        row_bytes INTEGER NOT NULL DEFAULT 0,
+        schema_bytes INTEGER NOT NULL DEFAULT 0,
+        media_bytes INTEGER NOT NULL DEFAULT 0,
+        admitted_bytes INTEGER NOT NULL DEFAULT 0
     );
     CREATE TABLE sqlite_d3b_requests(
         slot INTEGER PRIMARY KEY,
@@ -152,6 +158,8 @@ pub(crate) struct Database {
     /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
     pub is_concurrent: bool,
     pub reservations: rowids::Reservations,
+    /// The logical size that the open transaction will commit. Always zero for the catalogue.
+    pub size: Size,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
     /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
@@ -273,6 +281,7 @@ impl Database {
             keeps_changes: false,
             is_concurrent: false,
             reservations: Arc::default(),
+            size: Size::default(),
             has_long_tail: false,
             keys_expire_at: None,
         };
@@ -376,8 +385,10 @@ impl Database {
         if slot_late {
             self.run_own("/*d3b*/COMMIT")?;
         }
-        self.own("/*d3b*/UPDATE sqlite_d3b_state SET slot = ?, fingerprint = ?")?
-            .execute(params![self.state.slot.0, self.state.fingerprint])?;
+        let Size { rows, schema, media, admitted } = self.size;
+        let sql = "/*d3b*/UPDATE sqlite_d3b_state SET slot = ?, fingerprint = ?, \
+                   row_bytes = ?, schema_bytes = ?, media_bytes = ?, admitted_bytes = ?";
+        self.own(sql)?.execute(params![self.state.slot.0, self.state.fingerprint, rows, schema, media, admitted])?;
         if !slot_late {
             self.run_own("/*d3b*/COMMIT")?;
         }
@@ -390,7 +401,10 @@ impl Database {
         if let Some(watermarks) = &self.watermarks {
             let size = self.file.and_then(wal_index::checkpointed_bytes).filter(|size| *size > 0);
             let media = self.media_count.get().filter(|count| *count < u64::MAX);
-            watermarks.raise(self.id, self.state, size.zip(media).map(|(size, media)| Summary { size, media }));
+            let bytes = self.size.rows.saturating_add(self.size.schema).max(0).unsigned_abs();
+            let media_bytes = self.size.media.max(0).unsigned_abs();
+            let summary = size.zip(media).map(|(size, media)| Summary { size, media, bytes, media_bytes });
+            watermarks.raise(self.id, self.state, summary);
         }
         if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
     }
@@ -461,15 +475,19 @@ impl Database {
     ///
     /// Fails if the row cannot be read.
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
-        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations FROM sqlite_d3b_state";
-        let (state, is_concurrent, reservations) = self.own(sql)?.query_row([], |row| {
+        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations, \
+                   row_bytes, schema_bytes, media_bytes, admitted_bytes FROM sqlite_d3b_state";
+        let (state, is_concurrent, reservations, size) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();
             let reservations = reservations.map_err(|_| sqlite_failure(ffi::SQLITE_CORRUPT, None))?;
-            Ok((State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, ..self.state }, row.get(2)?, reservations))
+            let state = State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, ..self.state };
+            let size = Size { rows: row.get(4)?, schema: row.get(5)?, media: row.get(6)?, admitted: row.get(7)? };
+            Ok((state, row.get(2)?, reservations, size))
         })?;
         self.state = state;
         self.committed = state;
         self.is_concurrent = is_concurrent;
+        self.size = size;
         self.reservations = Arc::new(reservations.unwrap_or_default());
         Ok(())
     }

@@ -14,6 +14,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{OptionalExtension as _, StatementStatus};
 
 use crate::database::Database;
+use crate::database::size::Resize;
 use crate::database::{alter_column, changes, create_reserved, shadow_tables, temporary};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
@@ -41,13 +42,17 @@ pub(crate) fn run(
     let kind = if edit.is_some() { Kind::Other } else { Kind::of(&statement.sql) };
     let mut before = None;
     let mut shadows = Vec::new();
+    let mut resize = None;
     take_kept();
-    database.has_virtual_tables()?;
+    if database.has_virtual_tables()? && !only_removes(&statement.sql) {
+        database.recorder.meter().may_add.set(true);
+    }
     if kind == Kind::Other {
         database.touched_schema = true;
         database.has_temporary |= d3b::sql::creates_temporary(&statement.sql);
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
         shadows = shadows_of_dropped(database, &statement.sql)?;
+        resize = Resize::begin(&database.connection, database.recorder.meter(), &statement.sql)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.guard.set(Mode::Internal);
@@ -73,6 +78,16 @@ pub(crate) fn run(
     } else {
         as_user(database, statement)
     };
+    if let Some(resize) = resize {
+        // A trigger that DROP TABLE fires may stop the statement with RAISE(FAIL), which keeps its changes.
+        let may_have_changed = match &result {
+            Ok(_) => true,
+            Err(OperationError::Rejected(it)) => it.code == Code::Constraint && !database.has_ended(),
+            Err(OperationError::Failed(_)) => false,
+        };
+        database.guard.set(Mode::Internal);
+        resize.end(&database.connection, database.recorder.meter(), may_have_changed)?;
+    }
     if kind == Kind::Other {
         database.schema_changed();
         if result.is_ok() {
@@ -111,6 +126,10 @@ pub(crate) fn run(
     }
     check_expectation(statement, &result)?;
     Ok(result)
+}
+
+fn only_removes(sql: &str) -> bool {
+    text::first_word(sql).eq_ignore_ascii_case("DELETE") || text::only_reads(sql)
 }
 
 /// Whether the statement that [`run`] has just rejected keeps the changes that it made before the error. Call it only once.

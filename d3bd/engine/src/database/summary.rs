@@ -10,6 +10,10 @@ pub(crate) struct Summary {
     pub size: u64,
     /// Number of media files.
     pub media: u64,
+    /// The logical size of the rows and the schema, in bytes.
+    pub bytes: u64,
+    /// The size of the media files, in bytes.
+    pub media_bytes: u64,
 }
 
 impl Summary {
@@ -19,6 +23,11 @@ impl Summary {
     pub fn read(connection: &Connection) -> rusqlite::Result<Summary> {
         let number = |sql: &str| connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, u64>(0));
         let size = number("/*d3b*/PRAGMA page_count")? * number("/*d3b*/PRAGMA page_size")?;
-        Ok(Summary { size, media: number("/*d3b*/SELECT count(*) FROM sqlite_d3b_media")? })
+        Ok(Summary {
+            size,
+            media: number("/*d3b*/SELECT count(*) FROM sqlite_d3b_media")?,
+            bytes: number("/*d3b*/SELECT max(row_bytes + schema_bytes, 0) FROM sqlite_d3b_state")?,
+            media_bytes: number("/*d3b*/SELECT max(media_bytes, 0) FROM sqlite_d3b_state")?,
+        })
     }
 }

@@ -145,6 +145,7 @@ pub(crate) fn run(
         return abort(database, error);
     }
     let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
+    let meter_before = database.recorder.meter().rows.get();
     take_undone();
     let mut outcome = run_unprotected(database, step)?;
     if database.has_ended() {
@@ -161,6 +162,9 @@ pub(crate) fn run(
         database.run_own("/*d3b*/ROLLBACK TO sqlite_d3b_statement")?;
     }
     database.recorder.forget_greatest_rowid();
+    if is_rejected_by_d3b || is_undone {
+        database.recorder.meter().rows.set(meter_before);
+    }
     if (is_rejected_by_d3b || is_undone)
         && let Some(changes) = &mut *database.recorder.changes()
     {
@@ -233,9 +237,10 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
     Ok(Err(rejection))
 }
 
-/// Forwards a savepoint operation to the change collector.
+/// Forwards a savepoint operation to the change collector and the size meter.
 fn note_savepoint(database: &Database) {
     let savepoint = database.guard.take_savepoint();
+    savepoint.iter().for_each(|(operation, name)| database.recorder.meter().note_savepoint(*operation, name));
     if let (Some((operation, name)), Some(changes)) = (savepoint, &mut *database.recorder.changes()) {
         match operation {
             TransactionOperation::Begin => changes.set_savepoint(&name),

@@ -1,5 +1,6 @@
 //! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
+use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
@@ -334,9 +335,11 @@ fn read_summary(connection: &mut ReadConnection) -> Result<Watermark, OperationE
 
 /// Adds the details that come from the database itself.
 fn complete(info: DatabaseInfo, watermark: Watermark) -> DatabaseInfo {
-    let Watermark { slot, fingerprint, summary: Some(Summary { size, media }) } = watermark else { return info };
+    let Watermark { slot, fingerprint, summary: Some(summary) } = watermark else { return info };
+    let Summary { size, media, bytes, media_bytes } = summary;
+    let usage = Usage { bytes, media_bytes, ..info.usage };
     let position = info.id.parse().map_or(slot.0, |id: DatabaseId| id.offset().position(slot).0);
-    DatabaseInfo { size, slot: slot.0, position, fingerprint: fingerprint.to_string(), media, ..info }
+    DatabaseInfo { size, slot: slot.0, position, fingerprint: fingerprint.to_string(), media, usage, ..info }
 }
 
 /// Builds a [`DatabaseInfo`] from catalogue metadata only.
@@ -351,6 +354,7 @@ fn new_info(name: String, id: String, owner: String, created: String) -> Databas
         position: 0,
         fingerprint: String::new(),
         media: 0,
+        usage: Usage::default(),
         complaint: None,
         missing: Vec::new(),
     }

@@ -6,12 +6,14 @@
 //! * `query` runs user statements, and `export` copies a database for download.
 //! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
 //! * `names` resolves database names, and `lineage` reads what branches and rollbacks need.
+//! * `activity` counts the work on each database, and `usage` reports it together with quotas.
 //! * [`shape`] reads the row subsets that subscribers keep in sync.
 //! * [`overlay`] runs interactive transactions on a private copy-on-write view.
 //! * `pool` manages the read connections.
 //! * `quick` decides which statements may run on threads that must not block.
 
 mod accounts;
+pub(crate) mod activity;
 mod cache;
 mod cancel_token;
 mod changes;
@@ -36,6 +38,7 @@ mod sinks;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -54,6 +57,7 @@ use crate::database;
 use crate::database::files::{self, fenced_rejection};
 use crate::database::integrity::IntegrityWarnings;
 use crate::database::watermarks::Watermarks;
+use activity::{Activity, CpuTimer};
 use cache::Cache;
 use connection::ReadConnection;
 use outcomes::LastOutcomes;
@@ -72,6 +76,7 @@ pub(crate) use pool::failed;
 pub use pool::timed_out;
 pub use progress::{CommitProgress, Demand};
 pub use sinks::{SinkPage, SinkReader};
+pub use usage::UsageReader;
 
 /// How long a read without a deadline waits for a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,6 +97,7 @@ pub struct Readers {
     shared: Arc<ReadersState>,
     pub(crate) watermarks: Arc<Watermarks>,
     pub comparisons: Arc<Comparisons>,
+    pub(crate) activity: Arc<Activity>,
 }
 
 struct ReadersState {
@@ -115,6 +121,7 @@ impl Readers {
         Readers {
             watermarks: Arc::clone(&pool.watermarks),
             comparisons: Arc::default(),
+            activity: Arc::default(),
             shared: Arc::new(ReadersState {
                 pool,
                 overlays: Arc::default(),
@@ -151,6 +158,7 @@ impl Readers {
     /// Discards all state for a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         self.shared.pool.forget(id);
+        self.activity.forget(id);
         self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);
@@ -326,7 +334,10 @@ impl Readers {
                 *connection = self.shared.pool.open(id)?;
             }
             let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
-            connection.run_cancellable(token, query)
+            let timer = CpuTimer::start(true);
+            let result = connection.run_cancellable(token, query);
+            self.activity.add(id, 1, 0, timer);
+            result
         })
     }
 
@@ -347,8 +358,11 @@ impl Readers {
             if statements.iter().any(|statement| query::lists_registrations(&statement.sql)) {
                 *connection = self.shared.pool.open(id)?;
             }
-            connection
-                .run_cancellable(token, |connection| query::batch(connection, statements, applied, token.reservation()))
+            let batch = |connection: &mut _| query::batch(connection, statements, applied, token.reservation());
+            let timer = CpuTimer::start(true);
+            let result = connection.run_cancellable(token, batch);
+            self.activity.add(id, statements.len() as u64, 0, timer);
+            result
         })
     }
 
@@ -364,6 +378,7 @@ impl Readers {
         }
         let mut lease = self.shared.pool.take_idle(id)?;
         let connection = lease.connection();
+        let timer = CpuTimer::start(false);
         let result = if connection.quick.get(&statement.sql).is_some() {
             let result =
                 connection.at_once(|connection| query::query_quick(connection, statement, QUICK_BYTES, sink))?;
@@ -375,6 +390,9 @@ impl Readers {
             None
         };
         lease.release();
+        if result.is_some() {
+            self.activity.add(id, 1, 0, timer);
+        }
         result
     }
 

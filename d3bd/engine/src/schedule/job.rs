@@ -23,6 +23,7 @@ use crate::database::inheritance::{ExportStatus, KeyExport};
 use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::reader::Readers;
+use crate::reader::activity::CpuTimer;
 
 /// Maximum number of results per job, after which it yields to other databases.
 const RESULTS_MAX: usize = 1024;
@@ -138,6 +139,7 @@ impl Job {
     pub fn run(&mut self, blobs: &dyn Blobs) {
         // The flag is thread-local. If it is set now, it refers to another database that this thread closed.
         let _ = vfs::take_sync_failed();
+        let timer = CpuTimer::start(true);
         let done = catch_failures(|| self.try_run(blobs));
         let kind = done.as_ref().err().map(ApplyError::kind);
         // A virtual table module may report an interrupt as any error.
@@ -152,6 +154,8 @@ impl Job {
             self.roll_back();
         }
         self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
+        let writes = self.results.iter().filter(|it| it.fingerprint.is_some() && it.database == Some(self.id)).count();
+        self.readers.activity.add(self.id, 0, writes as u64, timer);
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {

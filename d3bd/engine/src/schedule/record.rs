@@ -216,6 +216,8 @@ pub(crate) struct QueuedEntry {
     pub is_plain: bool,
     /// The database that its name resolves to; `None` if it does not exist or is not resolved yet.
     pub database: Option<DatabaseId>,
+    /// Its database's storage quota in bytes. Set together with `database`.
+    pub quota: Option<u64>,
     /// Set if its author is no longer authorized.
     pub auth_failure: Option<AuthFailure>,
     /// The rejection that caused SQLite to roll back the whole transaction.
@@ -243,6 +245,7 @@ impl QueuedEntry {
             bytes: length + ENTRY_OVERHEAD,
             is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
             database: None,
+            quota: None,
             auth_failure: None,
             rollback: None,
             effect: None,
@@ -277,11 +280,11 @@ impl QueuedEntry {
     }
 
     pub fn entry(&self) -> Entry<'_> {
-        let QueuedEntry { slot, time_ms, seed, execution, budget, .. } = *self;
+        let QueuedEntry { slot, time_ms, seed, execution, budget, quota, .. } = *self;
         let Command { ref author, serial, counters, limits, ref keyed, .. } = self.command;
         let author = author.as_ref();
         let has_serial = serial.is_some();
-        Entry { slot, time_ms, seed, execution, budget, limits, author, has_serial, counters, keyed }
+        Entry { slot, time_ms, seed, execution, budget, limits, quota, author, has_serial, counters, keyed }
     }
 
     /// Returns a result for this entry that has no outcome.

@@ -23,6 +23,7 @@ use rusqlite::Connection;
 use super::Scheduler;
 use super::record::QueuedEntry;
 use super::router::Router;
+use crate::catalogue::quotas::QuotaHistory;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, install};
@@ -90,6 +91,8 @@ pub struct Replay {
     is_verified: bool,
     serials: Serials,
     revoked: Revoked,
+    quotas: QuotaHistory,
+    default_quotas: QuotaHistory,
     /// `None` when the copy is finished.
     scheduler: Option<Scheduler>,
 }
@@ -116,6 +119,8 @@ impl Replay {
         let options = Options { open_entries_max: 0, defers_on: None, ..scheduler.options };
         Ok(Some(Replay {
             id,
+            quotas: QuotaHistory::load(&router.catalogue, Some(&name))?,
+            default_quotas: QuotaHistory::load(&router.catalogue, None)?,
             name,
             original: database::path(&scheduler.directory, id),
             last,
@@ -199,6 +204,7 @@ impl Replay {
             }
             let mut entry = QueuedEntry::new(&chosen, command);
             entry.database = Some(self.id);
+            entry.quota = self.quotas.limit_at(chosen.slot, &self.default_quotas);
             entry.auth_failure = self.revoked.recall(entry.entry());
             scheduler.push(self.id, entry);
             last = Some(chosen.slot);

@@ -15,6 +15,7 @@ use super::handover::{Handovers, NewTask};
 use super::job::{Ending, Job};
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
 use crate::catalogue::change::CatalogueWork;
+use crate::catalogue::quotas::QuotaCache;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, Lifetime};
@@ -31,6 +32,7 @@ pub(crate) struct Router {
     pub revoked: Revoked,
     /// Cached name resolutions, each valid for the slots in its lifetime.
     names: HashMap<DatabaseName, (DatabaseId, Lifetime)>,
+    quotas: QuotaCache,
     /// A catalogue entry that may affect any database. No later entry can be routed until it is applied.
     pub barrier: Option<Slot>,
     pub handovers: Handovers,
@@ -52,6 +54,7 @@ impl Router {
             serials,
             revoked,
             names: HashMap::default(),
+            quotas: QuotaCache::default(),
             barrier: None,
             handovers: Handovers::default(),
             executing: None,
@@ -84,6 +87,7 @@ impl Router {
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
         if !is_changing || mutant!(PendingChangeOvertaken) {
             entry.database = self.resolve(&name, slot)?;
+            entry.quota = self.quotas.limit_at(&self.catalogue, &name, slot)?;
         }
         // The catalogue also handles entries for nonexistent databases.
         let id = entry.database.unwrap_or_else(DatabaseId::catalogue);
@@ -114,9 +118,12 @@ impl Router {
                 Operation::Catalogue(_) => Some(first.for_task()),
                 _ => None,
             };
-            let found = self.resolve(&first.operation().database(), slot)?;
+            let name = first.operation().database();
+            let found = self.resolve(&name, slot)?;
             scheduler.change(id, |record| record.backlog.entries[0].database = found);
             if let Some(other) = found.filter(|found| *found != id) {
+                let quota = self.quotas.limit_at(&self.catalogue, &name, slot)?;
+                scheduler.change(id, |record| record.backlog.entries[0].quota = quota);
                 scheduler.change(id, DatabaseRecord::pop).into_iter().for_each(|entry| scheduler.push(other, entry));
                 continue;
             }
@@ -152,6 +159,7 @@ impl Router {
         self.barrier = self.barrier.filter(|_| first.is_some());
         scheduler.readers.catalogue_changed(self.revoked.changed != work.revoked.changed);
         self.revoked.changed = work.revoked.changed;
+        self.quotas = QuotaCache::default();
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
     }
 

@@ -490,6 +490,7 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         | Operation::Compare { .. }
         | Operation::ReserveRowids { .. }
         | Operation::SetTransactionMode { .. }
+        | Operation::Quota { .. }
         | Operation::Sink(_)
         | Operation::Large { .. }
         | Operation::Script { .. } => operation,

@@ -12,7 +12,7 @@ use d3b::{
 };
 use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
-use d3b_engine::reader::{ChangesPage, DatabasePage};
+use d3b_engine::reader::{ChangesPage, DatabasePage, UsageReader};
 use futures_util::Stream;
 
 use super::reads::run_cancellable;
@@ -61,7 +61,13 @@ impl DatabaseApi<'_> {
     }
 
     async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
-        self.handle.on_readers(deadline, move |readers, token| Ok(readers.describe().databases(&page, token)?)).await
+        self.handle
+            .on_readers(deadline, move |readers, token| {
+                let mut list = readers.describe().databases(&page, token)?;
+                UsageReader(readers).complete(&mut list.databases)?;
+                Ok(list)
+            })
+            .await
     }
 
     /// Describes one database.
@@ -104,7 +110,8 @@ impl DatabaseApi<'_> {
         Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
     }
 
-    /// Like [`Self::info`], but also computes [`DatabaseInfo::missing`], at a cost that grows with the schema.
+    /// Like [`Self::info`], but includes the quota and activity, and computes [`DatabaseInfo::missing`], at a cost that
+    /// grows with the schema.
     ///
     /// # Errors
     ///
@@ -113,7 +120,10 @@ impl DatabaseApi<'_> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 let complete = |info| Ok(DatabaseInfo { missing: readers.describe().missing(db, token)?, ..info });
-                readers.describe().database(db).and_then(complete).map_err(|rejection| about(db, rejection))
+                let info = readers.describe().database(db).and_then(complete);
+                let mut info = info.map_err(|rejection| about(db, rejection))?;
+                UsageReader(readers).complete(std::slice::from_mut(&mut info))?;
+                Ok(info)
             })
             .await
     }

@@ -20,6 +20,7 @@ mod statements;
 mod status;
 mod transactions;
 mod upload;
+mod usage;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -71,6 +72,7 @@ pub use sinks::SinkSlots;
 use statements::{StatementKind, StatementList};
 use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
+use usage::UsageApi;
 use watchers::EntryWatchers;
 
 /// How long after corruption is detected requests wait for the database to be repaired.
@@ -310,6 +312,10 @@ impl Handle {
         SinkApi { handle: self }
     }
 
+    pub fn usage(&self) -> UsageApi<'_> {
+        UsageApi { handle: self }
+    }
+
     pub fn transactions(&self) -> TransactionApi<'_> {
         TransactionApi { handle: self }
     }
@@ -341,6 +347,9 @@ impl Handle {
             && matches!(&statements[..], [only] if d3b::sql::is_erasure(&only.sql))
         {
             Box::pin(self.databases().check_may_erase(&db, author, options.deadline)).await?;
+        }
+        if let Operation::Catalogue(change) = &operation {
+            Box::pin(self.usage().check_file(change, &mut options.deadline)).await?;
         }
         if upload::is_large(&operation) {
             // Like receiving the request body, this does not count against the deadline.

@@ -20,6 +20,7 @@ use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
 use d3b_sqlite::text::Kind;
 use rusqlite::ffi;
+use rusqlite::hooks::TransactionOperation;
 
 pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
@@ -229,6 +230,12 @@ impl ScriptRun {
         if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {name}")) {
             return Err(rejection(error, &database.guard)?.into());
         }
+        let operation = match change {
+            NestingChange::Open(_) => TransactionOperation::Begin,
+            NestingChange::Release(_) | NestingChange::Abort => TransactionOperation::Release,
+            NestingChange::Undo(_) => TransactionOperation::Rollback,
+        };
+        database.recorder.meter().note_savepoint(operation, &name);
         if let Some(changes) = &mut *database.recorder.changes() {
             match change {
                 NestingChange::Open(_) => changes.set_savepoint(&name),

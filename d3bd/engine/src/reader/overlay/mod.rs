@@ -37,6 +37,7 @@ use crate::database::rowids::RowidRecorder;
 use crate::database::{apply, statement, temporary, transaction};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
+use crate::reader::activity::{Activity, CpuTimer};
 use crate::reader::{Inspection, failed, timed_out};
 pub use pages::set_page_memory;
 pub(super) use pool::OverlayPool;
@@ -57,6 +58,7 @@ pub struct Overlay {
     /// The execution version under which the commit will be applied.
     execution: u32,
     slice: Arc<TimeSlice>,
+    activity: Arc<Activity>,
     /// The statements to replay at commit.
     transaction: Transaction,
     limits: Option<WriteLimits>,
@@ -128,7 +130,8 @@ impl Readers {
         let id = self.check_transactions_supported(db)?;
         let pool = &self.shared.overlays;
         let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok);
-        let overlay = database.and_then(|database| Ok(Overlay::new(database, db, foreign_keys, counters, execution)?));
+        let overlay =
+            database.and_then(|database| Ok(Overlay::new(self, database, db, foreign_keys, counters, execution)?));
         overlay.map_err(|error| match error {
             DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
             DatabaseError::Failed(error) => failed(&error),
@@ -153,10 +156,11 @@ impl Overlay {
         execution: u32,
     ) -> Option<Overlay> {
         let database = readers.shared.overlays.take(readers.known_id(db)?)?;
-        Overlay::new(database, db, foreign_keys, counters, execution).ok()
+        Overlay::new(readers, database, db, foreign_keys, counters, execution).ok()
     }
 
     fn new(
+        readers: &Readers,
         database: Pooled,
         db: &DatabaseName,
         foreign_keys: bool,
@@ -169,6 +173,7 @@ impl Overlay {
             database,
             execution,
             slice,
+            activity: Arc::clone(&readers.activity),
             transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
             predecessors: Vec::new(),
@@ -224,6 +229,7 @@ impl Overlay {
                 execution: self.execution,
                 budget: None,
                 limits: command.limits,
+                quota: None,
                 author: None,
                 has_serial: false,
                 counters: transaction.counters,
@@ -429,6 +435,7 @@ impl Overlay {
             step.shown = ResultParts::NOTHING;
         }
         let started_at = Instant::now();
+        let timer = CpuTimer::start(may_block);
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
         let mut recorder = RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() };
@@ -453,6 +460,7 @@ impl Overlay {
         self.slice.begin(None);
         self.took += started_at.elapsed();
         self.is_interrupted = !may_block && (is_preempted || needs_reservation);
+        self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
         if vfs::take_full() {
             return StepResult { result: Err(too_large()), open: false };
         }

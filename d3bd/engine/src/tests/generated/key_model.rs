@@ -134,6 +134,7 @@ fn follow(
             | Operation::Compare { .. }
             | Operation::ReserveRowids { .. }
             | Operation::SetTransactionMode { .. }
+            | Operation::Quota { .. }
             | Operation::Sink(_)
             | Operation::Large { .. }
             | Operation::Script { .. },

@@ -64,6 +64,7 @@ impl Oracle {
                 | Operation::Access(_)
                 | Operation::Large { .. }
                 | Operation::Script { .. }
+                | Operation::Quota { .. }
                 | Operation::Sink(_) => {
                     unreachable!("logs for the oracle contain no such operations")
                 }

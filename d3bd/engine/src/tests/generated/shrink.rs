@@ -48,6 +48,7 @@ fn describe(operation: &Operation) -> String {
         | Operation::SetTransactionMode { .. }
         | Operation::Large { .. }
         | Operation::Script { .. }
+        | Operation::Quota { .. }
         | Operation::Sink(_) => {
             format!("{operation:?}")
         }

@@ -246,6 +246,10 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
         Operation::Compare { .. } => ("compare", Some("compare contents across replicas".to_owned()), Vec::new()),
         Operation::Access(change) => ("access", Some(describe_access_change(&change)), Vec::new()),
         Operation::Sink(change) => ("sink", Some(describe_sink_change(&change)), Vec::new()),
+        Operation::Quota { db, setting } => {
+            let quota = db.map_or_else(|| "the default quota".to_owned(), |db| format!("the quota of {db}"));
+            ("quota", Some(format!("set {quota} to {setting}")), Vec::new())
+        }
         Operation::Catalogue(change) => {
             let description = Some(describe_catalogue_change(&change));
             match change {

@@ -1,0 +1,139 @@
+//! Migrates all databases that match a pattern, in parallel.
+//!
+//! Each database records its own history, so running the command again resumes an interrupted or partly failed run.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+
+use d3b::Code;
+use serde::Serialize;
+
+use super::MigrationRun;
+use super::directory::Migration;
+use crate::cli::Migrate;
+use crate::cmd::{NAMES_MAX, database, some_names};
+use crate::error::{CliError, ErrorLocation, Exit, Result, usage};
+use crate::output::progress::Indicator;
+use crate::output::report::report;
+use crate::output::{Column, Output, columns, json};
+use crate::session::Session;
+
+/// The characters that make a name a pattern.
+pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
+
+/// One line of output.
+#[derive(Serialize)]
+struct DatabaseStatus {
+    database: String,
+    state: &'static str,
+    /// Number of migrations that this run applied or recorded.
+    applied: usize,
+    /// Number of migrations that are still pending, if the history could be read.
+    pending: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+const COLUMNS: &[Column<DatabaseStatus>] = columns![database, state, applied, pending, error,];
+
+pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Session, output: &mut Output) -> Result<()> {
+    let names = matching(&arguments.db, session)?;
+    let progress = Indicator::items(&session.settings, "migrating", names.len() as u64);
+    let next = AtomicUsize::new(0);
+    let failures = AtomicUsize::new(0);
+    let is_hopeless = AtomicBool::new(false);
+    let work = |mut session: Session| {
+        // Hides the progress bars of single files.
+        session.settings.interactive = false;
+        let mut results = Vec::new();
+        while let Some(db) = names.get(next.fetch_add(1, Relaxed)) {
+            let mut run = MigrationRun { db, arguments, session: &session, migrations, lines: Vec::new() };
+            let result = (!is_hopeless.load(Relaxed)).then(|| run.finish());
+            let status = summarize(&run, result.as_ref());
+            let error = result.and_then(Result::err).filter(|_| status.error.is_some());
+            if let Some(error) = &error {
+                is_hopeless.fetch_or(affects_all(error), Relaxed);
+                progress.set_message(format!("migrating ({} failed)", failures.fetch_add(1, Relaxed) + 1));
+            }
+            results.push((status, error));
+            progress.add(1);
+        }
+        results
+    };
+    let mut results: Vec<(DatabaseStatus, Option<CliError>)> = std::thread::scope(|scope| {
+        let sessions = std::iter::repeat_n(session.clone(), names.len().min(arguments.jobs.into()));
+        let workers: Vec<_> = sessions.map(|session| scope.spawn(|| work(session))).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("a worker panicked")).collect()
+    });
+    drop(progress);
+    results.sort_by(|a, b| a.0.database.cmp(&b.0.database));
+    let (lines, errors): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+    if arguments.status || !session.settings.flags.dry_run {
+        output.list(&json(&lines), COLUMNS, &lines)?;
+        output.flush()?;
+    }
+    conclude(&lines, errors, session)
+}
+
+/// Returns the names of the databases that match a pattern.
+fn matching(text: &str, session: &Session) -> Result<Vec<String>> {
+    let pattern = glob::Pattern::new(text).map_err(|error| usage(format!("invalid pattern {text}: {}", error.msg)))?;
+    let prefix = text.split(WILDCARDS).next().filter(|prefix| !prefix.is_empty());
+    let mut names = Vec::new();
+    database::for_each(session, prefix, |info| {
+        names.extend(pattern.matches(&info.name).then_some(info.name));
+        Ok(())
+    })?;
+    if names.is_empty() {
+        return Err(Exit::NotFound.with_hint(format!("no database matches {text}"), "d3bctl list shows the names"));
+    }
+    Ok(names)
+}
+
+/// `result` is `None` if the database was skipped.
+fn summarize(run: &MigrationRun<'_>, result: Option<&Result<()>>) -> DatabaseStatus {
+    let applied = run.lines.iter().filter(|line| line.slot.is_some()).count();
+    let pending = run.lines.iter().filter(|line| line.state == "pending").count();
+    let (state, error) = match result {
+        None => ("skipped", None),
+        Some(Err(error)) if error.is(Code::DatabaseNotFound) => ("dropped", None),
+        Some(Err(error)) => ("failed", Some(error.to_string())),
+        Some(Ok(())) if applied > 0 && run.arguments.baseline.is_some() => ("recorded", None),
+        Some(Ok(())) if applied > 0 => ("migrated", None),
+        Some(Ok(())) if pending > 0 => ("pending", None),
+        Some(Ok(())) => ("current", None),
+    };
+    let pending = (!run.lines.is_empty()).then_some(pending);
+    DatabaseStatus { database: run.db.to_owned(), state, applied, pending, error }
+}
+
+/// Whether every other database would fail too, possibly after a timeout each.
+fn affects_all(error: &CliError) -> bool {
+    error.exit_code() == Exit::Unreachable as u8 || error.is(Code::NoQuorum) || error.is(Code::Unauthorized)
+}
+
+/// Prints the first errors in full, and fails if there are any. `errors` has one element per line.
+fn conclude(lines: &[DatabaseStatus], errors: Vec<Option<CliError>>, session: &Session) -> Result<()> {
+    let mut failed = Vec::new();
+    let mut code = Exit::Rejected as u8;
+    for (line, error) in lines.iter().zip(errors) {
+        let Some(error) = error else { continue };
+        if affects_all(&error) {
+            code = error.exit_code();
+        }
+        if failed.len() < NAMES_MAX {
+            let error = ErrorLocation::named(&line.database).of(session.explain(error));
+            report(&error, false, session.settings.flags.verbose);
+        }
+        failed.push(line.database.clone());
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let skipped = match lines.iter().filter(|line| line.state == "skipped").count() {
+        0 => String::new(),
+        count => format!("; {count} others were skipped"),
+    };
+    let cause = format!("{} of {} databases failed: {}{skipped}", failed.len(), lines.len(), some_names(&failed));
+    let hint = "fix the cause and run the command again; applied migrations are not repeated";
+    Err(CliError::Failed { code, cause, hint: Some(hint.to_owned()) })
+}

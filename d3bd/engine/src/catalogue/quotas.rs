@@ -1,0 +1,188 @@
+//! Storage quotas, stored in a catalogue table. See [`crate::database::size`] for what they limit.
+//!
+//! A quota belongs to a name, so it outlasts a replacement of the database. After a crash the catalogue may be ahead of
+//! the other databases, and their entries must get the same quota as before. The table therefore keeps earlier settings.
+
+use d3b::api::usage::QuotaSetting;
+use d3b::{Code, DatabaseName, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
+use foldhash::HashMap;
+use rusqlite::{CachedStatement, Connection, OptionalExtension as _, params};
+
+use super::access;
+use crate::database::Database;
+use crate::entry::Entry;
+
+/// The `name` of the cluster default. No database has an empty name.
+const DEFAULT: &str = "";
+
+/// The `size` of [`QuotaSetting::Unlimited`]. [`QuotaSetting::Default`] is NULL.
+const UNLIMITED: i64 = -1;
+
+/// A setting is removed once this many later ones are older than [`RETAINED_MS`].
+const RETAINED_COUNT: u32 = 100;
+const RETAINED_MS: u64 = 30 * 24 * 3_600_000;
+
+/// Capacity of the [`QuotaCache`]. It is cleared when full.
+const CACHED_MAX: usize = 16 * 1024;
+
+const CURRENT: &str = "/*d3b*/SELECT size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot DESC LIMIT 1";
+
+/// Sets the quota of a database, or the cluster default.
+pub(crate) fn change(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    db: Option<&DatabaseName>,
+    setting: QuotaSetting,
+) -> Result<(), OperationError> {
+    access::check_admin(catalogue, entry.author)?;
+    if let Some(db) = db {
+        if db.is_catalogue() {
+            return Err(Rejection::new(Code::StatementDenied, "the catalogue has no quota").into());
+        }
+        super::live(catalogue, db)?.ok_or_else(|| super::not_found(db))?;
+    }
+    let size = match setting {
+        QuotaSetting::Default => None,
+        QuotaSetting::Unlimited => Some(UNLIMITED),
+        QuotaSetting::Bytes(bytes) => Some(i64::try_from(bytes).unwrap_or(i64::MAX)),
+    };
+    Ok(store(catalogue, entry, db.map_or(DEFAULT, DatabaseName::as_str), size)?)
+}
+
+/// Removes the quota of a name that no longer has a database, if the author could have removed it anyway. Otherwise an owner
+/// could shed its quota by dropping its database and creating it again.
+pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
+    match access::check_admin(catalogue, entry.author) {
+        Ok(()) => store(catalogue, entry, db.as_str(), None),
+        Err(OperationError::Rejected(_)) => Ok(()),
+        Err(OperationError::Failed(error)) => Err(error),
+    }
+}
+
+/// Copies the quotas of a backup's catalogue.
+pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    let malformed = || Rejection::new(Code::NotADatabase, "the backup's quotas are malformed");
+    if !from.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_quotas'")?.exists([])? {
+        return Err(malformed().into());
+    }
+    let mut select = from.prepare("SELECT name, size, max(slot) FROM sqlite_d3b_quotas GROUP BY name ORDER BY name")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let (Ok(name), Ok(size)) = (row.get::<_, String>(0), row.get(1)) else { return Err(malformed().into()) };
+        store(to, entry, &name, size)?;
+    }
+    Ok(())
+}
+
+fn stored(current: &mut CachedStatement<'_>, name: &str) -> rusqlite::Result<Option<i64>> {
+    Ok(current.query_row([name], |row| row.get(0)).optional()?.flatten())
+}
+
+fn store(catalogue: &Database, entry: Entry<'_>, name: &str, size: Option<i64>) -> rusqlite::Result<()> {
+    if stored(&mut catalogue.own(CURRENT)?, name)? == size {
+        return Ok(());
+    }
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_quotas(name, slot, time_ms, size) VALUES(?, ?, ?, ?)";
+    catalogue.own(sql)?.execute(params![name, entry.slot.0, entry.time_ms, size])?;
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_quotas WHERE name = ?1 AND slot <= \
+               (SELECT slot FROM sqlite_d3b_quotas WHERE name = ?1 AND time_ms < ?2 ORDER BY slot DESC LIMIT 1 OFFSET ?3)";
+    catalogue.own(sql)?.execute(params![name, entry.time_ms.saturating_sub(RETAINED_MS), RETAINED_COUNT]).map(drop)
+}
+
+fn limit(size: Option<i64>) -> Option<u64> {
+    size?.try_into().ok()
+}
+
+/// Reads current quotas from any connection to the catalogue.
+pub(crate) struct CurrentQuotas<'c> {
+    current: CachedStatement<'c>,
+    default: Option<i64>,
+}
+
+impl<'c> CurrentQuotas<'c> {
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn new(prepare: impl FnOnce(&'static str) -> rusqlite::Result<CachedStatement<'c>>) -> rusqlite::Result<Self> {
+        let mut current = prepare(CURRENT)?;
+        let default = stored(&mut current, DEFAULT)?;
+        Ok(CurrentQuotas { current, default })
+    }
+
+    /// The cluster default, in bytes.
+    pub fn default_limit(&self) -> Option<u64> {
+        limit(self.default)
+    }
+
+    /// Returns a database's limit in bytes, and whether it follows the cluster default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn of(&mut self, db: &str) -> rusqlite::Result<(Option<u64>, bool)> {
+        let own = stored(&mut self.current, db)?;
+        Ok((limit(own.or(self.default)), own.is_none()))
+    }
+}
+
+/// The settings of one name, in slot order.
+#[derive(Debug, Default)]
+pub(crate) struct QuotaHistory(Vec<(Slot, Option<i64>)>);
+
+impl QuotaHistory {
+    /// Loads the settings of a database, or of the cluster default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn load(catalogue: &Database, db: Option<&DatabaseName>) -> rusqlite::Result<QuotaHistory> {
+        catalogue
+            .own("/*d3b*/SELECT slot, size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot")?
+            .query_map([db.map_or(DEFAULT, DatabaseName::as_str)], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?
+            .collect::<rusqlite::Result<_>>()
+            .map(QuotaHistory)
+    }
+
+    /// Returns the limit for the entry at `slot`, in bytes.
+    pub fn limit_at(&self, slot: Slot, default: &QuotaHistory) -> Option<u64> {
+        let size = |history: &QuotaHistory| history.0.iter().rfind(|(set_at, _)| *set_at < slot)?.1;
+        limit(size(self).or_else(|| size(default)))
+    }
+}
+
+/// Finds the quota of each entry. It must be replaced after every catalogue change.
+#[derive(Default)]
+pub(crate) struct QuotaCache {
+    /// The cluster default, and whether any database has had a quota of its own.
+    cluster: Option<(QuotaHistory, bool)>,
+    databases: HashMap<DatabaseName, QuotaHistory>,
+}
+
+impl QuotaCache {
+    /// Returns the limit for an entry, in bytes. The catalogue must have applied the earlier entries that affect `db`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn limit_at(&mut self, catalogue: &Database, db: &DatabaseName, slot: Slot) -> rusqlite::Result<Option<u64>> {
+        let (default, has_others) = match &mut self.cluster {
+            Some(cluster) => cluster,
+            unknown @ None => {
+                let has_others = catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_quotas WHERE name > ''")?.exists([])?;
+                unknown.insert((QuotaHistory::load(catalogue, None)?, has_others))
+            }
+        };
+        if !*has_others {
+            return Ok(QuotaHistory::default().limit_at(slot, default));
+        }
+        if let Some(history) = self.databases.get(db) {
+            return Ok(history.limit_at(slot, default));
+        }
+        if self.databases.len() >= CACHED_MAX {
+            self.databases.clear();
+        }
+        let history = QuotaHistory::load(catalogue, Some(db))?;
+        Ok(self.databases.entry(db.clone()).or_insert(history).limit_at(slot, default))
+    }
+}

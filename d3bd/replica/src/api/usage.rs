@@ -1,0 +1,114 @@
+//! Storage quotas and per-database usage.
+
+use std::time::Instant;
+
+use d3b::api::ByteSize;
+use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
+use d3b::{ApiError, CatalogueChange, Code, DatabaseName, Operation, Slot};
+use d3b_engine::MEDIA_ROW_BYTES;
+use d3b_engine::reader::UsageReader;
+
+use super::{Handle, Level, ReadOptions, WriteOptions, about};
+use crate::tasks::blocking::blocking;
+
+/// Reads and sets quotas, and reports usage.
+#[derive(Clone, Copy)]
+pub struct UsageApi<'h> {
+    pub(crate) handle: &'h Handle,
+}
+
+impl UsageApi<'_> {
+    /// Returns a database's quota and how much of it is used.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn quota(self, db: DatabaseName, options: ReadOptions) -> Result<QuotaInfo, ApiError> {
+        self.handle
+            .on_database(db, options, |readers, db, _| {
+                let used = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.usage.stored();
+                let (size, is_default) = UsageReader(readers).quota(db)?;
+                let warning = size.filter(|size| used > *size).map(|size| {
+                    format!(
+                        "database {db} already uses {}, which exceeds its quota of {}; writes that add data will fail",
+                        ByteSize(used),
+                        ByteSize(size)
+                    )
+                });
+                Ok(QuotaInfo { size, is_default, used, warning })
+            })
+            .await
+    }
+
+    /// Returns the cluster's default quota, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable.
+    pub async fn default_quota(self, options: ReadOptions) -> Result<Option<u64>, ApiError> {
+        let read = |readers: &_, _: &_, _: &_| Ok(UsageReader(readers).default_quota()?);
+        self.handle.on_database(DatabaseName::catalogue(), options, read).await
+    }
+
+    /// Sets the quota of a database, or the cluster default. Returns the slot after which it applies.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or `forbidden` unless the author is an admin of all databases. Also fails if the cluster is
+    /// unavailable.
+    pub async fn set_quota(
+        self,
+        db: Option<DatabaseName>,
+        setting: QuotaSetting,
+        options: WriteOptions,
+    ) -> Result<Slot, ApiError> {
+        let name = db.clone().unwrap_or_else(DatabaseName::catalogue);
+        let written = self.handle.write(Operation::Quota { db, setting }, options).await;
+        Ok(written.map_err(|error| error.with_db(name.as_str()))?.slot)
+    }
+
+    /// Returns the activity of the few databases that have recently used the most CPU time on this replica.
+    pub async fn busiest(self) -> Vec<(DatabaseName, Usage)> {
+        let readers = self.handle.parts().readers.clone();
+        blocking(move || UsageReader(&readers).busiest()).await.unwrap_or_default()
+    }
+
+    /// Rejects a database file that exceeds its quota, unless it replaces a larger database. Extends `deadline` by the time
+    /// spent measuring it.
+    ///
+    /// The catalogue decides an upload's outcome without reading the file, so this runs before the entry is proposed.
+    pub(super) async fn check_file(self, change: &CatalogueChange, deadline: &mut Instant) -> Result<(), ApiError> {
+        let (db, blob, keeps_media) = match change {
+            CatalogueChange::Upload { name, blob: Some(blob), .. } if blob.size > 0 => (name, blob, true),
+            CatalogueChange::RestoreDatabase { name, blob, .. } => (name, blob, false),
+            _ => return Ok(()),
+        };
+        let handle = self.handle;
+        handle.read_index(*deadline).await?;
+        let readers = handle.parts().readers.clone();
+        let name = db.clone();
+        let (Some(quota), _) = blocking(move || UsageReader(&readers).quota(&name)).await?? else { return Ok(()) };
+        let started_at = Instant::now();
+        let _pin = handle.parts().pin_blob(blob)?;
+        let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));
+        let path = handle.parts().blobs.path(&blob.digest).ok_or_else(|| unreadable("it is missing".to_owned()))?;
+        let measured = blocking(move || d3b_engine::size_of_file(&path)).await?;
+        let mut size = measured.map_err(|error| unreadable(error.to_string()))?;
+        *deadline += started_at.elapsed();
+        // A replacement may be the remedy for a database that is stuck, so this does not wait for its writes.
+        let level = Level::Stale { max_staleness: None };
+        let options = ReadOptions { level, deadline: *deadline, result_bytes_max: None };
+        let before = match handle.databases().info(db.clone(), options).await {
+            Ok(before) => Some(before),
+            Err(error) if matches!(error.code, Code::DatabaseNotFound | Code::DatabaseFenced) => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(before) = before.as_ref().filter(|_| keeps_media) {
+            size = size.saturating_add(before.usage.media_bytes + before.media * MEDIA_ROW_BYTES.unsigned_abs());
+        }
+        if size <= quota.max(before.map_or(0, |before| before.usage.stored())) {
+            return Ok(());
+        }
+        Err(about(db, quota_exceeded(db, size, quota)))
+    }
+}
