@@ -95,15 +95,52 @@ pub enum Identity {
     Account(AccountName),
     /// Root or the daemon's own user, connected over the Unix socket. Has all rights.
     Operator,
+    /// The holder of a tenant token.
+    Tenant(Box<Tenant>),
+}
+
+/// The verified claims of a tenant token: a JSON Web Token (JWT) that grants one role on one database.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenant {
+    /// The account of the signing key. The token is valid only while that account has `role` on `db`.
+    pub account: AccountName,
+    /// The database, which is never the catalogue.
+    pub db: DatabaseName,
+    /// The granted role.
+    pub role: Role,
+    /// The later of the `iat` claim and the key's creation, in milliseconds since the Unix epoch.
+    pub issued_ms: u64,
+}
+
+impl Tenant {
+    /// Returns the rights that the token grants.
+    pub fn rights(&self) -> Rights {
+        Rights { role: self.role, databases: vec![self.db.clone()] }
+    }
+
+    /// Returns true if the token was issued for an earlier database with this name. `released_ms` is the last time that a
+    /// drop or a rename released the name.
+    pub fn predates(&self, released_ms: Option<u64>) -> bool {
+        released_ms.is_some_and(|released_ms| self.issued_ms <= released_ms)
+    }
 }
 
 impl Identity {
-    /// Returns the display name for lists and logs: the account name, or `(operator)`.
+    /// Returns the claims, if this is the holder of a tenant token.
+    pub fn tenant(&self) -> Option<&Tenant> {
+        match self {
+            Identity::Tenant(tenant) => Some(tenant),
+            Identity::Anyone | Identity::Account(_) | Identity::Operator => None,
+        }
+    }
+
+    /// Returns the display name for lists and logs: the account name, `(operator)`, or `ACCOUNT/DATABASE` for a tenant.
     pub fn name(&self) -> Option<String> {
         match self {
             Identity::Anyone => None,
             Identity::Account(name) => Some(name.to_string()),
             Identity::Operator => Some("(operator)".to_owned()),
+            Identity::Tenant(tenant) => Some(format!("{}/{}", tenant.account, tenant.db)),
         }
     }
 }
@@ -186,14 +223,49 @@ impl PasswordHash {
     }
 }
 
-/// A token to create.
+/// The signature algorithm of a signing key, named as in [RFC 7518](https://www.rfc-editor.org/rfc/rfc7518#section-3.1).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
+pub enum KeyAlgorithm {
+    /// HMAC with SHA-256.
+    #[serde(rename = "HS256")]
+    #[display("HS256")]
+    Hs256,
+    /// Ed25519.
+    #[serde(rename = "EdDSA")]
+    #[display("EdDSA")]
+    EdDsa,
+    /// ECDSA with P-256 and SHA-256.
+    #[serde(rename = "ES256")]
+    #[display("ES256")]
+    Es256,
+    /// RSA PKCS #1 v1.5 with SHA-256.
+    #[serde(rename = "RS256")]
+    #[display("RS256")]
+    Rs256,
+}
+
+/// The public half of an application's signing key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublicKey {
+    /// The only algorithm that the key verifies.
+    pub algorithm: KeyAlgorithm,
+    /// The `subjectPublicKey` field of its X.509 encoding.
+    pub bytes: Vec<u8>,
+}
+
+/// ID prefix of a signing key that an application holds.
+pub const SIGNING_KEY_PREFIX: &str = "key-";
+/// ID prefix of a key with which the server signed a single JWT. The key is never revealed.
+pub const SINGLE_JWT_PREFIX: &str = "jwt-";
+
+/// A token or signing key to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
     /// Public token ID.
     pub id: String,
     /// The account the token belongs to.
     pub account: AccountName,
-    /// Digest of the token's secret.
+    /// Digest of the token's secret, or the random secret of a key.
     pub secret: Digest,
     /// User-supplied description.
     pub note: String,
@@ -201,9 +273,22 @@ pub struct NewToken {
     pub expires_ms: Option<u64>,
     /// True for a browser session.
     pub is_session: bool,
+    /// If set, signatures are verified with this key instead of `secret`.
+    pub public_key: Option<PublicKey>,
 }
 
 impl NewToken {
+    /// Returns true if this verifies JWTs. The stored digests of other tokens are never accepted as keys.
+    pub fn is_key(&self) -> bool {
+        self.id.starts_with(SIGNING_KEY_PREFIX) || self.id.starts_with(SINGLE_JWT_PREFIX)
+    }
+
+    /// Returns the algorithm, if this is a signing key that an application holds.
+    pub fn algorithm(&self) -> Option<KeyAlgorithm> {
+        let algorithm = self.public_key.as_ref().map_or(KeyAlgorithm::Hs256, |key| key.algorithm);
+        self.id.starts_with(SIGNING_KEY_PREFIX).then_some(algorithm)
+    }
+
     /// Returns the proof for requests authenticated with this token.
     pub fn proof(&self) -> Proof {
         Proof::Token { id: self.id.clone(), expires_ms: self.expires_ms }
@@ -293,6 +378,11 @@ impl Accounts {
         token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token)
     }
 
+    /// Looks up a token or key by its ID, whether or not it has expired.
+    pub fn token_by_id(&self, id: &str) -> Option<&Token> {
+        self.tokens.values().find(|token| token.new.id == id)
+    }
+
     /// Returns true if `name` refers to the same account here and in `backup`, or exists in neither.
     pub fn agree_on(&self, backup: &Accounts, name: &str) -> bool {
         let Ok(name) = AccountName::new(name) else { return true };
@@ -325,6 +415,7 @@ impl Accounts {
             Identity::Operator => return Some(Rights::ADMIN),
             Identity::Anyone => return self.by_name.is_empty().then_some(Rights::ADMIN),
             Identity::Account(name) => name,
+            Identity::Tenant(tenant) => &tenant.account,
         };
         let account = self.by_name.get(name)?;
         let is_valid = match &author.proof {
@@ -334,7 +425,11 @@ impl Accounts {
                 self.tokens.values().any(|token| token.new.id == *id && token.new.account == *name)
             }
         };
-        (is_valid && !author.proof.has_expired(now_ms)).then(|| account.rights.clone())
+        let rights = match &author.identity {
+            Identity::Tenant(tenant) => account.rights.include(tenant.role, &tenant.db).then(|| tenant.rights())?,
+            Identity::Account(_) | Identity::Anyone | Identity::Operator => account.rights.clone(),
+        };
+        (is_valid && !author.proof.has_expired(now_ms)).then_some(rights)
     }
 }
 

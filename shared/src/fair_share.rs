@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AccountName, Identity};
+use crate::{AccountName, DatabaseName, Identity};
 
 /// Returns true if a client that holds `held` may acquire `amount` more while `free` is available.
 #[must_use]
@@ -15,7 +15,7 @@ pub fn may_take(held: u64, amount: u64, free: u64) -> bool {
     held.saturating_add(amount) <= free
 }
 
-/// The unit of fair-share accounting: an account, or otherwise an address.
+/// The unit of fair-share accounting: an account, a tenant, or otherwise an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub enum Client {
     /// All requests from one account, regardless of address.
@@ -28,6 +28,9 @@ pub enum Client {
     /// Unauthenticated requests over the Unix socket, and the replica's own work.
     #[display("this machine")]
     Host,
+    /// All tenant tokens for one database that one account's keys have signed. Boxed to keep this type small.
+    #[display("tenant {}/{}", _0.0, _0.1)]
+    Tenant(Box<(AccountName, DatabaseName)>),
 }
 
 impl Client {
@@ -35,6 +38,7 @@ impl Client {
     pub fn of(identity: &Identity, address: Option<IpAddr>) -> Client {
         match (identity, address) {
             (Identity::Account(name), _) => Client::Account(name.clone()),
+            (Identity::Tenant(tenant), _) => Client::Tenant(Box::new((tenant.account.clone(), tenant.db.clone()))),
             (Identity::Operator, _) | (Identity::Anyone, None) => Client::Host,
             (Identity::Anyone, Some(address)) => Client::Address(network(address)),
         }

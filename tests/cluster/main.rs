@@ -96,5 +96,6 @@ mod security {
     pub mod escalation;
     pub mod hostile_peer;
     pub mod initial_admin;
+    pub mod tenant_tokens;
     pub mod tls;
 }

@@ -111,11 +111,14 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "token create",
         &[
-            "d3bctl token create --for bob --note 'the web shop' --days 90 >shop.token",
+            "d3bctl token create --for bob --note 'the web shop' --days 90 -o line >shop.token",
             "d3bctl token create --for bob --shape 'shop/users(name) WHERE id = 7'",
+            "d3bctl token create --for bob --db shop --role reader --days 1",
+            "d3bctl token create --for bob --signing-key",
         ],
     ),
     ("token list", &["d3bctl token list"]),
+    ("token rotate", &["d3bctl token rotate key-5f0c2a17"]),
     ("token delete", &["d3bctl token delete 5f0c2a17"]),
     ("account delete", &["d3bctl account delete bob"]),
     ("context save", &["d3bctl context save prod -e https://db1:8055,https://db2:8055 --ca ca.crt --as ann"]),

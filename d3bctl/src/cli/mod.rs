@@ -524,7 +524,15 @@ pub enum TokenCommand {
     Create(TokenCreate),
     /// List tokens, without their secrets
     List,
-    /// Delete a token
+    /// Replace a signing key and print the new one; tokens signed with the old key are revoked at once
+    Rotate {
+        /// Key ID
+        id: String,
+        /// New public key in PEM format; required if the old key is a public key
+        #[arg(long, value_name = "FILE")]
+        public_key: Option<PathBuf>,
+    },
+    /// Delete a token or signing key
     Delete {
         /// Token ID
         id: String,
@@ -546,9 +554,18 @@ pub struct TokenCreate {
     /// May be repeated
     #[arg(long = "shape", value_name = "SHAPE")]
     pub shapes: Vec<d3b::shape::ShapeGrant>,
-    /// Print a key ID and signing key instead, so that your server can issue shape tokens itself
+    /// Create a tenant token, which can only access this database; by default it expires after 3650 days
+    #[arg(long, value_name = "DB", requires = "role", conflicts_with_all = ["shapes", "signing_key"])]
+    pub db: Option<String>,
+    /// Role of the tenant token
+    #[arg(long, requires = "db")]
+    pub role: Option<RoleName>,
+    /// Print a key ID and an HS256 signing key instead, so that your server can issue tenant and shape tokens itself
     #[arg(long, conflicts_with = "shapes")]
     pub signing_key: bool,
+    /// With --signing-key: register this Ed25519, P-256 or RSA public key in PEM format, and print only its ID
+    #[arg(long, value_name = "FILE", requires = "signing_key")]
+    pub public_key: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -1,10 +1,11 @@
 //! The `account` and `token` commands.
 
 use std::io::{BufRead as _, IsTerminal as _};
+use std::path::Path;
 
 use d3b::api::access::{
-    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, NewAccount, SessionInfo, TokenInfo,
-    TokenList, TokenRequest,
+    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, KeyRotation, NewAccount, SessionInfo,
+    TokenInfo, TokenList, TokenRequest,
 };
 use d3b::client::{Method, Request, Response};
 use d3b::{AccountName, Code, DatabaseName, Role};
@@ -20,7 +21,7 @@ use crate::session::{CATALOGUE, Session, print_error};
 const ACCOUNTS: &[Column<AccountInfo>] =
     columns![account, "role" = |it| text(it.rights.role.to_string()), "databases" = |it| text(databases(it)), created,];
 
-const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser, parent,];
+const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser, parent, algorithm,];
 
 fn databases(account: &AccountInfo) -> String {
     let names: Vec<&str> = account.rights.databases.iter().map(DatabaseName::as_str).collect();
@@ -90,12 +91,41 @@ pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<()> 
 }
 
 pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<()> {
-    let TokenCreate { note, days, account, shapes, signing_key } = arguments;
+    let TokenCreate { note, days, account, shapes, db, role, signing_key, public_key } = arguments;
     let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
     let tables: Vec<String> = shapes.iter().map(|shape| format!("{}/{}", shape.db, shape.table)).collect();
-    let note = note.clone().unwrap_or_else(|| d3b::truncate_bytes(&tables.join(" "), 200).to_owned());
-    let body = TokenRequest { account, note, days: *days, shapes: shapes.clone(), signing_key: *signing_key };
-    let request = Request::post(&["v1", "tokens"]).json(&body);
+    let scope = db.clone().unwrap_or_else(|| tables.join(" "));
+    let body = TokenRequest {
+        account,
+        note: note.clone().unwrap_or_else(|| d3b::truncate_bytes(&scope, 200).to_owned()),
+        days: *days,
+        shapes: shapes.clone(),
+        db: db.as_deref().map(DatabaseName::new).transpose().map_err(usage)?,
+        role: role.map(role_of),
+        signing_key: *signing_key,
+        public_key: public_key.as_deref().map(read_public_key).transpose()?,
+    };
+    issue(Request::post(&["v1", "tokens"]).json(&body), *signing_key, session, output)
+}
+
+pub(super) fn rotate_key(id: &str, public_key: Option<&Path>, session: &Session, output: &mut Output) -> Result<()> {
+    let body = KeyRotation { public_key: public_key.map(read_public_key).transpose()? };
+    confirm(session, &format!("replace signing key {id} and revoke the tokens signed with it"))?;
+    issue(Request::post(&["v1", "tokens", id, "rotate"]).json(&body), true, session, output)
+}
+
+fn read_public_key(path: &Path) -> Result<String> {
+    let pem =
+        std::fs::read_to_string(path).map_err(|error| usage(format!("cannot read {}: {error}", path.display())))?;
+    if pem.contains("PRIVATE KEY") {
+        let hint = format!("extract the public key with: openssl pkey -in {} -pubout", path.display());
+        return Err(Exit::Usage.with_hint(format!("{} contains a private key", path.display()), &hint));
+    }
+    Ok(pem)
+}
+
+/// Sends a request that creates a token or a signing key, and prints its secret.
+fn issue(request: Request, is_key: bool, session: &Session, output: &mut Output) -> Result<()> {
     let session = &reauthenticate(session)?;
     // Do not retry: that would create a second token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
@@ -112,7 +142,7 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
     }
     match output.format() {
         Format::Json | Format::Ndjson => output.line(&body),
-        _ if *signing_key => output.line(format!("{} {}", created.id, created.token).as_bytes()),
+        _ if is_key => output.line(format!("{} {}", created.id, created.token).trim_end().as_bytes()),
         Format::Table | Format::Csv | Format::Line => output.line(created.token.as_bytes()),
     }
 }

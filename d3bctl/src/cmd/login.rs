@@ -54,7 +54,7 @@ fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) 
         existing_token.clone().map_or_else(|| password(arguments, anonymous), |token| Ok(Credentials::Token(token)))?;
     let session = anonymous.with_credentials(proof)?;
     let caller: SessionInfo = session.get(&["v1", "session"])?;
-    let cluster = session.cluster()?.cluster;
+    let cluster = caller.cluster.clone();
     let expires = existing_token.is_none().then(|| time::rfc3339(time::now_ms() + u64::from(arguments.days) * DAY_MS));
     let (token, token_id) = match existing_token {
         Some(token) => (token, None),

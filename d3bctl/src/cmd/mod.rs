@@ -123,6 +123,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Token(command) => match command {
             TokenCommand::Create(arguments) => accounts::create_token(arguments, session, output),
             TokenCommand::List => accounts::list_tokens(session, output),
+            TokenCommand::Rotate { id, public_key } => accounts::rotate_key(id, public_key.as_deref(), session, output),
             TokenCommand::Delete { id } => accounts::delete_token(id, session, output),
         },
         RemoteCommand::Requests(Requests::List) => requests::list(session, output),

@@ -73,7 +73,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
     }
     let next = match from {
         Some(from) => from,
-        None => session.cluster()?.commit + position_offset(db, session)? + 1,
+        None => newest_position(db, session)? + 1,
     };
     let columns = ["slot", "time", "account", "table", "op", "row"].map(str::to_owned);
     let mut sheet = output.sheet(columns.into()).blank();
@@ -91,6 +91,11 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         }
     }
     output.end(&mut sheet)
+}
+
+fn newest_position(db: &str, session: &Session) -> Result<u64> {
+    let response = session.send(&session.read(&["v1", "db", db]))?;
+    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("the D3b-Slot header is missing"))?)
 }
 
 /// Returns the difference between a database's positions and the log's slots.

@@ -2,22 +2,22 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use d3b::access::{Accounts, NewToken, Proof, Token};
+use d3b::access::{Accounts, NewToken, Proof, SIGNING_KEY_PREFIX, SINGLE_JWT_PREFIX, Token};
 use d3b::api::access::{
-    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenInfo,
-    TokenList, TokenRequest,
+    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, KeyRotation, Login, NewAccount, SessionInfo,
+    TokenInfo, TokenList, TokenRequest,
 };
 use d3b::time::{now_ms, rfc3339};
-use d3b::{AccessChange, AccountName, ApiError, Author, Code, DatabaseName, Digest, Identity, Rights, Slot};
+use d3b::{AccessChange, AccountName, ApiError, Author, Code, DatabaseName, Digest, Identity, Rights, Role, Slot};
 use d3b_replica::WriteOptions;
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
 use super::context::{RequestContext, json, set_header, with_slot, with_status};
 use super::router::{Router, path};
-use crate::auth::access::Permission::{Account, Admin, Nothing};
-use crate::auth::access::{COOKIE_NAME, session_secret};
-use crate::auth::shape_token;
+use crate::auth::access::Permission::{Account, AccountOrTenant, Admin, Nothing};
+use crate::auth::access::{COOKIE_NAME, check_signer, session_secret};
+use crate::auth::{jwt, keys};
 use crate::server::error::bad_request;
 use crate::{Result, shapes};
 
@@ -29,7 +29,7 @@ const NOTE_MAX: usize = 200;
 const DAYS_MAX: u32 = 3_650;
 
 pub(super) fn routes(api: &mut Router) {
-    api.get(path!("session"), Account, session, "Get the caller's account and rights").returns::<SessionInfo>();
+    api.get(path!("session"), AccountOrTenant, session, "Get the caller's account and rights").returns::<SessionInfo>();
     api.post(path!("session"), Nothing, log_in, "Log in from a browser")
         .timeout()
         .takes::<Login>()
@@ -57,6 +57,16 @@ pub(super) fn routes(api: &mut Router) {
     api.delete(path!("tokens" / { id: String }), Account, delete_token, "Revoke a token")
         .timeout()
         .returns::<AccessChanged>();
+    api.post(
+        path!("tokens" / { id: String } / "rotate"),
+        Account,
+        rotate_key,
+        "Replace a signing key and revoke its tokens",
+    )
+    .timeout()
+    .takes::<KeyRotation>()
+    .returns::<CreatedToken>()
+    .status(201);
 }
 
 async fn list_accounts(ctx: &mut RequestContext) -> Result<Response> {
@@ -115,7 +125,7 @@ fn may_manage(ctx: &RequestContext, token: &Token) -> bool {
 }
 
 async fn post_token(ctx: &mut RequestContext) -> Result<Response> {
-    let TokenRequest { account, note, days, shapes, signing_key } = ctx.read_json().await?;
+    let TokenRequest { account, note, days, shapes, db, role, signing_key, public_key } = ctx.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("note must be a single line of at most {NOTE_MAX} characters")));
     }
@@ -127,24 +137,84 @@ async fn post_token(ctx: &mut RequestContext) -> Result<Response> {
     let Some(account) = account.or_else(|| ctx.caller.account().cloned()) else {
         return Err(bad_request("account is required because the request is not authenticated as an account"));
     };
-    let author = ctx.caller.author();
-    let expires_ms = author.proof.cap_expiry(days.map(|days| now_ms() + u64::from(days) * 86_400_000));
+    if [signing_key, !shapes.is_empty(), db.is_some()].into_iter().filter(|is_set| *is_set).count() > 1 {
+        return Err(bad_request("signing_key, shapes and db are mutually exclusive")
+            .with_hint("a signing key covers everything that its account can access"));
+    }
+    if db.is_some() != role.is_some() {
+        return Err(bad_request("db and role must be specified together"));
+    }
+    if public_key.is_some() && !signing_key {
+        return Err(bad_request("public_key requires signing_key"));
+    }
+    // A tenant token must expire.
+    let days = days.or(db.is_some().then_some(DAYS_MAX));
+    let expires_ms = ctx.caller.author().proof.cap_expiry(days.map(|days| now_ms() + u64::from(days) * 86_400_000));
     let (mut new, mut token) = new_token(account, note, expires_ms)?;
-    if signing_key && !shapes.is_empty() {
-        return Err(bad_request(
-            "signing_key cannot be combined with shapes: a signing key covers every shape that its account can \
-             read",
-        ));
-    } else if signing_key {
-        token = shape_token::make_key(&mut new)?;
+    if signing_key {
+        token = make_signing_key(&mut new, public_key.as_deref())?;
     } else if !shapes.is_empty() {
         shapes::prepare(ctx, &new.account, &shapes).await?;
-        token = shape_token::sign(&shape_token::make_key(&mut new)?, &new, shapes);
+        keys::make_key(&mut new, SINGLE_JWT_PREFIX)?;
+        token = jwt::sign(&new, serde_json::json!({ "shapes": shapes }));
+    } else if let Some((db, role)) = db.zip(role) {
+        check_tenant_grant(ctx, &new.account, role, &db).await?;
+        keys::make_key(&mut new, SINGLE_JWT_PREFIX)?;
+        token = jwt::sign(&new, serde_json::json!({ "db": db, "role": role }));
     }
+    issue(ctx, new, token).await
+}
+
+/// Fails if a tenant token would be rejected on its first use.
+async fn check_tenant_grant(ctx: &RequestContext, account: &AccountName, role: Role, db: &DatabaseName) -> Result<()> {
+    if db.is_catalogue() {
+        return Err(bad_request(format!("a tenant token cannot grant access to the catalogue, {db}")));
+    }
+    ctx.caller.check(role, db)?;
+    let known = ctx.handle().accounts().await?;
+    // Only an admin may learn the rights of another account.
+    let visible = known.by_name.get(account).filter(|_| ctx.caller.is_admin());
+    visible.map_or(Ok(()), |found| check_signer(account, &found.rights, role, db))
+}
+
+/// Converts a new token into a signing key. Returns the secret, which is empty for a public key.
+fn make_signing_key(new: &mut NewToken, public_key: Option<&str>) -> Result<String> {
+    keys::make_key(new, SIGNING_KEY_PREFIX)?;
+    new.public_key = public_key.map(keys::parse_public_key).transpose()?;
+    Ok(if new.public_key.is_some() { String::new() } else { new.secret.to_string() })
+}
+
+/// Stores a token for the caller and responds with its secret, `token`.
+async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Response> {
+    let author = ctx.caller.author();
     let parent = author.proof.token_id().map(str::to_owned);
-    let created = CreatedToken { id: new.id.clone(), token, expires: expires_ms.map(rfc3339), parent };
+    let created = CreatedToken { id: new.id.clone(), token, expires: new.expires_ms.map(rfc3339), parent };
     let slot = create_token(ctx, new, author).await?;
     Ok(with_slot(with_status(json(&created), StatusCode::CREATED), slot))
+}
+
+/// Creates a signing key with the same account, note and lifetime as `id`, and then deletes `id`.
+async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
+    let KeyRotation { public_key } = ctx.read_json().await?;
+    let known = ctx.handle().accounts().await?;
+    let old = known.token_by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
+    let old = old.ok_or_else(|| {
+        ApiError::new(Code::NotFound, format!("signing key {id} does not exist"))
+            .with_hint("in d3bctl token list, signing keys are the rows with an algorithm")
+    })?;
+    if old.new.public_key.is_some() && public_key.is_none() {
+        return Err(bad_request(format!("public_key is required because {id} is a public key")));
+    }
+    let expires_ms = old.new.expires_ms.map(|expires_ms| now_ms() + expires_ms.saturating_sub(old.created_ms));
+    let expires_ms = ctx.caller.author().proof.cap_expiry(expires_ms);
+    let (mut new, _) = new_token(old.new.account.clone(), old.new.note.clone(), expires_ms)?;
+    let secret = make_signing_key(&mut new, public_key.as_deref())?;
+    let new_id = new.id.clone();
+    let response = issue(ctx, new, secret).await?;
+    remove(ctx, &known, old).await.map_err(|error| {
+        error.with_hint(format!("key {id} may still be valid; delete the unused key {new_id} and try again"))
+    })?;
+    Ok(response)
 }
 
 /// Generates a token. Returns the record to store and the secret.
@@ -154,7 +224,8 @@ fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Res
     let (id, secret) = bytes.split_at(6);
     let id = data_encoding::HEXLOWER.encode(id);
     let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
-    Ok((NewToken { id, account, secret: Digest::of(token.as_bytes()), note, expires_ms, is_session: false }, token))
+    let secret = Digest::of(token.as_bytes());
+    Ok((NewToken { id, account, secret, note, expires_ms, is_session: false, public_key: None }, token))
 }
 
 /// Stores a token. `author` is passed explicitly because a login request has no authenticated caller yet.
@@ -192,9 +263,14 @@ fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: 
 }
 
 async fn session(ctx: &mut RequestContext) -> Result<Response> {
-    let account = ctx.caller.account().map(ToString::to_string);
-    let access = ctx.caller.author().identity != Identity::Anyone;
-    Ok(json(&SessionInfo { access, account, rights: ctx.caller.rights().clone() }))
+    let identity = ctx.caller.author().identity;
+    let account = identity.name().filter(|_| identity != Identity::Operator);
+    let access = identity != Identity::Anyone;
+    Ok(json(&SessionInfo { access, cluster: cluster_id(ctx), account, rights: ctx.caller.rights().clone() }))
+}
+
+fn cluster_id(ctx: &RequestContext) -> String {
+    ctx.handle().members().cluster().map(|id| id.to_string()).unwrap_or_default()
 }
 
 async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
@@ -212,7 +288,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     create_token(ctx, NewToken { is_session: true, ..new }, author(ctx, &known, &account, proof)).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "account disappeared during login"))?;
-    let session = SessionInfo { access: true, account: Some(account.to_string()), rights };
+    let session = SessionInfo { access: true, cluster: cluster_id(ctx), account: Some(account.to_string()), rights };
     let mut response = json(&session);
     set_cookie(&mut response, ctx, &secret, SESSION_SECONDS);
     Ok(response)

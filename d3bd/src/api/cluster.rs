@@ -12,7 +12,7 @@ use super::parameters::Timestamp;
 use super::router::{Router, path};
 use super::sinks;
 use crate::Result;
-use crate::auth::access::Permission::{Account, Admin};
+use crate::auth::access::Permission::{Account, AccountOrTenant, Admin};
 
 /// Maximum number of databases listed with integrity check warnings.
 const WARNINGS_MAX: usize = 100;
@@ -32,8 +32,9 @@ pub(super) fn routes(api: &mut Router) {
         .timeout()
         .takes::<TransferRequest>()
         .returns::<MembersChanged>();
-    api.get(path!("requests"), Account, requests, "List in-flight requests on this replica").returns::<RequestList>();
-    api.delete(path!("requests" / { id: String }), Account, cancel, "Cancel an in-flight request")
+    api.get(path!("requests"), AccountOrTenant, requests, "List in-flight requests on this replica")
+        .returns::<RequestList>();
+    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "Cancel an in-flight request")
         .returns::<Cancelled>();
 }
 

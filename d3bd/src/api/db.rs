@@ -18,7 +18,7 @@ use super::parameters::page_size;
 use super::results::with_write_headers;
 use super::route::OCTET_STREAM;
 use super::router::{DatabaseRouter, READ, Router, path};
-use crate::auth::access::Permission::{Account, Owner};
+use crate::auth::access::Permission::{AccountOrTenant, Owner};
 use crate::server::error::bad_request;
 use crate::server::streams;
 use crate::{Result, encode};
@@ -32,7 +32,7 @@ const PAGE_MAX: u32 = 1_000;
 const OWNER_MAX: usize = 255;
 
 pub(super) fn list_routes(api: &mut Router) {
-    api.get(path!("db"), Account, list, "List databases").read_options().returns::<DatabaseList>();
+    api.get(path!("db"), AccountOrTenant, list, "List databases").read_options().returns::<DatabaseList>();
 }
 
 pub(super) fn routes(api: &mut DatabaseRouter) {

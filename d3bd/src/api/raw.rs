@@ -17,7 +17,7 @@ use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use super::statement;
 use crate::Result;
-use crate::auth::access::Permission::Account;
+use crate::auth::access::Permission::AccountOrTenant;
 use crate::encode::Form;
 use crate::hrana::{self, legacy};
 use crate::server::addressing::no_database;
@@ -27,7 +27,7 @@ use d3b_replica::{Level, ReadOptions};
 
 pub(super) fn routes(api: &mut Router) {
     // The body names the database, so the handler checks the role.
-    api.post(path!(), Account, post, "Use the original API")
+    api.post(path!(), AccountOrTenant, post, "Use the original API")
         .read_options()
         .takes::<AnyObject>()
         .takes_as::<AnyObject>("multipart/form-data")

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use d3b::access::{Accounts, Proof};
+use d3b::access::{Accounts, Proof, Tenant};
 use d3b::api::LogEntryInfo;
 use d3b::shape::ShapeGrant;
 use d3b::time::now_ms;
@@ -19,8 +19,9 @@ use hyper::{HeaderMap, Uri, Version};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, UnixStream};
 
+use super::jwt::{self, Grant};
 use super::passwords::Passwords;
-use super::shape_token::{self, ShapeAccess};
+use super::shape_token::ShapeAccess;
 use crate::Result;
 use crate::api::parameters::{self, QuerySpec};
 use crate::server::error::bad_request;
@@ -40,6 +41,9 @@ pub(crate) enum Permission {
     /// Any account. The handler restricts the request to what the account is allowed to access.
     #[display("an account")]
     Account,
+    /// Like `Account`, but also accepts a tenant token.
+    #[display("an account or a tenant token")]
+    AccountOrTenant,
     /// The given role on the database in the path.
     #[display("{_0} of the database")]
     Database(Role),
@@ -47,7 +51,7 @@ pub(crate) enum Permission {
     #[display("reader of the database, or a shape token")]
     Shape,
     /// Ownership of, or the admin role on, the database in the path. Only the writer role is checked up front; the rest
-    /// is checked when the change is applied.
+    /// is checked when the change is applied. A tenant is never the owner.
     #[display("owner or admin of the database")]
     Owner,
     /// The admin role on all databases.
@@ -122,8 +126,13 @@ impl Caller {
     pub(crate) fn account(&self) -> Option<&AccountName> {
         match &self.author.identity {
             Identity::Account(name) => Some(name),
-            Identity::Anyone | Identity::Operator => None,
+            Identity::Anyone | Identity::Operator | Identity::Tenant(_) => None,
         }
+    }
+
+    /// The claims of the caller's tenant token, if any.
+    pub(crate) fn tenant(&self) -> Option<&Tenant> {
+        self.author.identity.tenant()
     }
 
     /// The key for fair-share limits. All users of a web app hold shape tokens from one account, so they are keyed by
@@ -230,6 +239,11 @@ impl Caller {
     }
 
     fn missing_role(&self, role: &str) -> ApiError {
+        if self.tenant().is_some() {
+            let detail = format!("permission denied: this request requires {role}, but the token is {}", self.rights);
+            return ApiError::new(Code::Forbidden, detail)
+                .with_hint("a tenant token grants only its \"role\" claim, on the database in its \"db\" claim");
+        }
         let who = self.account().map_or_else(|| "this caller".to_owned(), ToString::to_string);
         ApiError::new(
             Code::Forbidden,
@@ -295,17 +309,26 @@ impl Authenticator {
             self.check_initial_admin(&accounts)?;
         }
         let url_token = if need == Permission::Shape { token_from_query(uri)? } else { None };
+        let has_url_token = url_token.is_some();
         let caller = self.identify(sender, headers, url_token, &accounts).await?;
+        if let Some(tenant) = caller.tenant() {
+            if has_url_token {
+                return Err(not_a_shape_token());
+            }
+            Box::pin(self.handle.databases().check_tenant(tenant)).await?;
+        }
         if caller.grants.is_some() && need != Permission::Shape {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
                 .with_hint("shape tokens are only valid for GET /v1/db/DB/shape"));
         }
         let role = match need {
-            Permission::Nothing | Permission::Account => return Ok(caller),
+            Permission::Account if caller.tenant().is_some() => return Err(caller.missing_role("an account")),
+            Permission::Nothing | Permission::Account | Permission::AccountOrTenant => return Ok(caller),
             Permission::Admin if caller.is_admin() => return Ok(caller),
             Permission::Admin => return Err(caller.missing_role("the admin role on all databases")),
             Permission::Database(role) => role,
             Permission::Shape => Role::Reader,
+            Permission::Owner if caller.tenant().is_some() => Role::Admin,
             Permission::Owner => Role::Writer,
         };
         if !caller.is_admin() {
@@ -335,14 +358,14 @@ impl Authenticator {
                 .with_hint("create the first account on a replica's machine: d3bctl account create NAME"));
         }
         let sent = url_token.map_or_else(|| Credentials::read(headers), |token| Ok(Some(Credentials::Token(token))));
-        let (name, proof, grants) = match sent? {
+        let (name, proof, grant) = match sent? {
             Some(Credentials::Password(name, password)) => {
                 let proof = self.passwords.check(accounts, &name, &password, sender.address).await?;
                 (name, proof, None)
             }
-            Some(Credentials::Token(token)) if shape_token::is_shape_token(&token) => {
-                let (key, proof, grants) = shape_token::verify(&token, accounts, now_ms())?;
-                (key.account.clone(), proof, Some(grants))
+            Some(Credentials::Token(token)) if jwt::is_jwt(&token) => {
+                let (key, proof, grant) = jwt::verify(&token, accounts, now_ms())?;
+                (key.account.clone(), proof, Some(grant))
             }
             Some(Credentials::Token(secret)) => {
                 let token = accounts.token(&secret, now_ms());
@@ -358,9 +381,34 @@ impl Authenticator {
         let Some(account) = accounts.by_name.get(&name) else {
             return Err(ApiError::new(Code::Unauthorized, format!("account {name} no longer exists")));
         };
-        let role = if grants.is_some() { Role::Reader } else { account.rights.role };
-        Ok(caller(Identity::Account(name), proof, Rights { role, ..account.rights.clone() }, grants))
+        match grant {
+            None => Ok(caller(Identity::Account(name), proof, account.rights.clone(), None)),
+            Some(Grant::Shapes(shapes)) => {
+                let rights = Rights { role: Role::Reader, ..account.rights.clone() };
+                Ok(caller(Identity::Account(name), proof, rights, Some(shapes)))
+            }
+            Some(Grant::Tenant(tenant)) => {
+                check_signer(&name, &account.rights, tenant.role, &tenant.db)?;
+                let rights = tenant.rights();
+                Ok(caller(Identity::Tenant(Box::new(tenant)), proof, rights, None))
+            }
+        }
     }
+}
+
+/// Checks that an account with `rights` may grant `role` on `db` in a tenant token.
+pub(crate) fn check_signer(account: &AccountName, rights: &Rights, role: Role, db: &DatabaseName) -> Result<()> {
+    if rights.include(role, db) {
+        return Ok(());
+    }
+    let detail = format!("permission denied: account {account} cannot grant the {role} role on database {db}");
+    Err(ApiError::new(Code::Forbidden, detail).with_hint(
+        "a token cannot exceed the rights of its account; an admin can raise them with `d3bctl account rights`",
+    ))
+}
+
+fn not_a_shape_token() -> ApiError {
+    bad_request("the token parameter only accepts shape tokens").with_hint("send other tokens as Authorization: Bearer")
 }
 
 /// Reads the `token` query parameter. URLs end up in logs, so only shape tokens are accepted.
@@ -370,10 +418,7 @@ fn token_from_query(uri: &Uri) -> Result<Option<String>> {
         token: Option<String>,
     }
     match QuerySpec::default().parse::<TokenQuery>(uri.query().unwrap_or_default())?.token {
-        Some(token) if !shape_token::is_shape_token(&token) => {
-            Err(bad_request("the token parameter only accepts shape tokens")
-                .with_hint("send other tokens as Authorization: Bearer"))
-        }
+        Some(token) if !jwt::is_jwt(&token) => Err(not_a_shape_token()),
         token => Ok(token),
     }
 }

@@ -65,13 +65,15 @@ impl RelayScope {
             Permission::Admin if route.path == "/v1/db/{db}/quota" => {
                 parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
             }
-            Permission::Account | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {
+            Permission::AccountOrTenant | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {
                 RelayScope::All
             }
             _ if route.method != "GET" && CATALOGUE_PATHS.iter().any(|prefix| route.path.starts_with(prefix)) => {
                 RelayScope::Database(DatabaseName::catalogue())
             }
-            Permission::Nothing | Permission::Account | Permission::Admin => RelayScope::Nothing,
+            Permission::Nothing | Permission::Account | Permission::AccountOrTenant | Permission::Admin => {
+                RelayScope::Nothing
+            }
         }
     }
 }

@@ -129,7 +129,7 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     };
     // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the cache
     // key.
-    let is_public = ctx.caller.account().is_none() || request.has_url_token;
+    let is_public = (ctx.caller.account().is_none() && ctx.caller.tenant().is_none()) || request.has_url_token;
     if let Some(cache_control) =
         response.headers().get("cache-control").and_then(|cache_control| cache_control.to_str().ok())
     {

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Account, Rights, Role, Token};
+use crate::access::{Account, KeyAlgorithm, Rights, Role, Token};
 use crate::shape::ShapeGrant;
 use crate::time::rfc3339;
 use crate::{AccountName, DatabaseName};
@@ -93,9 +93,28 @@ pub struct TokenRequest {
     /// browser.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shapes: Vec<ShapeGrant>,
-    /// Creates a signing key instead, which an application can use to issue shape tokens itself.
+    /// Restricts the token to this database. Requires `role`. By default, such a token expires after 3,650 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub db: Option<DatabaseName>,
+    /// The token's role on `db`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
+    /// Creates a signing key instead, which an application can use to issue tenant tokens and shape tokens itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub signing_key: bool,
+    /// With `signing_key`: an Ed25519, P-256 or RSA public key in PEM format. By default, the server generates an HS256
+    /// secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<String>,
+}
+
+/// The body of `POST /v1/tokens/{id}/rotate`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRotation {
+    /// The new public key in PEM format. Required if the old key is a public key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<String>,
 }
 
 /// A token, without its secret.
@@ -117,6 +136,9 @@ pub struct TokenInfo {
     /// The ID of the token that created it. Deleting that token also deletes this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
+    /// Set for a signing key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub algorithm: Option<KeyAlgorithm>,
 }
 
 impl From<&Token> for TokenInfo {
@@ -129,6 +151,7 @@ impl From<&Token> for TokenInfo {
             expires: token.new.expires_ms.map(rfc3339),
             browser: token.new.is_session,
             parent: token.parent.clone(),
+            algorithm: token.new.algorithm(),
         }
     }
 }
@@ -147,7 +170,7 @@ pub struct CredentialList {
 pub struct CreatedToken {
     /// The public token ID.
     pub id: String,
-    /// The secret to send as `Authorization: Bearer`, or the signing key.
+    /// The secret to send as `Authorization: Bearer`, or the signing key. Empty for a public key.
     pub token: String,
     /// Expiry time (RFC 3339). Earlier than requested if the creating token expires first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -179,7 +202,9 @@ pub struct Login {
 pub struct SessionInfo {
     /// Whether the cluster has accounts. If not, access is unrestricted.
     pub access: bool,
-    /// The logged-in account.
+    /// The cluster ID. Empty while the cluster is forming.
+    pub cluster: String,
+    /// The logged-in account, or `ACCOUNT/DATABASE` for a tenant token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
     /// The account's role and databases.

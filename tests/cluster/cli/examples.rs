@@ -37,6 +37,7 @@ const SKIPPED: &[&str] = &[
     "sink resume",
     "sink remove",
     "token delete",
+    "token rotate",
     "manage.py",
     "--join",
     " --at ",

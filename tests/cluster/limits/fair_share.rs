@@ -11,6 +11,8 @@ use serde_json::json;
 
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
+use crate::security::escalation::sign;
+use crate::security::tenant_tokens::{claims, new_key};
 
 /// Longer than any daemon timeout, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -63,6 +65,20 @@ fn one_account_cannot_take_all_read_permits() {
         drop(reads);
         wait_until("the reads have stopped", || reads_running(&auth) == 0);
     }
+}
+
+#[test]
+fn each_tenant_is_one_client() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    let key = new_key(&auth);
+    let token = |db: &str| sign(&key, &claims(db, "reader"));
+    let _reads: Vec<TcpStream> = (0..64).map(|_| start_read(&auth, &token("other"), "application/json")).collect();
+    wait_until("the tenant reaches the fair-share limit", || reads_running(&auth) == 48);
+    let body = json!({ "sql": "SELECT count(*) FROM sqlite_schema" });
+    auth.send(1, &token("shop"), "POST", "/v1/db/shop/query", &body).expect(200);
+    let rejected = auth.send(1, &token("other"), "POST", "/v1/db/other/query?timeout=1s", &body);
+    let rejected = rejected.expect_error(Code::Overloaded);
+    assert!(rejected.detail.contains("tenant root/other holds 48 of"), "{rejected}");
 }
 
 #[test]

@@ -13,6 +13,8 @@ use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
 use ureq::SendBody;
 
+use super::escalation::sign;
+use super::tenant_tokens::{claims, new_key};
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 
 pub(crate) const PASSWORD: &str = "correct horse battery";
@@ -103,6 +105,7 @@ fn permissions_match_documented_table() {
         ("writer", auth.account("writer", "writer", &["shop"])),
         ("database admin", auth.account("owner", "admin", &["shop"])),
         ("cluster admin", auth.root.clone()),
+        ("tenant token (writer)", sign(&new_key(&auth), &claims("shop", "writer"))),
     ];
     let document: Value = auth.get("", "/openapi.json").expect(200).json();
     let mut table = format!(

@@ -16,7 +16,7 @@ fn start() -> AuthCluster {
 }
 
 #[track_caller]
-fn mint(auth: &AuthCluster, creator: &str, request: &Value) -> CreatedToken {
+pub(crate) fn mint(auth: &AuthCluster, creator: &str, request: &Value) -> CreatedToken {
     auth.send(1, creator, "POST", "/v1/tokens", request).expect(201).json()
 }
 
@@ -171,8 +171,8 @@ fn bucket_restore_reports_revived_token() {
     assert!(printed.contains(&format!("revived token {} of root", leaked.id)), "{printed}");
 }
 
-/// Signs a shape token as an application would.
-fn sign(key: &CreatedToken, claims: &Value) -> String {
+/// Signs a token as an application would.
+pub(crate) fn sign(key: &CreatedToken, claims: &Value) -> String {
     let parts = [&json!({"alg": "HS256", "kid": key.id}), claims];
     let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let mac = Hmac::<sha2::Sha256>::new_from_slice(key.token.as_bytes())

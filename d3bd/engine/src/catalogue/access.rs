@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, Token};
+use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, PublicKey, Tenant, Token};
 use d3b::{
     AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Operation, Rejection, Rights, Role, Slot,
     StatementResult,
@@ -20,6 +20,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use rusqlite::{CachedStatement, Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 
+use super::released;
 use crate::database::Database;
 use crate::entry::Entry;
 
@@ -108,6 +109,7 @@ pub(crate) fn change(
             revoked_count = 1 + delete_orphans(catalogue, &[])?;
         }
     }
+    released::prune(catalogue)?;
     Ok(vec![StatementResult { rows_affected: revoked_count as u64, ..StatementResult::default() }])
 }
 
@@ -148,9 +150,13 @@ fn insert_account(catalogue: &Database, name: &AccountName, account: &Account) -
 /// Returns false if the ID or the secret is taken.
 fn insert_token(catalogue: &Database, token: &Token) -> rusqlite::Result<bool> {
     let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, \
-               is_session, slot, parent) VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)";
-    let Token { new: NewToken { id, account, secret, note, expires_ms, is_session }, created_ms, slot, parent } = token;
-    let values = params![id, account.as_str(), secret.0, note, created_ms, expires_ms, is_session, slot.0, parent];
+               is_session, slot, parent, public_key, is_key) VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    let Token { new, created_ms, slot, parent } = token;
+    let NewToken { id, account, secret, note, expires_ms, is_session, public_key } = new;
+    let account = account.as_str();
+    let key = public_key.as_ref().map(encode);
+    let values =
+        params![id, account, secret.0, note, created_ms, expires_ms, is_session, slot.0, parent, key, new.is_key()];
     Ok(catalogue.own(sql)?.execute(values)? == 1)
 }
 
@@ -202,10 +208,11 @@ pub(crate) fn load<'c>(
             note: row.get(3)?,
             expires_ms: row.get(5)?,
             is_session: row.get(6)?,
+            public_key: public_key_at(row, 9)?,
         };
         Ok((secret, Token { new, created_ms: row.get(4)?, slot: Slot(row.get(7)?), parent: row.get(8)? }))
     };
-    let sql = "/*d3b*/SELECT id, account, secret, note, created_ms, expires_ms, is_session, slot, parent \
+    let sql = "/*d3b*/SELECT id, account, secret, note, created_ms, expires_ms, is_session, slot, parent, public_key \
                FROM sqlite_d3b_tokens";
     let tokens = prepare(sql)?.query_map([], token)?.collect::<rusqlite::Result<_>>()?;
     Ok(Accounts { changed: Slot::ZERO, by_name, tokens })
@@ -253,6 +260,8 @@ pub(crate) enum AuthFailure {
     Unknown,
     /// The account no longer has the role that the operation requires.
     Forbidden,
+    /// The tenant token was issued for an earlier database with the same name.
+    NameReleased,
 }
 
 impl From<AuthFailure> for Rejection {
@@ -262,6 +271,9 @@ impl From<AuthFailure> for Rejection {
                 Code::Unauthorized,
                 "the account, its password or its token was changed or deleted before the request took effect",
             ),
+            AuthFailure::NameReleased => {
+                (Code::Unauthorized, "the token's database was dropped or renamed before the request took effect")
+            }
             AuthFailure::Forbidden => (
                 Code::Forbidden,
                 "permission denied: the account lost the required role before the request took effect",
@@ -281,6 +293,7 @@ pub(crate) fn auth_failure(
     let (name, proof) = match author.map(|author| (&author.identity, &author.proof)) {
         Some((Identity::Operator, _)) => return Ok(None),
         Some((Identity::Account(name), proof)) => (name, proof),
+        Some((Identity::Tenant(tenant), proof)) => (&tenant.account, proof),
         Some((Identity::Anyone, _)) | None => return Ok(has_accounts(catalogue)?.then_some(AuthFailure::Unknown)),
     };
     let sql = "/*d3b*/SELECT rights, password FROM sqlite_d3b_accounts WHERE name = ?";
@@ -297,6 +310,7 @@ pub(crate) fn auth_failure(
         }
     };
     let is_allowed = match operation {
+        _ if tenant_of(author).is_some_and(|tenant| !rights.include(tenant.role, &tenant.db)) => false,
         // Authorized separately, by `check_author` and `check_admin`.
         Operation::Access(_) | Operation::Sink(_) => true,
         _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
@@ -361,7 +375,7 @@ pub(crate) fn check_may_create(
 /// Returns the owner of an uploaded database. If the upload names no owner, a replaced database keeps its owner and a
 /// new database belongs to the uploading account.
 pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&str>) -> String {
-    match account_of(author) {
+    match account_of(author).or(tenant_of(author).map(|tenant| &tenant.account)) {
         Some(account) if named.is_empty() => {
             before.filter(|before| !before.is_empty()).unwrap_or(account.as_str()).to_owned()
         }
@@ -372,8 +386,12 @@ pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&
 fn account_of(author: Option<&Author>) -> Option<&AccountName> {
     match author.map(|author| &author.identity) {
         Some(Identity::Account(name)) => Some(name),
-        Some(Identity::Anyone | Identity::Operator) | None => None,
+        Some(Identity::Anyone | Identity::Operator | Identity::Tenant(_)) | None => None,
     }
+}
+
+pub(super) fn tenant_of(author: Option<&Author>) -> Option<&Tenant> {
+    author?.identity.tenant()
 }
 
 /// Whether access control is enabled, that is, at least one account exists.
@@ -385,6 +403,8 @@ pub(crate) fn has_accounts(catalogue: &Database) -> rusqlite::Result<bool> {
 fn author_rights(catalogue: &Database, author: Option<&Author>) -> Result<Rights, OperationError> {
     match author.map(|author| &author.identity) {
         Some(Identity::Operator) => Ok(Rights::ADMIN),
+        // `auth_failure` has compared them with the account's rights.
+        Some(Identity::Tenant(tenant)) => Ok(tenant.rights()),
         Some(Identity::Account(name)) => match rights_of(catalogue, name)? {
             Some(rights) => Ok(rights),
             None => reject(Code::Unauthorized, format!("account {name} no longer exists")),
@@ -479,6 +499,10 @@ pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
 
 fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
     postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
+}
+
+fn public_key_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<PublicKey>> {
+    row.get_ref(column)?.as_blob_or_null()?.map(postcard::from_bytes).transpose().map_err(|error| broken(column, error))
 }
 
 pub(crate) fn broken(column: usize, error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::Error {

@@ -16,6 +16,7 @@ mod latin1;
 pub(crate) mod lineage;
 mod notices;
 pub(crate) mod quotas;
+pub(crate) mod released;
 mod restore;
 pub(crate) mod revoked;
 pub(crate) mod serials;
@@ -56,6 +57,7 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
 /// * `sqlite_d3b_quotas`: see [`crate::catalogue::quotas`].
+/// * `sqlite_d3b_released`: see [`crate::catalogue::released`].
 /// * `sqlite_d3b_revoked`: one row, see [`crate::catalogue::revoked`].
 const TABLES: &str = "
     CREATE TABLE users(
@@ -138,6 +140,9 @@ const TABLES: &str = "
         is_session INTEGER NOT NULL,
         slot INTEGER NOT NULL,
         parent TEXT,
+        public_key BLOB,
+        is_key INTEGER NOT NULL,
+        UNIQUE(is_key, created_ms, id),
         UNIQUE(account, id),
         UNIQUE(expires_ms, id)
     ) WITHOUT ROWID;
@@ -147,6 +152,13 @@ const TABLES: &str = "
         time_ms INTEGER NOT NULL,
         size INTEGER,
         PRIMARY KEY(name, slot)
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_released(
+        name TEXT NOT NULL,
+        slot INTEGER NOT NULL,
+        time_ms INTEGER NOT NULL,
+        PRIMARY KEY(name, slot),
+        UNIQUE(time_ms, name, slot)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_revoked(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -318,6 +330,7 @@ pub(crate) fn change(
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             record_dropped(catalogue, id, slot)?;
             sinks::note_dropped(catalogue, name, slot)?;
+            released::record(catalogue, entry, name)?;
             quotas::release(catalogue, entry, name)?;
             Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
         }
@@ -439,6 +452,7 @@ pub(crate) fn restore(
     }
     requests::restore(from, catalogue)?;
     access::restore(from, catalogue, entry)?;
+    released::restore(from, catalogue, entry)?;
     sinks::restore(from, catalogue, entry)?;
     quotas::restore(from, catalogue, entry)?;
     Ok(made)
@@ -530,6 +544,7 @@ fn raw_delete(
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
     record_dropped(catalogue, id, slot)?;
     sinks::note_dropped(catalogue, &name, slot)?;
+    released::record(catalogue, entry, &name)?;
     quotas::release(catalogue, entry, &name)?;
     Ok(Changed { id, name, replaced: Some(id), result: Some(result) })
 }

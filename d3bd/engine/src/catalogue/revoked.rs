@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use d3b::Slot;
 
 use crate::catalogue::access::{self, AuthFailure};
+use crate::catalogue::released;
 use crate::database::Database;
 use crate::entry::Entry;
 
@@ -54,7 +55,24 @@ impl Revoked {
         Ok(auth_failure)
     }
 
-    /// Returns the verdict of [`Revoked::authorize`] for an earlier entry.
+    /// Rejects an entry whose tenant token was issued for an earlier database. Call it for an entry that
+    /// [`Revoked::authorize`] accepted, once the catalogue has applied all earlier entries for that name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn check_name(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<AuthFailure>> {
+        let Some(tenant) = access::tenant_of(entry.author).filter(|_| entry.slot > self.changed) else {
+            return Ok(None);
+        };
+        if !tenant.predates(released::last_before(|sql| catalogue.own(sql), &tenant.db, entry.slot)?) {
+            return Ok(None);
+        }
+        self.denied.insert(entry.slot, AuthFailure::NameReleased);
+        Ok(Some(AuthFailure::NameReleased))
+    }
+
+    /// Returns the verdict of [`Revoked::authorize`] and [`Revoked::check_name`] for an earlier entry.
     pub fn recall(&self, entry: Entry<'_>) -> Option<AuthFailure> {
         let has_expired = entry.author.is_some_and(|author| author.proof.has_expired(entry.time_ms));
         if has_expired { Some(AuthFailure::Unknown) } else { self.denied.get(&entry.slot).copied() }

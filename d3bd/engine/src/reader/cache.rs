@@ -41,6 +41,8 @@ pub(super) struct Cache {
     /// Incremented on every catalogue change.
     generation: AtomicU64,
     names: Mutex<Names>,
+    /// When each name was last released, with the generation that the map was read at.
+    releases: Mutex<(u64, HashMap<DatabaseName, Option<u64>>)>,
     /// Incremented on every change of accounts or tokens.
     accounts_generation: AtomicU64,
     /// The accounts, with the generation they were read at.
@@ -103,6 +105,29 @@ impl Cache {
         }
         if names.generation == generation {
             names.ids.insert(name.clone(), id);
+        }
+    }
+
+    /// Like [`Cache::id`], for the time at which a name was last released.
+    ///
+    /// # Errors
+    ///
+    /// Returns the current generation on a cache miss.
+    pub fn release(&self, name: &DatabaseName) -> Result<Option<u64>, u64> {
+        let generation = self.generation.load(Ordering::Acquire);
+        let (known, times) = &*lock(&self.releases);
+        times.get(name).filter(|_| *known == generation).copied().ok_or(generation)
+    }
+
+    /// Like [`Cache::set_id`], for the time at which a name was last released.
+    pub fn set_release(&self, name: &DatabaseName, time_ms: Option<u64>, generation: u64) {
+        let (known, times) = &mut *lock(&self.releases);
+        if *known < generation || times.len() >= NAMES_MAX {
+            times.clear();
+            *known = generation;
+        }
+        if *known == generation {
+            times.insert(name.clone(), time_ms);
         }
     }
 

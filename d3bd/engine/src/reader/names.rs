@@ -1,10 +1,11 @@
 //! Resolves database names.
 
+use d3b::access::Tenant;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
 
 use super::Readers;
 use super::cache::Origin;
-use crate::catalogue::id_of;
+use crate::catalogue::{id_of, released};
 use crate::database;
 
 /// Read access to the catalogue's names.
@@ -47,6 +48,30 @@ impl NameReader<'_> {
             replaced_at = Some(from.0);
         }
         Ok(None)
+    }
+
+    /// Whether a tenant token was issued before its database was dropped or renamed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn is_outdated(self, tenant: &Tenant) -> Result<bool, Rejection> {
+        let cache = &self.0.shared.cache;
+        let generation = match cache.release(&tenant.db) {
+            Ok(released_ms) => return Ok(tenant.predates(released_ms)),
+            Err(generation) => generation,
+        };
+        let end = Slot(i64::MAX.unsigned_abs());
+        let released_ms =
+            self.0.on_catalogue(|catalogue| released::last_before(|sql| catalogue.own(sql), &tenant.db, end))?;
+        cache.set_release(&tenant.db, released_ms, generation);
+        Ok(tenant.predates(released_ms))
+    }
+
+    /// Like [`Self::is_outdated`], from the cache only. Does not block.
+    #[must_use]
+    pub fn known_is_outdated(self, tenant: &Tenant) -> Option<bool> {
+        self.0.shared.cache.release(&tenant.db).ok().map(|released_ms| tenant.predates(released_ms))
     }
 
     /// Like [`Self::origin`], from the cache only. Does not block.

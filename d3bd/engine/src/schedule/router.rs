@@ -87,6 +87,9 @@ impl Router {
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
         if !is_changing || mutant!(PendingChangeOvertaken) {
             entry.database = self.resolve(&name, slot)?;
+            if entry.auth_failure.is_none() && !name.is_catalogue() {
+                entry.auth_failure = self.revoked.check_name(&self.catalogue, entry.entry())?;
+            }
             entry.quota = self.quotas.limit_at(&self.catalogue, &name, slot)?;
         }
         // The catalogue also handles entries for nonexistent databases.
@@ -119,8 +122,15 @@ impl Router {
                 _ => None,
             };
             let name = first.operation().database();
+            let auth_failure = match first.auth_failure {
+                None => self.revoked.check_name(&self.catalogue, first.entry())?,
+                failure => failure,
+            };
             let found = self.resolve(&name, slot)?;
-            scheduler.change(id, |record| record.backlog.entries[0].database = found);
+            scheduler.change(id, |record| {
+                record.backlog.entries[0].database = found;
+                record.backlog.entries[0].auth_failure = auth_failure;
+            });
             if let Some(other) = found.filter(|found| *found != id) {
                 let quota = self.quotas.limit_at(&self.catalogue, &name, slot)?;
                 scheduler.change(id, |record| record.backlog.entries[0].quota = quota);

@@ -1,6 +1,6 @@
 //! Tests of entries whose authors lost their rights after a replica admitted the request.
 
-use d3b::access::{NewToken, PasswordHash, Proof};
+use d3b::access::{NewToken, PasswordHash, Proof, Tenant};
 use d3b::{AccessChange, AccountName, Author, Identity, Rights, Role};
 
 use super::*;
@@ -30,8 +30,11 @@ fn password(text: &str) -> Proof {
 impl Lab {
     /// Appends an operation by an account, admitted by a replica that had applied the log up to slot `known`.
     fn append_by(&mut self, name: &str, proof: Proof, known: u64, operation: Operation) {
-        let author =
-            Author { identity: Identity::Account(account(name)), address: None, proof, checked_at: Slot(known) };
+        self.append_as(Identity::Account(account(name)), proof, known, operation);
+    }
+
+    fn append_as(&mut self, identity: Identity, proof: Proof, known: u64, operation: Operation) {
+        let author = Author { identity, address: None, proof, checked_at: Slot(known) };
         self.append(operation);
         let bytes = self.log.last_mut().unwrap().command.as_mut().unwrap();
         *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });
@@ -54,7 +57,8 @@ fn guarded() -> Lab {
     let id = "t".to_owned();
     let secret = Digest::of(b"t");
     let note = String::new();
-    let new = NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false };
+    let new =
+        NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false, public_key: None };
     lab.append_by("root", password("root"), known, Operation::Access(AccessChange::CreateToken(new)));
     for applied in lab.catch_up(10) {
         results(&applied);
@@ -119,7 +123,8 @@ fn deleted_token_cannot_create_tokens() {
     let id = "t2".to_owned();
     let secret = Digest::of(b"t2");
     let note = String::new();
-    let new = NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false };
+    let new =
+        NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false, public_key: None };
     lab.append_by("ann", token("t"), known, Operation::Access(AccessChange::CreateToken(new)));
     check_code(lab.catch_up(10).last().unwrap(), Code::Unauthorized);
     assert!(lab.engine().readers().accounts().unwrap().tokens.is_empty());
@@ -213,12 +218,66 @@ fn reapplied_entries_get_the_same_authorization_verdict() {
     let fingerprints = lab.fingerprints();
     let shop = applied[0].database.unwrap();
 
+    check_reapplied(&mut lab, earlier.path(), shop, fingerprints);
+}
+
+/// Deleting the key also deletes the record that the name was released.
+#[test]
+fn reapplied_entries_of_an_earlier_tenant_stay_rejected() {
+    let mut lab = guarded();
+    let id = "key-a".to_owned();
+    let secret = Digest::of(b"key");
+    let note = String::new();
+    let key = NewToken {
+        id: id.clone(),
+        account: account("ann"),
+        secret,
+        note,
+        expires_ms: None,
+        is_session: false,
+        public_key: None,
+    };
+    by_root(&mut lab, AccessChange::CreateToken(key));
+    let known = lab.last();
+    let old_ms = lab.clock_ms;
+    for operation in [delete("shop"), create("shop"), sql("shop", &["CREATE TABLE t(x)"])] {
+        lab.append_by("root", password("root"), known, operation);
+    }
+    let new_ms = lab.clock_ms;
+    let insert = |lab: &mut Lab, issued_ms| {
+        let tenant = Tenant { account: account("ann"), db: name("shop"), role: Role::Writer, issued_ms };
+        lab.append_as(Identity::Tenant(Box::new(tenant)), token(&id), known, sql("shop", INSERT));
+    };
+    // It is routed while the drop is still queued.
+    insert(&mut lab, old_ms);
+    check_code(lab.catch_up(100).last().unwrap(), Code::Unauthorized);
+    lab.engine().checkpoint().unwrap();
+    lab.restart();
+    let earlier = TempDir::new().unwrap();
+    copy_directory(&lab.databases(), earlier.path());
+    insert(&mut lab, old_ms);
+    insert(&mut lab, new_ms);
+    by_root(&mut lab, AccessChange::DeleteToken { id: id.clone(), account: account("ann") });
+    let applied = lab.catch_up(100);
+    check_code(&applied[0], Code::Unauthorized);
+    results(&applied[1]);
+    let fingerprints = lab.fingerprints();
+    check_reapplied(&mut lab, earlier.path(), applied[1].database.unwrap(), fingerprints);
+}
+
+/// Returns one database to its files in `earlier`, and checks that reapplying the log gives the same fingerprint.
+fn check_reapplied(
+    lab: &mut Lab,
+    earlier: &Path,
+    shop: DatabaseId,
+    fingerprints: Vec<(DatabaseId, Slot, Fingerprint)>,
+) {
     lab.engine = None;
     for end in ["", "-wal", "-shm", "-sums"] {
         let file = format!("{shop}.sqlite3{end}");
         let _ = fs::remove_file(lab.databases().join(&file));
-        if earlier.path().join(&file).exists() {
-            fs::copy(earlier.path().join(&file), lab.databases().join(&file)).unwrap();
+        if earlier.join(&file).exists() {
+            fs::copy(earlier.join(&file), lab.databases().join(&file)).unwrap();
         }
     }
     lab.restart();

@@ -4,7 +4,7 @@ use std::os::fd::RawFd;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use d3b::access::Accounts;
+use d3b::access::{Accounts, Tenant};
 use d3b::{Author, Client, Code, Rejection, Rights};
 use tokio_util::sync::CancellationToken;
 
@@ -82,6 +82,11 @@ pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
 /// Returns the current task's request.
 pub(super) fn current() -> Option<Arc<ClientRequest>> {
     REQUEST.try_with(Arc::clone).ok()
+}
+
+/// Returns the claims of the current request's tenant token.
+pub(super) fn tenant() -> Option<Box<Tenant>> {
+    REQUEST.try_with(|request| request.author.identity.tenant().cloned().map(Box::new)).ok().flatten()
 }
 
 /// Returns the client whose fair-share limits apply to the current task.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b::access::Tenant;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
@@ -12,15 +13,16 @@ use d3b::{
 };
 use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
-use d3b_engine::reader::{ChangesPage, DatabasePage, UsageReader};
+use d3b_engine::reader::{ChangesPage, DatabasePage, NameReader, UsageReader};
 use futures_util::Stream;
 
 use super::reads::run_cancellable;
 use super::statements::StatementKind;
-use super::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, holding};
+use super::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, client, holding};
 use crate::api::fair_share::Permit;
 use crate::error::io_error;
 use crate::storage::copies::TempFile;
+use crate::tasks::blocking::blocking;
 
 /// Approximate size of one page of changes, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -92,6 +94,37 @@ impl DatabaseApi<'_> {
         let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
         let rights = self.handle.accounts().await?.rights_of(author, d3b::time::now_ms());
         Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
+    }
+
+    /// Checks, as of this replica's last applied entry, that a tenant token was not issued for an earlier database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
+    pub async fn check_tenant(self, tenant: &Tenant) -> Result<(), ApiError> {
+        let readers = &self.handle.parts().readers;
+        let is_outdated = match NameReader(readers).known_is_outdated(tenant) {
+            Some(known) => known,
+            None => {
+                let readers = readers.clone();
+                let tenant = tenant.clone();
+                blocking(move || NameReader(&readers).is_outdated(&tenant)).await??
+            }
+        };
+        if !is_outdated {
+            return Ok(());
+        }
+        let detail = format!("invalid token: database {} was dropped or renamed after the token was issued", tenant.db);
+        Err(ApiError::new(Code::Unauthorized, detail)
+            .with_hint("if the name is in use again, sign a new token with the current time in its \"iat\" claim"))
+    }
+
+    /// Repeats [`Self::check_tenant`] for the current request, which this replica may have admitted while it was lagging.
+    pub(super) async fn recheck_tenant(self) -> Result<(), ApiError> {
+        match client::tenant() {
+            Some(tenant) => Box::pin(self.check_tenant(&tenant)).await,
+            None => Ok(()),
+        }
     }
 
     /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.

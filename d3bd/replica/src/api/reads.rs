@@ -235,10 +235,7 @@ impl Handle {
             Level::Linearizable => self.read_index(options.deadline).await?,
             Level::AtLeast(slot) => slot,
             Level::Position(at) => match db {
-                Some(db) => {
-                    let reach = PositionApi { handle: self, db }.reach(at, options.deadline);
-                    return Box::pin(reach).await.map(Level::AtLeast);
-                }
+                Some(db) => Box::pin(PositionApi { handle: self, db }.reach(at, options.deadline)).await?,
                 None if at.position.0 > SLOT_MAX => {
                     let detail = format!("{} is a position of a restored database, not a log slot", at.position);
                     return Err(ApiError::new(Code::BadRequest, detail)
@@ -256,6 +253,7 @@ impl Handle {
             self.check_served(db, options.deadline).await?;
         }
         self.wait(Demand::All(db), slot, options.deadline).await?;
+        self.databases().recheck_tenant().await?;
         Ok(Level::AtLeast(slot))
     }
 

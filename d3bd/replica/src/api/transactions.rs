@@ -96,12 +96,12 @@ impl TransactionApi<'_> {
         extension: Duration,
     ) -> Result<(), ApiError> {
         self.handle.check_served(db, deadline).await?;
-        if self.handle.parts().readers.progress().ask(Demand::All(Some(db)), slot) {
-            return Ok(());
+        if !self.handle.parts().readers.progress().ask(Demand::All(Some(db)), slot) {
+            self.handle.wait(Demand::Accounts, slot, deadline).await?;
+            let deadline = if self.handle.has_full_disk() { deadline } else { deadline + extension };
+            self.handle.wait(Demand::All(Some(db)), slot, deadline).await?;
         }
-        self.handle.wait(Demand::Accounts, slot, deadline).await?;
-        let deadline = if self.handle.has_full_disk() { deadline } else { deadline + extension };
-        self.handle.wait(Demand::All(Some(db)), slot, deadline).await
+        self.handle.databases().recheck_tenant().await
     }
 
     /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the

@@ -1,0 +1,63 @@
+//! Records when a drop or a rename released a database name, so that a tenant token cannot reach a later database with
+//! that name.
+//!
+//! A token is never older than its signing key, so a release matters only while an older key exists. Rows are deleted only
+//! by account changes, which also store the verdicts for all earlier entries, see [`super::revoked`].
+
+use d3b::{Code, DatabaseName, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
+use rusqlite::{CachedStatement, Connection, OptionalExtension as _, params};
+
+use crate::database::Database;
+use crate::entry::Entry;
+
+/// Returns the log time of the last release of `db` before `slot`, in milliseconds since the Unix epoch.
+pub(crate) fn last_before<'c>(
+    prepare: impl FnOnce(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
+    db: &DatabaseName,
+    slot: Slot,
+) -> rusqlite::Result<Option<u64>> {
+    let sql = "/*d3b*/SELECT time_ms FROM sqlite_d3b_released WHERE name = ? AND slot < ? ORDER BY slot DESC LIMIT 1";
+    prepare(sql)?.query_row(params![db.as_str(), slot.0], |row| row.get(0)).optional()
+}
+
+pub(super) fn record(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
+    if oldest_key_ms(catalogue)?.is_none() {
+        return Ok(());
+    }
+    insert(catalogue, db, entry.slot, entry.time_ms)
+}
+
+/// Deletes the releases that precede every signing key.
+pub(super) fn prune(catalogue: &Database) -> rusqlite::Result<()> {
+    let oldest_ms = oldest_key_ms(catalogue)?.unwrap_or(i64::MAX);
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_released WHERE time_ms < ?")?.execute([oldest_ms]).map(drop)
+}
+
+/// Copies the releases of a backup's catalogue.
+pub(super) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    let malformed = || Rejection::new(Code::NotADatabase, "the backup's released database names are malformed");
+    if !from.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_released'")?.exists([])? {
+        return Err(malformed().into());
+    }
+    let mut select = from.prepare("SELECT name, max(time_ms) FROM sqlite_d3b_released GROUP BY name ORDER BY name")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let db = row.get::<_, String>(0).ok().and_then(|name| DatabaseName::new(name).ok());
+        let (Some(db), Ok(time_ms)) = (db, row.get(1)) else { return Err(malformed().into()) };
+        if last_before(|sql| to.own(sql), &db, entry.slot)? < Some(time_ms) {
+            insert(to, &db, entry.slot, time_ms)?;
+        }
+    }
+    Ok(())
+}
+
+fn insert(catalogue: &Database, db: &DatabaseName, slot: Slot, time_ms: u64) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_released(name, slot, time_ms) VALUES(?, ?, ?)";
+    catalogue.own(sql)?.execute(params![db.as_str(), slot.0, time_ms]).map(drop)
+}
+
+fn oldest_key_ms(catalogue: &Database) -> rusqlite::Result<Option<i64>> {
+    let sql = "/*d3b*/SELECT created_ms FROM sqlite_d3b_tokens WHERE is_key = 1 ORDER BY created_ms LIMIT 1";
+    catalogue.own(sql)?.query_row([], |row| row.get(0)).optional()
+}

@@ -1,0 +1,268 @@
+//! Tenant tokens and signing keys. `tests/compat/clients/jwt/` signs them with real libraries and every algorithm.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use d3b::Code;
+use d3b::api::DatabaseInfo;
+use d3b::api::access::{CreatedToken, TokenList};
+use d3b::time::now_ms;
+use d3b_tests::raw::{connect, read_to_end};
+use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_until};
+use rcgen::{KeyPair, SigningKey as _};
+use serde_json::{Value, json};
+
+use super::access::AuthCluster;
+use super::escalation::{mint, sign};
+use crate::api::websocket::TestSocket;
+use crate::backup::continuous::TestBucket;
+use crate::cli::shell::run;
+
+const INSERT: &str = "INSERT INTO orders(user, total) VALUES(1, 4111)";
+const COUNT: &str = "SELECT count(*) FROM orders WHERE total = 4111";
+
+fn start() -> AuthCluster {
+    AuthCluster::with(ClusterOptions::replicas(1))
+}
+
+pub(crate) fn new_key(auth: &AuthCluster) -> CreatedToken {
+    mint(auth, &auth.root, &json!({ "signing_key": true }))
+}
+
+pub(crate) fn claims(db: &str, role: &str) -> Value {
+    json!({ "db": db, "role": role, "iat": now_ms() as f64 / 1e3, "exp": now_ms() / 1_000 + 3_600 })
+}
+
+/// Signs a token once the clock has passed every earlier change.
+fn sign_later(key: &CreatedToken, db: &str, role: &str) -> String {
+    let now = now_ms();
+    wait_until("the clock has advanced", || now_ms() > now + 10);
+    sign(key, &claims(db, role))
+}
+
+#[track_caller]
+fn check_error(response: &TestResponse, code: Code, cause: &str) {
+    let error = response.expect_error(code);
+    assert!(error.detail.contains(cause) && error.hint.is_some(), "{error:?}");
+}
+
+fn open(auth: &AuthCluster, token: &str, line: &str, headers: &str) -> TcpStream {
+    let mut stream = connect(auth.cluster.replica(1).address());
+    let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n");
+    write!(stream, "{head}{headers}\r\n").expect("failed to send request");
+    stream
+}
+
+/// Starts a request and waits until it has been admitted. The result sends the body and returns the status.
+fn admitted(auth: &AuthCluster, token: &str, line: &str, body: Value) -> impl FnOnce() -> Option<u16> + use<> {
+    let body = body.to_string();
+    let mut stream = open(auth, token, line, &format!("Expect: 100-continue\r\nContent-Length: {}\r\n", body.len()));
+    let mut interim = [0; 25];
+    stream.read_exact(&mut interim).expect("expected an interim response");
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+    move || {
+        stream.write_all(body.as_bytes()).expect("failed to send body");
+        read_to_end(&mut stream, Duration::from_secs(120)).status()
+    }
+}
+
+/// A write, a linearizable read and a transaction on `shop`, admitted but not executed yet.
+fn in_flight(auth: &AuthCluster, token: &str) -> [impl FnOnce() -> Option<u16> + use<>; 3] {
+    [
+        ("POST /v1/db/shop/query", json!({ "sql": "CREATE TABLE intruder(x)" })),
+        ("POST /v1/db/shop/query", json!({ "sql": "SELECT name FROM sqlite_schema" })),
+        ("POST /v1/db/shop/transactions", json!({ "mode": "immediate" })),
+    ]
+    .map(|(line, body)| admitted(auth, token, line, body))
+}
+
+#[test]
+fn tenant_token_reaches_only_its_database() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let read_replica = cluster.join_reader();
+    let auth = AuthCluster::on(cluster);
+    let key = new_key(&auth);
+    let [reader, writer, admin] = ["reader", "writer", "admin"].map(|role| sign(&key, &claims("shop", role)));
+    let post = |token: &str, path: &str, body: Value| auth.send(1, token, "POST", path, &body);
+
+    auth.send(1, &writer, "PUT", "/v1/db/shop/changes", &json!({})).expect(200);
+    let slot = auth.sql(&writer, "shop", INSERT).expect(200).slot();
+    let changes = auth.get(&reader, &format!("/v1/db/shop/changes?from={slot}&to={slot}")).expect(200).text();
+    assert!(changes.contains(r#""account":"root/shop""#), "{changes}");
+    check_error(&auth.sql(&reader, "shop", INSERT), Code::Forbidden, "the token is reader of shop");
+    check_error(&auth.sql(&admin, "other", COUNT), Code::Forbidden, "database other, but the token is admin of shop");
+    for table in ["other", "schemas"] {
+        post(&admin, "/", json!({ "table": table, "query": "SELECT 1", "args": [] })).expect_error(Code::Forbidden);
+    }
+    auth.send(1, &writer, "PUT", "/v1/db/shop/media/cat", &json!("a cat")).expect(201);
+    auth.get(&reader, "/v1/db/shop/media/cat").expect(200);
+    assert_eq!(TestSocket::greeted(auth.cluster.replica(1), &reader).value(COUNT), "1");
+    let shape = "/v1/db/shop/shape?table=orders&offset=-1";
+    assert!(auth.get(&reader, shape).expect(200).header("cache-control").is_some_and(|it| it.starts_with("private")));
+    auth.get("", &format!("{shape}&token={reader}")).expect_error(Code::BadRequest);
+    wait_until("the read replica knows the key", || {
+        auth.send(read_replica, &reader, "GET", "/v1/session", &Value::Null).status == 200
+    });
+    auth.send(read_replica, &writer, "POST", "/v1/db/shop/query", &json!({ "sql": INSERT })).expect(200);
+    let list: Value = auth.get(&admin, "/v1/db?sort=bytes").expect(200).json();
+    assert_eq!((&list["databases"][0]["name"], &list["databases"][1]), (&json!("shop"), &Value::Null));
+
+    // The token gains nothing from its key's account, which is a cluster admin and becomes the owner.
+    for route in ["branches", "rename"] {
+        post(&admin, &format!("/v1/db/shop/{route}"), json!({ "name": "copy" })).expect_error(Code::Forbidden);
+    }
+    post(&admin, "/v1/tokens", json!({ "account": "root" })).expect_error(Code::Forbidden);
+    auth.send(1, &admin, "PUT", "/v1/db/shop/quota", &json!({ "size": null })).expect_error(Code::Forbidden);
+    auth.create(&admin, "shop").expect(200);
+    assert_eq!(auth.get(&reader, "/v1/db/shop").expect(200).json::<DatabaseInfo>().owner, "root");
+    auth.sql(&writer, "shop", "VACUUM ERASE").expect_error(Code::Forbidden);
+    auth.create(&writer, "shop").expect_error(Code::Forbidden);
+
+    // A token never exceeds the account of its key.
+    let web = auth.account("web", "writer", &["shop"]);
+    let key = mint(&auth, &web, &json!({ "signing_key": true }));
+    for (db, role) in [("shop", "admin"), ("other", "reader")] {
+        check_error(&auth.sql(&sign(&key, &claims(db, role)), db, "SELECT 1"), Code::Forbidden, "web cannot grant");
+        post(&web, "/v1/tokens", json!({ "db": db, "role": role })).expect_error(Code::Forbidden);
+    }
+    let requests = in_flight(&auth, &sign(&key, &claims("shop", "writer")));
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/web", &json!({ "role": "reader" })).expect(200);
+    assert_eq!(requests.map(|finish| finish()), [Some(403), Some(401), Some(401)]);
+}
+
+#[test]
+fn rejections_name_the_cause() {
+    let auth = start();
+    let key = new_key(&auth);
+    let check = |token: &str, cause: &str| check_error(&auth.sql(token, "shop", COUNT), Code::Unauthorized, cause);
+    for (claim, value, cause) in [
+        ("exp", json!(1), "it expired at 1970-01-01T00:00:01"),
+        ("exp", Value::Null, r#""exp" claim is missing"#),
+        ("exp", json!(now_ms()), r#""exp" claim must be a number of seconds"#),
+        ("nbf", json!(u32::MAX), "not valid before 2106"),
+        ("db", Value::Null, r#""db" claim is missing"#),
+        ("db", json!(["shop"]), r#"must be a database name, not ["shop"]"#),
+        ("db", json!("schemas"), "must be a database name"),
+        ("role", Value::Null, r#""role" claim is missing"#),
+        ("role", json!("root"), "must be reader, writer or admin"),
+    ] {
+        let mut claims = claims("shop", "reader");
+        claims[claim] = value;
+        check(&sign(&key, &claims), cause);
+    }
+    let valid = claims("shop", "reader");
+    check(&sign(&CreatedToken { id: "key-1".to_owned(), ..key.clone() }, &valid), r#"unknown signing key "key-1""#);
+    check(&sign(&CreatedToken { token: "guess".to_owned(), ..key.clone() }, &valid), "signature does not match");
+    check("a.b", "malformed JWT");
+
+    let pair = KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("failed to generate key");
+    let register =
+        |pem: &str| auth.send(1, &auth.root, "POST", "/v1/tokens", &json!({ "signing_key": true, "public_key": pem }));
+    check_error(&register(&pair.serialize_pem()), Code::BadRequest, "public key in PEM format");
+    let public: CreatedToken = register(&pair.public_key_pem()).expect(201).json();
+    assert_eq!(public.token, "");
+    let header = json!({ "alg": "EdDSA", "kid": public.id });
+    let input = [&header, &valid].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let with_signature = |message: &str| {
+        format!("{input}.{}", URL_SAFE_NO_PAD.encode(pair.sign(message.as_bytes()).expect("failed to sign")))
+    };
+    auth.sql(&with_signature(&input), "shop", COUNT).expect(200);
+    check(&with_signature("something else"), "signature does not match");
+    check(&sign(&CreatedToken { id: public.id, ..key.clone() }, &valid), "only accepts the algorithm EdDSA");
+
+    for path in ["/v1/tokens", "/v1/log?args=true&limit=1000", "/v1/admin/debug"] {
+        assert!(!auth.get(&auth.root, path).expect(200).text().contains(&key.token), "{path}");
+    }
+}
+
+#[test]
+fn rotation_revokes_tokens_requests_and_streams() {
+    let auth = start();
+    let ctl = |token: &str, line: &str| {
+        let mut command = auth.cluster.d3bctl();
+        let printed = run(command.env("D3B_TOKEN", token).args(["--yes", "-o", "table"]).args(line.split(' ')), "");
+        assert_eq!(printed.code, 0, "{line}: {printed:?}");
+        printed.out.trim().to_owned()
+    };
+    let key = new_key(&auth);
+    let token = sign(&key, &claims("shop", "writer"));
+    let unrelated = ctl(&auth.root, "token create --db shop --role writer");
+    assert!(ctl(&token, "whoami").contains("root/shop, writer of shop"));
+    ctl(&token, "watch shop --keep --to 1");
+    ctl(&token, "watch shop --to 1");
+
+    let mut streams = BufReader::new(open(&auth, &token, "GET /v1/db/shop/changes", ""));
+    let mut status = String::new();
+    streams.read_line(&mut status).expect("expected a response");
+    assert!(status.contains("200"), "{status}");
+    let mut socket = TestSocket::greeted(auth.cluster.replica(1), &token);
+    let requests = in_flight(&auth, &token);
+
+    let printed = ctl(&auth.root, &format!("token rotate {}", key.id));
+    assert_eq!(requests.map(|finish| finish()), [Some(401); 3]);
+    auth.sql(&unrelated, "shop", INSERT).expect(200);
+    let mut rest = String::new();
+    streams.read_to_string(&mut rest).expect("the stream must end");
+    assert!(rest.contains("unknown signing key") && !rest.contains("4111"), "{rest}");
+    let select = json!({ "type": "execute", "stream_id": 0, "stmt": { "sql": COUNT } });
+    assert_eq!(socket.call(select)["error"]["code"], "UNAUTHORIZED");
+
+    let (id, secret) = printed.split_once(' ').expect("expected an ID and a secret");
+    let key = CreatedToken { id: id.to_owned(), token: secret.to_owned(), ..key };
+    auth.sql(&sign(&key, &claims("shop", "reader")), "shop", COUNT).expect(200);
+    let list: TokenList = auth.get(&auth.root, "/v1/tokens").expect(200).json();
+    let keys: Vec<&str> = list.tokens.iter().filter(|it| it.algorithm.is_some()).map(|it| it.id.as_str()).collect();
+    assert_eq!(keys, [id]);
+    let web = auth.account("web", "admin", &["shop"]);
+    auth.send(1, &web, "POST", &format!("/v1/tokens/{id}/rotate"), &json!({})).expect_error(Code::NotFound);
+}
+
+#[test]
+fn token_survives_rollback_but_not_name_reuse() {
+    let bucket = TestBucket::new();
+    let mut auth = AuthCluster::with(ClusterOptions::replicas(1).flag("--backup-url", &bucket.url()));
+    let backed_up = || auth.get(&auth.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
+    wait_until("the first backup exists", || backed_up().is_some());
+    let key = new_key(&auth);
+    let old = sign(&key, &claims("shop", "admin"));
+    let slot = auth.sql(&old, "shop", INSERT).expect(200).slot();
+    auth.sql(&old, "shop", INSERT).expect(200);
+    auth.send(1, &old, "POST", "/v1/db/shop/rollback", &json!({ "slot": slot })).expect(200);
+    assert_eq!(auth.sql(&old, "shop", COUNT).expect(200).rows(), json!([[1]]));
+
+    let mut outdated = vec![sign(&key, &json!({ "db": "shop", "role": "reader", "exp": u32::MAX }))];
+    for (method, path) in [("POST", "/v1/db/shop/rename"), ("DELETE", "/v1/db/shop")] {
+        let token = sign_later(&key, "shop", "admin");
+        let requests = in_flight(&auth, &token);
+        let rollback = admitted(&auth, &token, "POST /v1/db/shop/rollback", json!({ "slot": slot }));
+        auth.send(1, &auth.root, method, path, &json!({ "name": "moved" })).expect(200);
+        auth.create(&token, "shop").expect_error(Code::Unauthorized);
+        auth.create(&auth.root, "shop").expect(201);
+        assert_eq!(requests.map(|finish| finish()), [Some(401); 3], "{method}");
+        assert_eq!(rollback(), Some(401));
+        outdated.push(token);
+    }
+    let current = sign_later(&key, "shop", "reader");
+    let check = |auth: &AuthCluster| {
+        for token in &outdated {
+            check_error(&auth.get(token, "/v1/db/shop?level=stale"), Code::Unauthorized, "dropped or renamed");
+        }
+        assert_eq!(auth.sql(&current, "shop", "SELECT name FROM sqlite_schema").expect(200).rows(), json!([]));
+    };
+    // An account change prunes only the releases that precede every key.
+    new_key(&auth);
+    auth.cluster.kill_all();
+    auth.cluster.start_all();
+    auth.cluster.wait_ready();
+    check(&auth);
+
+    let archive = auth.get(&auth.root, "/v1/backup").expect(200).body;
+    drop(auth);
+    let restored = AuthCluster { cluster: Cluster::with(ClusterOptions::replicas(1)), root: String::new() };
+    let url = restored.cluster.replica(1).url("/v1/restore");
+    restored.cluster.http.send("POST", &url, &[], archive.as_slice()).expect(200);
+    check(&restored);
+}
