@@ -76,7 +76,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("journal_size_limit", Setting("-1")),
     ("legacy_alter_table", Switch),
     ("locking_mode", Pinned("'normal'", "a client cannot lock others out; use a transaction")),
-    ("max_page_count", Pinned("4294967294", "page counts differ between replicas, so they cannot be limited")),
+    ("max_page_count", Pinned("4294967294", "page counts differ between replicas; limit the size with d3bctl quota")),
     ("mmap_size", Setting("0")),
     ("module_list", Local),
     ("optimize", Command("SELECT NULL AS optimize WHERE 0")),

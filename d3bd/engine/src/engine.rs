@@ -468,6 +468,7 @@ impl Engine {
             self.scheduler.fenced.remove(id);
             self.readers.forget(*id);
             self.readers.watermarks.forget(*id);
+            self.readers.activity.forget(*id);
         }
         sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
         // The catalogue rows are removed last, because after a crash the files can only be found through the history.

@@ -151,9 +151,13 @@ fn man_page_examples_work() {
 fn docs_examples_work() {
     let shell = ExampleShell::new();
     shell.run("d3bctl upload shop shop.sqlite3");
-    for page in
-        ["getting-started/quickstart", "reference/consistency", "guides/migrations", "operations/backup-and-restore"]
-    {
+    for page in [
+        "getting-started/quickstart",
+        "reference/consistency",
+        "guides/migrations",
+        "operations/backup-and-restore",
+        "guides/multi-tenancy",
+    ] {
         let path = format!("{}/../docs/{page}.md", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read_to_string(path).expect("failed to read page");
         let blocks: Vec<&str> = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();

@@ -238,3 +238,28 @@ fn baseline_records_files_without_running_them() {
         project.assert_ran("b");
     }
 }
+
+#[test]
+fn pattern_names_failures_and_resumes() {
+    let project = Project::new();
+    let cluster = &project.0;
+    for db in ["t-1", "t-2", "t-3", "not-t-4"] {
+        cluster.create_with(db, "t(x UNIQUE)");
+    }
+    cluster.replica(1).sql("t-2", "INSERT INTO t VALUES('b')", serde_json::json!([]));
+    project.files(&[("1.sql", A), ("2.sql", B)]);
+    let migrate = |code, arguments: &[&str]| ctl(cluster, code, &[&["-o", "csv", "migrate"], arguments].concat(), "");
+    assert!(migrate(5, &["u-*", "m"]).errors.contains("no database matches u-*"));
+    assert!(migrate(2, &["t-[", "m"]).errors.contains("invalid pattern"));
+    migrate(0, &["t-*", "m", "--dry-run"]);
+    assert_eq!(migrate(0, &["t-*", "m", "--status"]).out.matches(",pending,0,2,").count(), 3);
+
+    let CommandOutput { out, errors, .. } = migrate(1, &["t-*", "m", "--jobs", "2"]);
+    assert!(out.contains("t-1,migrated,2,0,\r\nt-2,failed,1,1,") && out.ends_with("t-3,migrated,2,0,\r\n"), "{out}");
+    assert!(errors.contains("UNIQUE constraint failed") && errors.contains("1 of 3 databases failed: t-2"), "{errors}");
+    cluster.replica(1).sql("t-2", "DELETE FROM t WHERE x = 'b'", serde_json::json!([]));
+    let out = migrate(0, &["t-?", "m"]).out;
+    assert!(out.ends_with("t-1,current,0,0,\r\nt-2,migrated,1,0,\r\nt-3,current,0,0,\r\n"), "{out}");
+    let count = |db| cluster.replica(1).value(db, "SELECT count(*) FROM t");
+    assert_eq!(["t-1", "t-2", "t-3", "not-t-4"].map(count), [2, 2, 2, 0]);
+}

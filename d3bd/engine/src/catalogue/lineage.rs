@@ -11,7 +11,7 @@ use d3b::{Code, DatabaseId, DatabaseName, FileId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use rusqlite::{CachedStatement, OptionalExtension as _, Row, params};
 
-use super::{Changed, access, check_reserved, id_of, live, new_id, not_found, record_created, released, sinks};
+use super::{Changed, access, check_reserved, id_of, live, new_id, not_found, quotas, record_created, released, sinks};
 use crate::database::Database;
 use crate::entry::Entry;
 
@@ -99,6 +99,8 @@ pub(super) fn rename(
     catalogue.own("/*d3b*/UPDATE tables SET fileid = ? WHERE name = ?")?.execute([file_id.as_str(), to.as_str()])?;
     sinks::note_renamed(catalogue, name, to)?;
     released::record(catalogue, entry, name)?;
+    quotas::inherit(catalogue, entry, name, to)?;
+    quotas::release(catalogue, entry, name)?;
     Ok(Changed { id, name: to.clone(), replaced: None, result: None })
 }
 

@@ -305,7 +305,10 @@ pub(crate) fn change(
             let before = owner_of(catalogue, name)?;
             let changes_owner = !owner.is_empty() && before.as_ref() != Some(owner);
             let lineage = match (origin, replaced) {
-                (Some(RestoreOrigin::Branch(parent)), _) => Some(lineage::of_branch(id, parent, entry)),
+                (Some(RestoreOrigin::Branch(parent)), _) => {
+                    quotas::inherit(catalogue, entry, &parent.name, name)?;
+                    Some(lineage::of_branch(id, parent, entry))
+                }
                 (_, Some(_)) if !changes_owner => lineage::find(|sql| catalogue.own(sql), name)?.map(|it| it.lineage),
                 _ => None,
             };

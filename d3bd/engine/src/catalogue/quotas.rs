@@ -60,6 +60,21 @@ pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName)
     }
 }
 
+/// Gives a branch or a renamed database the quota of its source. A quota that was left on the name `to` takes precedence, for
+/// the same reason as in [`release`].
+pub(crate) fn inherit(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    from: &DatabaseName,
+    to: &DatabaseName,
+) -> rusqlite::Result<()> {
+    let own = |db: &DatabaseName| stored(&mut catalogue.own(CURRENT)?, db.as_str());
+    if own(to)?.is_some() {
+        return Ok(());
+    }
+    store(catalogue, entry, to.as_str(), own(from)?)
+}
+
 /// Copies the quotas of a backup's catalogue.
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let malformed = || Rejection::new(Code::NotADatabase, "the backup's quotas are malformed");

@@ -15,6 +15,7 @@ use d3b_sqlite::{connection, limits, missing};
 use rusqlite::config::DbConfig;
 use rusqlite::{OptionalExtension as _, ffi};
 
+use crate::database::size::Resize;
 use crate::database::{Database, temporary};
 
 /// Executes a statement with the user's permissions and the operation's limits.
@@ -131,7 +132,12 @@ fn edit_row(database: &mut Database, row: &[Value], as_user: &mut AsUser<'_>) ->
         );
         return Err(sql_error(detail).with_hint("use ALTER TABLE, or copy the rows into a new table").into());
     };
-    redefine(database, &table, &old, &new, as_user)
+    // A new type changes the default that rows without the column read as.
+    let resize = Resize::tables(&database.connection, database.recorder.meter(), vec![table.name.clone()])?;
+    let redefined = redefine(database, &table, &old, &new, as_user);
+    database.guard.set(Mode::Internal);
+    resize.end(&database.connection, database.recorder.meter(), redefined.is_ok())?;
+    redefined
 }
 
 /// Temporary objects could shadow the tables that are used here, and SQLite cannot disable temporary triggers.

@@ -153,10 +153,19 @@ impl Resize {
                 Some((create, false)) => shadow_tables::names(&table, &create).collect(),
                 Some((_, true)) | None => vec![table],
             };
-            let bytes_before = tables_bytes(connection, &tables)?;
-            meter.measured.replace(tables);
-            Ok(Some(Resize::Tables { bytes_before }))
+            Resize::tables(connection, meter, tables).map(Some)
         })
+    }
+
+    /// Call it before changing the rows of `tables`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a table cannot be read.
+    pub fn tables(connection: &Connection, meter: &Meter, tables: Vec<String>) -> rusqlite::Result<Resize> {
+        let bytes_before = without_limits(connection, || tables_bytes(connection, &tables))?;
+        meter.measured.replace(tables);
+        Ok(Resize::Tables { bytes_before })
     }
 
     /// Call it after the statement. `may_have_changed` is false if the statement is known to have had no effect.

@@ -108,7 +108,14 @@ impl Activity {
         state.busiest.clone()
     }
 
-    pub(super) fn forget(&self, id: DatabaseId) {
+    /// Moves the counters to a database's successor, so that a rename, rollback or replacement does not reset them.
+    pub fn transfer(&self, from: DatabaseId, to: DatabaseId) {
+        let Counts { reads, writes, cpu_ns, .. } = self.of(from);
+        self.forget(from);
+        self.add_time(to, reads, writes, cpu_ns);
+    }
+
+    pub fn forget(&self, id: DatabaseId) {
         let mut state = lock(&self.0);
         if state.databases.remove(&id).is_some_and(|counts| counts.is_busiest) {
             state.busiest.retain(|other| *other != id);

@@ -158,7 +158,6 @@ impl Readers {
     /// Discards all state for a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         self.shared.pool.forget(id);
-        self.activity.forget(id);
         self.shared.overlays.close(id);
         self.warnings().set(id, None);
         self.shared.cache.forget_statements(id);

@@ -174,8 +174,10 @@ impl Handover {
         }
         if let Some(predecessor) = self.predecessor {
             scheduler.discard_if_failing(predecessor);
+            scheduler.readers.activity.transfer(predecessor, self.queue);
         }
         if self.is_drop {
+            scheduler.readers.activity.forget(self.queue);
             scheduler.readers.forget(self.queue);
         }
         Some(slot)

@@ -28,6 +28,7 @@ mod own_sql;
 mod physical;
 mod pragmas;
 mod process_state;
+mod quotas;
 mod releases;
 mod repair;
 mod restore;

@@ -244,7 +244,7 @@ impl Handle {
                 None => Slot(at.position.0),
             },
             Level::Stale { max_staleness } => {
-                max_staleness.map_or(Ok(()), |bound| self.check_staleness(bound))?;
+                max_staleness.map_or(Ok(()), |bound| check_staleness(self, bound))?;
                 self.wait_for_recent(db).await;
                 return Ok(options.level);
             }
@@ -333,24 +333,6 @@ impl Handle {
         self.status().members.iter().any(|member| member.id == self.replica() && member.is_disk_full)
     }
 
-    fn check_staleness(&self, bound: Duration) -> Result<(), ApiError> {
-        let status = self.status();
-        let now = self.parts().ticks(Instant::now());
-        let age = status.leader_heard_at.map(|heard| Duration::from_millis(now.0.saturating_sub(heard.0)));
-        match age {
-            Some(age) if age <= bound => Ok(()),
-            Some(age) => {
-                let detail = format!(
-                    "last contact with the leader was {} ms ago, which exceeds the staleness limit of {} ms",
-                    age.as_millis(),
-                    bound.as_millis()
-                );
-                Err(ApiError::new(Code::NotReady, detail))
-            }
-            None => Err(ApiError::new(Code::NotReady, "this replica has not heard from a leader yet")),
-        }
-    }
-
     /// Requests a read index from the leader and waits until the engine has received the entries up to it.
     ///
     /// # Errors
@@ -426,4 +408,22 @@ pub(super) async fn run_cancellable<T: Send + 'static, E: From<Rejection> + Send
         }
     };
     finished.map_err(Rejection::from)?
+}
+
+fn check_staleness(handle: &Handle, bound: Duration) -> Result<(), ApiError> {
+    let status = handle.status();
+    let now = handle.parts().ticks(Instant::now());
+    let age = status.leader_heard_at.map(|heard| Duration::from_millis(now.0.saturating_sub(heard.0)));
+    match age {
+        Some(age) if age <= bound => Ok(()),
+        Some(age) => {
+            let detail = format!(
+                "last contact with the leader was {} ms ago, which exceeds the staleness limit of {} ms",
+                age.as_millis(),
+                bound.as_millis()
+            );
+            Err(ApiError::new(Code::NotReady, detail))
+        }
+        None => Err(ApiError::new(Code::NotReady, "this replica has not heard from a leader yet")),
+    }
 }

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use d3b::api::ByteSize;
 use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
+use d3b::lineage::RestoreOrigin;
 use d3b::{ApiError, CatalogueChange, Code, DatabaseName, Operation, Slot};
 use d3b_engine::MEDIA_ROW_BYTES;
 use d3b_engine::reader::UsageReader;
@@ -78,16 +79,22 @@ impl UsageApi<'_> {
     ///
     /// The catalogue decides an upload's outcome without reading the file, so this runs before the entry is proposed.
     pub(super) async fn check_file(self, change: &CatalogueChange, deadline: &mut Instant) -> Result<(), ApiError> {
-        let (db, blob, keeps_media) = match change {
-            CatalogueChange::Upload { name, blob: Some(blob), .. } if blob.size > 0 => (name, blob, true),
-            CatalogueChange::RestoreDatabase { name, blob, .. } => (name, blob, false),
+        let (db, blob, origin) = match change {
+            CatalogueChange::Upload { name, blob: Some(blob), .. } if blob.size > 0 => (name, blob, None),
+            CatalogueChange::RestoreDatabase { name, blob, origin, .. } => (name, blob, Some(&**origin)),
             _ => return Ok(()),
         };
+        let keeps_media = origin.is_none();
         let handle = self.handle;
         handle.read_index(*deadline).await?;
         let readers = handle.parts().readers.clone();
         let name = db.clone();
-        let (Some(quota), _) = blocking(move || UsageReader(&readers).quota(&name)).await?? else { return Ok(()) };
+        let parent = if let Some(RestoreOrigin::Branch(parent)) = origin { Some(parent.name.clone()) } else { None };
+        let find_quota = move || match (UsageReader(&readers).quota(&name)?, parent) {
+            ((_, true), Some(parent)) => UsageReader(&readers).quota(&parent),
+            (own, _) => Ok(own),
+        };
+        let (Some(quota), _) = blocking(find_quota).await?? else { return Ok(()) };
         let started_at = Instant::now();
         let _pin = handle.parts().pin_blob(blob)?;
         let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));

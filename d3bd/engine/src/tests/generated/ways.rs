@@ -119,6 +119,7 @@ pub(crate) fn reference(lab: &mut Lab, applied: &[Applied]) -> Result<Results, S
     applied.iter().try_for_each(|applied| results.add(applied))?;
     lab.engine().checkpoint().unwrap();
     results.content = content(lab);
+    crate::tests::quotas::check_sizes(lab)?;
     Ok(results)
 }
 

@@ -1,0 +1,154 @@
+//! Tests of quotas, and of the logical size that they limit.
+
+use d3b::api::usage::QuotaSetting;
+use d3b::script::ScriptText;
+
+use super::transactions::{begin, check_committed, commit, run};
+use super::*;
+use crate::database::size;
+
+/// Compares each database's incrementally maintained size with a full measurement.
+pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
+    lab.finish();
+    for id in lab.engine().readers().ids().unwrap().into_iter().filter(|id| *id != DatabaseId::catalogue()) {
+        let connection = open_file(crate::database::path(&lab.databases(), id));
+        let measured = size::measure(&connection).unwrap();
+        let measured = (measured.rows, measured.schema, measured.media);
+        let sql = "SELECT row_bytes, schema_bytes, media_bytes FROM sqlite_d3b_state";
+        let stored: (i64, i64, i64) = connection.query_row(sql, [], |row| row.try_into()).unwrap();
+        if stored != measured {
+            return Err(format!("the stored size is {stored:?}, but the measured size is {measured:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
+    Operation::Quota { db: db.map(name), setting }
+}
+
+fn script(text: &str) -> Operation {
+    Operation::Script { db: name("shop"), text: ScriptText::Inline(text.into()) }
+}
+
+fn insert(db: &str, bytes: u32) -> Operation {
+    sql(db, &[&format!("INSERT INTO t(x) VALUES(randomblob({bytes}))")])
+}
+
+fn used(lab: &mut Lab) -> u64 {
+    lab.engine().readers().describe().database(&name("shop")).unwrap().usage.stored()
+}
+
+#[test]
+fn size_follows_every_kind_of_change() {
+    let mut lab = shop();
+    let scripts = [
+        "INSERT INTO t(x) VALUES('é'), (x'0102'), (1.5), (NULL), (zeroblob(900))",
+        "REPLACE INTO t(id, x) VALUES(1, 1.5); UPDATE t SET x = 'longer' WHERE id = 2",
+        "INSERT INTO t(x) VALUES('longer') ON CONFLICT DO UPDATE SET x = 'longer still'",
+        "ALTER TABLE t ADD y DEFAULT 'a default'; DELETE FROM t WHERE id = 1",
+        "ALTER TABLE t ADD z AS (y || y); ALTER TABLE t ADD n INT DEFAULT '0000000000000000000000000001'",
+        "PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'n INT', 'n TEXT') WHERE name = 't'",
+        "CREATE TABLE copy AS SELECT * FROM t; ALTER TABLE copy DROP COLUMN y; ALTER TABLE copy RENAME TO other",
+        "ALTER TABLE other ALTER COLUMN n TO n INTEGER",
+        "CREATE TABLE w(k TEXT PRIMARY KEY, v, g AS (v || v) STORED) WITHOUT ROWID; INSERT INTO w VALUES('a', 'b')",
+        "CREATE TABLE a(id INTEGER PRIMARY KEY AUTOINCREMENT, r REAL); INSERT INTO a(r) VALUES(1); ANALYZE",
+        "INSERT INTO sqlite_sequence VALUES('hidden', zeroblob(500))",
+        "SAVEPOINT s; INSERT INTO w VALUES('c', zeroblob(100)); DROP TABLE other; ROLLBACK TO s; RELEASE s",
+        "CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('some words'), ('more words')",
+        "DELETE FROM f WHERE rowid = 1; INSERT INTO f(f) VALUES('optimize')",
+        "CREATE VIRTUAL TABLE r USING rtree(id, a, b); INSERT INTO r VALUES(1, 2, 3)",
+        "CREATE TABLE child(p REFERENCES w ON DELETE CASCADE); INSERT INTO child VALUES('a'); DELETE FROM w",
+        "CREATE TEMP TABLE a(x); INSERT INTO a VALUES(zeroblob(100)); DROP TABLE a",
+        "DELETE FROM t; DROP TABLE f; DROP TABLE r; DROP TABLE w; DROP TABLE a",
+    ];
+    for text in scripts {
+        let applied = lab.one(script(text));
+        assert!(matches!(applied.outcome, Some(Ok(_))), "{text}: {applied:?}");
+        assert_eq!(check_sizes(&mut lab), Ok(()), "{text}");
+    }
+    let mut overlay = begin(&mut lab);
+    let steps = [
+        "INSERT INTO t(x) VALUES('a')",
+        "INSERT INTO t(x) VALUES('b'), ('a')",
+        "INSERT OR FAIL INTO t(x) VALUES('c'), ('a')",
+        "SAVEPOINT s",
+        "DELETE FROM t",
+        "ROLLBACK TO s",
+    ];
+    steps.iter().for_each(|step| drop(run(&mut overlay, step)));
+    check_committed(&commit(&mut lab, overlay));
+    rejected(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES('d')", "INSERT INTO t(x) VALUES('a')"])));
+    assert_eq!(count(&mut lab), Value::Integer(2));
+    let before = used(&mut lab);
+    results(&lab.one(sql("shop", &["VACUUM"])));
+    lab.restart();
+    assert_eq!((check_sizes(&mut lab), used(&mut lab)), (Ok(()), before));
+}
+
+#[test]
+fn quota_is_exact_and_rejects_every_kind_of_growth() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES('a b c'), ('d')"])));
+    // A row counts 8 bytes, and so does its ID.
+    let full = used(&mut lab) + 1_016;
+    lab.one(quota(Some("shop"), QuotaSetting::Bytes(full)));
+    check_code(&lab.one(insert("shop", 1_001)), Code::QuotaExceeded);
+    results(&lab.one(insert("shop", 1_000)));
+    assert_eq!(used(&mut lab), full);
+    let growth = [
+        "INSERT INTO t DEFAULT VALUES",
+        "UPDATE t SET x = zeroblob(1001)",
+        "CREATE TABLE u AS SELECT * FROM t",
+        "CREATE VIEW v AS SELECT 1",
+        "ALTER TABLE t ADD y",
+        "INSERT INTO f VALUES('e')",
+        "DELETE FROM t; INSERT INTO t(x) VALUES(zeroblob(1001))",
+    ];
+    for text in growth {
+        check_code(&lab.one(script(text)), Code::QuotaExceeded);
+    }
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO t(x) VALUES(1)").result.unwrap();
+    check_code(&commit(&mut lab, overlay), Code::QuotaExceeded);
+    assert_eq!((used(&mut lab), count(&mut lab)), (full, Value::Integer(1)));
+
+    lab.one(quota(Some("shop"), QuotaSetting::Bytes(1)));
+    for text in ["UPDATE t SET x = zeroblob(1000)", "DELETE FROM f WHERE rowid = 1", "DELETE FROM t", "DROP TABLE f"] {
+        results(&lab.one(script(text)));
+    }
+    results(&lab.one(sql("shop", &["VACUUM"])));
+    assert_eq!(check_sizes(&mut lab), Ok(()));
+    assert_eq!(lab.replica(1_000).fingerprints(), lab.fingerprints());
+}
+
+#[test]
+fn replayed_entries_get_the_quota_of_their_slot() {
+    let mut lab = shop();
+    lab.engine().checkpoint().unwrap();
+    let checkpointed = TempDir::new().unwrap();
+    let checkpointed = checkpointed.path().join("databases");
+    copy_directory(&lab.databases(), &checkpointed);
+    let settings = [
+        (None, QuotaSetting::Bytes(500), false),
+        (Some("shop"), QuotaSetting::Unlimited, true),
+        (Some("shop"), QuotaSetting::Default, false),
+        (None, QuotaSetting::Unlimited, true),
+        (Some("shop"), QuotaSetting::Bytes(500), false),
+    ];
+    for (db, setting, fits) in settings {
+        lab.one(quota(db, setting));
+        assert_eq!(lab.one(insert("shop", 1_000)).outcome.unwrap().is_ok(), fits, "{db:?} {setting}");
+    }
+    let expected = lab.fingerprints();
+    assert_eq!(lab.replica(1_000).fingerprints(), expected);
+
+    // A power failure loses the database's commits, but not the catalogue's.
+    let catalogue = |directory: &Path| crate::database::path(directory, DatabaseId::catalogue()).display().to_string();
+    for suffix in ["", "-wal"] {
+        fs::copy(catalogue(&lab.databases()) + suffix, catalogue(&checkpointed) + suffix).unwrap();
+    }
+    lab.restart_from(&checkpointed);
+    lab.catch_up(1_000);
+    assert_eq!(lab.fingerprints(), expected);
+}

@@ -1,0 +1,129 @@
+//! Storage quotas and per-database usage.
+
+use d3b::Code;
+use d3b::api::usage::{QuotaInfo, Usage};
+use d3b::api::{DatabaseInfo, DatabaseList};
+use d3b_tests::sample::database_bytes;
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
+use serde_json::{Value, json};
+
+use crate::backup::continuous::ctl;
+use crate::security::access::AuthCluster;
+
+fn usage(replica: &TestReplica, db: &str) -> Usage {
+    replica.get(&format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>().usage
+}
+
+fn insert(replica: &TestReplica, db: &str, bytes: u32) -> TestResponse {
+    replica.try_sql(db, "INSERT INTO t VALUES(zeroblob(?))", json!([bytes]))
+}
+
+#[test]
+fn write_over_quota_fails_alike_on_every_replica() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(3));
+    cluster.create_with("shop", "t(x)");
+    cluster.create_with("free", "t(x)");
+    ctl(&cluster, 0, "quota --default --size 10kB");
+    ctl(&cluster, 0, "quota free --size unlimited");
+    ctl(&cluster, 5, "quota nothing --size 1MB");
+    ctl(&cluster, 2, "quota shop --size much");
+    let replica = cluster.replica(1);
+    insert(replica, "free", 20_000).expect(200);
+    insert(replica, "shop", 4_000).expect(200);
+    replica.put("/v1/db/shop/media/cat", &[0; 5_000]).expect(201);
+    let before = usage(replica, "shop");
+    assert_eq!((before.media_bytes, before.quota), (5_000, Some(10_000)));
+
+    let error = |id| insert(cluster.replica(id), "shop", 1_000).expect_error(Code::QuotaExceeded).detail;
+    assert!(error(1).contains("exceeds its quota of 10000 bytes"), "{}", error(1));
+    assert_eq!([error(2), error(3)], [error(1), error(1)]);
+    replica.put("/v1/db/shop/media/dog", &[1; 1_000]).expect_error(Code::QuotaExceeded);
+    replica.get("/v1/db/shop/media/dog").expect(404);
+    // A replacement keeps the media.
+    let file = database_bytes("CREATE TABLE t(x); INSERT INTO t VALUES(zeroblob(6000))");
+    replica.put("/v1/db/shop/file", &file).expect_error(Code::QuotaExceeded);
+    replica.put("/v1/db/new/file", &file).expect(201);
+    insert(replica, "new", 6_000).expect_error(Code::QuotaExceeded);
+
+    assert!(ctl(&cluster, 0, "quota shop --size 1kB").contains("warning: database shop already uses"));
+    assert!(ctl(&cluster, 0, "quota --default --size 2kB").contains("exceed their quota: new, shop"));
+    let follower = cluster.follower();
+    cluster.replica_mut(follower).kill();
+    cluster.revive(follower);
+    let replica = cluster.replica(follower);
+    assert_eq!(usage(replica, "shop").stored(), before.stored());
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
+    replica.sql("shop", "DELETE FROM t", json!([]));
+    insert(replica, "shop", 1).expect_error(Code::QuotaExceeded);
+    replica.delete("/v1/db/shop/media/cat").expect(200);
+    insert(replica, "shop", 1).expect(200);
+    cluster.assert_same_everywhere();
+
+    ctl(&cluster, 0, "backup all.tar");
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&fresh, 0, &format!("restore {}", cluster.directory().join("all.tar").display()));
+    let quotas = ["shop", "new", "free"].map(|db| usage(fresh.replica(1), db).quota);
+    assert_eq!(quotas, [Some(1_000), Some(2_000), None]);
+    assert_eq!(usage(fresh.replica(1), "new").stored(), usage(replica, "new").stored());
+}
+
+#[test]
+fn owner_cannot_shed_its_quota() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let ann = auth.account("ann", "admin", &["a", "b", "c"]);
+    let send = |token: &str, method, path: &str, body| auth.send(1, token, method, &format!("/v1/{path}"), &body);
+    let quota = |db: &str| auth.get(&ann, &format!("/v1/db/{db}/quota")).expect(200).json::<QuotaInfo>().size;
+    auth.create(&ann, "a").expect(201);
+    auth.sql(&ann, "a", "CREATE TABLE t AS SELECT zeroblob(3000) AS x").expect(200);
+    send(&auth.root, "PUT", "quota", json!({ "size": 1_000 })).expect(200);
+    send(&auth.root, "PUT", "db/a/quota", json!({})).expect_error(Code::BadRequest);
+    send(&auth.root, "PUT", "db/a/quota", json!({ "size": 5_000 })).expect(200);
+    send(&ann, "PUT", "db/a/quota", json!({ "size": null })).expect_error(Code::Forbidden);
+
+    send(&ann, "POST", "db/a/branches", json!({ "name": "b" })).expect(201);
+    send(&ann, "POST", "db/b/rename", json!({ "name": "c" })).expect(200);
+    auth.sql(&ann, "c", "INSERT INTO t VALUES(1)").expect(200);
+    auth.sql(&ann, "c", "INSERT INTO t SELECT * FROM t").expect_error(Code::QuotaExceeded);
+    send(&auth.root, "PUT", "db/c/quota", json!({ "size": 100 })).expect(200);
+    send(&ann, "DELETE", "db/c", Value::Null).expect(200);
+    send(&ann, "POST", "db/a/branches", json!({ "name": "c" })).expect_error(Code::QuotaExceeded);
+    auth.create(&ann, "c").expect(201);
+    assert_eq!([quota("a"), quota("c")], [Some(5_000), Some(100)]);
+
+    send(&auth.root, "DELETE", "db/c", Value::Null).expect(200);
+    auth.create(&ann, "c").expect(201);
+    assert_eq!(quota("c"), Some(1_000));
+}
+
+#[test]
+fn usage_is_counted_sorted_and_exported_for_the_busiest() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    (0..12).for_each(|n| cluster.create_with(&format!("t{n}"), "t(x)"));
+    let before = usage(replica, "t1");
+    (0..3).for_each(|_| drop(insert(replica, "t1", 1).expect(200)));
+    (0..2).for_each(|_| drop(replica.value("t1", "SELECT count(*) FROM t")));
+    let after = usage(replica, "t1");
+    assert_eq!((after.reads - before.reads, after.writes - before.writes, after.bytes - before.bytes), (2, 3, 27));
+    ctl(&cluster, 0, "rename t1 writer");
+    let renamed = usage(replica, "writer");
+    assert!(renamed.reads == after.reads && renamed.writes >= after.writes, "{renamed:?}");
+
+    insert(replica, "t2", 5_000).expect(200);
+    replica.put("/v1/db/t3/media/cat", b"a cat").expect(201);
+    let count = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) SELECT count(*) FROM n";
+    let first = |key: &str| {
+        replica.get(&format!("/v1/db?sort={key}&limit=1")).expect(200).json::<DatabaseList>().databases.remove(0).name
+    };
+    assert_eq!(["bytes", "media-bytes", "reads", "writes"].map(first), ["t2", "t3", "writer", "writer"]);
+    d3b_tests::wait_for("t4 has used the most CPU time", || {
+        replica.value("t4", count);
+        (first("cpu") == "t4").then_some(())
+    });
+    let listed = ctl(&cluster, 0, "-o csv list --sort cpu --limit 2");
+    assert!(listed.lines().count() == 3 && listed.contains("cpu_us\r\nt4,"), "{listed}");
+    assert!(ctl(&cluster, 0, "info t3").contains("media_bytes"));
+    let metrics = String::from_utf8(replica.get("/metrics").expect(200).body).unwrap();
+    assert_eq!(metrics.matches("\nd3b_database_cpu_seconds_total{").count(), 10);
+    assert!(metrics.contains("d3b_database_reads_total{db=\"t4\"}"), "{metrics}");
+}
