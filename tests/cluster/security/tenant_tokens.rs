@@ -266,3 +266,24 @@ fn token_survives_rollback_but_not_name_reuse() {
     restored.cluster.http.send("POST", &url, &[], archive.as_slice()).expect(200);
     check(&restored);
 }
+
+#[test]
+fn relayed_request_keeps_the_scope_of_its_token() {
+    let mut auth = AuthCluster::with(ClusterOptions::replicas(3));
+    let token = sign(&new_key(&auth), &claims("shop", "writer"));
+    // A replica with another SQLite version relays every request for a database.
+    let relaying = auth.cluster.replica_mut(3);
+    relaying.stop();
+    relaying.set_environment("D3B_TEST_RELEASES_AHEAD", "1");
+    relaying.start();
+    wait_until("the replica is relaying", || {
+        auth.get(&auth.root, "/v1/cluster").json::<Value>()["replicas"][2]["relays"] == true
+    });
+    auth.cluster.replica_mut(3).wait_ready();
+    wait_until("the replica knows the key", || auth.send(3, &token, "GET", "/v1/session", &Value::Null).status == 200);
+    let insert =
+        |table: &str| auth.send(3, &token, "POST", "/", &json!({ "table": table, "query": INSERT, "args": [] }));
+    insert("shop").expect(200);
+    // Only the serving replica reads the body, which names the database.
+    insert("other").expect_error(Code::Forbidden);
+}
