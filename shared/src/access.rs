@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use derive_more::Display;
+use rpds::HashTrieMapSync;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -360,15 +361,63 @@ pub struct Token {
     pub parent: Option<String>,
 }
 
+/// Tokens, indexed by secret digest and by ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tokens {
+    by_secret: HashTrieMapSync<Digest, Token>,
+    secrets: HashTrieMapSync<String, Digest>,
+}
+
+impl Tokens {
+    /// Looks up a token by the digest of its secret.
+    pub fn get(&self, secret: &Digest) -> Option<&Token> {
+        self.by_secret.get(secret)
+    }
+
+    /// Looks up a token by its public ID.
+    pub fn by_id(&self, id: &str) -> Option<&Token> {
+        self.get(self.secrets.get(id)?)
+    }
+
+    /// Iterates over all tokens, in arbitrary order.
+    pub fn values(&self) -> impl ExactSizeIterator<Item = &Token> {
+        self.by_secret.iter().map(|(_, token)| token)
+    }
+
+    /// Adds a token. No other token may have its ID or its secret.
+    pub fn insert(&mut self, token: Token) {
+        self.secrets.insert_mut(token.new.id.clone(), token.new.secret);
+        self.by_secret.insert_mut(token.new.secret, token);
+    }
+
+    /// Removes the token with this ID, if there is one.
+    pub fn remove(&mut self, id: &str) {
+        if let Some(secret) = self.secrets.get(id) {
+            self.by_secret.remove_mut(secret);
+            self.secrets.remove_mut(id);
+        }
+    }
+}
+
+impl FromIterator<Token> for Tokens {
+    fn from_iter<I: IntoIterator<Item = Token>>(all: I) -> Tokens {
+        let mut tokens = Tokens::default();
+        all.into_iter().for_each(|token| tokens.insert(token));
+        tokens
+    }
+}
+
 /// All accounts and tokens in a cluster. If there are no accounts, access is unrestricted.
+///
+/// The maps are persistent: a clone takes constant time, and shares everything that is not changed afterwards.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Accounts {
     /// The slot of the latest change.
     pub changed: Slot,
     /// Accounts by name.
-    pub by_name: HashMap<AccountName, Account>,
-    /// Tokens by secret digest.
-    pub tokens: HashMap<Digest, Token>,
+    pub by_name: HashTrieMapSync<AccountName, Account>,
+    /// The tokens of all accounts.
+    pub tokens: Tokens,
 }
 
 impl Accounts {
@@ -380,7 +429,7 @@ impl Accounts {
 
     /// Looks up a token or key by its ID, whether or not it has expired.
     pub fn token_by_id(&self, id: &str) -> Option<&Token> {
-        self.tokens.values().find(|token| token.new.id == id)
+        self.tokens.by_id(id)
     }
 
     /// Returns true if `name` refers to the same account here and in `backup`, or exists in neither.
@@ -421,9 +470,7 @@ impl Accounts {
         let is_valid = match &author.proof {
             Proof::None => false,
             Proof::Password(id) => account.password.id() == *id,
-            Proof::Token { id, .. } => {
-                self.tokens.values().any(|token| token.new.id == *id && token.new.account == *name)
-            }
+            Proof::Token { id, .. } => self.tokens.by_id(id).is_some_and(|token| token.new.account == *name),
         };
         let rights = match &author.identity {
             Identity::Tenant(tenant) => account.rights.include(tenant.role, &tenant.db).then(|| tenant.rights())?,

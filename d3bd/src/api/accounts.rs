@@ -240,7 +240,7 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.handle().accounts().await?;
-    let token = known.tokens.values().find(|token| token.new.id == id && may_manage(ctx, token));
+    let token = known.tokens.by_id(&id).filter(|token| may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
     remove(ctx, &known, token).await
 }

@@ -183,7 +183,7 @@ mod tests {
 
     fn accounts_with(new: NewToken) -> Accounts {
         let token = Token { new, created_ms: 0, slot: Slot(5), parent: None };
-        Accounts { tokens: [(SECRET, token)].into(), ..Accounts::default() }
+        Accounts { tokens: [token].into_iter().collect(), ..Accounts::default() }
     }
 
     /// Signs a token without `jsonwebtoken`, as an application would.

@@ -193,7 +193,7 @@ mod tests {
             let password = hash("correct horse", &[7; 16]).unwrap();
             let account_of =
                 d3b::access::Account { password, rights: d3b::Rights::ADMIN, created_ms: 0, slot: d3b::Slot::ZERO };
-            accounts.by_name.insert(name(account), account_of);
+            accounts.by_name.insert_mut(name(account), account_of);
         }
         let address = Some([10, 0, 0, 1].into());
         let mut limited = 0;

@@ -6,10 +6,12 @@
 //! No token outlives or outranks the token that created it (its parent):
 //!
 //! * Its expiry is capped at the parent's.
-//! * Every change that deletes tokens or changes rights also deletes the [`Accounts::orphaned_tokens`].
+//! * Every change that deletes tokens or changes rights also revokes their descendants, so that there are never any
+//!   [`Accounts::orphaned_tokens`].
 //! * Passwords never expire, so an expiring token cannot set one, raise an account's rights, or restore accounts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, PublicKey, Tenant, Token};
 use d3b::{
@@ -30,6 +32,8 @@ const ACCOUNTS_MAX: i64 = 10_000;
 const TOKENS_MAX: i64 = 100;
 /// Maximum number of browser sessions per account. A new login beyond this revokes the oldest session.
 const SESSIONS_MAX: i64 = 20;
+/// Number of row changes that the journal retains. A reader that is further behind reloads all accounts and tokens.
+const JOURNAL_ROWS: i64 = if cfg!(test) { 64 } else { 16_384 };
 const PASSWORD_HINT: &str = "authenticate with your password: HTTP Basic, or d3bctl --as NAME with D3B_PASSWORD";
 
 /// Applies an account or token change. The result's `rows_affected` is the number of revoked tokens.
@@ -40,13 +44,13 @@ pub(crate) fn change(
 ) -> Result<Vec<StatementResult>, OperationError> {
     check_author(catalogue, entry.author, change)?;
     check_credential(catalogue, entry, change)?;
-    let mut revoked_count = 0;
+    let mut revoked = BTreeSet::new();
     match change {
         AccessChange::CreateAccount { name, password, rights } => {
             if rights_of(catalogue, name)?.is_some() {
                 return reject(Code::Exists, format!("account {name} already exists"));
             }
-            let count = count(catalogue, "/*d3b*/SELECT count(*) FROM sqlite_d3b_accounts", [])?;
+            let count = count(catalogue, "/*d3b*/SELECT count FROM sqlite_d3b_account_count", [])?;
             if count == 0 && !rights.include_everywhere(Role::Admin) {
                 let rejection = Rejection::new(Code::BadRequest, "the first account must be an admin of all databases");
                 return Err(rejection
@@ -69,61 +73,65 @@ pub(crate) fn change(
         }
         AccessChange::ChangeAccount { name, password, keep_tokens, rights } => {
             existing(catalogue, name)?;
+            journal(catalogue, Some(name), None)?;
             if let Some(rights) = rights {
-                if !rights.include_everywhere(Role::Admin) {
+                let is_admin = rights.include_everywhere(Role::Admin);
+                if !is_admin {
                     check_not_last_admin(catalogue, name)?;
+                    let sql = "/*d3b*/SELECT child.id FROM sqlite_d3b_tokens AS own CROSS JOIN sqlite_d3b_tokens AS child \
+                               ON child.parent = own.id WHERE own.account = ?1 AND child.account <> ?1";
+                    revoked.append(&mut revoke(catalogue, token_ids(catalogue, sql, name.as_str())?)?);
                 }
-                let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET rights = ? WHERE name = ?";
-                catalogue.own(sql)?.execute(params![encode(rights), name.as_str()])?;
+                let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET rights = ?, is_admin = ? WHERE name = ?";
+                catalogue.own(sql)?.execute(params![encode(rights), is_admin, name.as_str()])?;
             }
             if let Some(password) = password {
                 let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET password = ? WHERE name = ?";
                 catalogue.own(sql)?.execute([&password.0, name.as_str()])?;
                 // The old password may have been compromised and used to create tokens.
-                let ids: Vec<String> = catalogue
-                    .own("/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?")?
-                    .query_map([name.as_str()], |row| row.get(0))?
-                    .collect::<rusqlite::Result<_>>()?;
-                for id in ids.iter().filter(|id| !keep_tokens.contains(id)) {
-                    revoked_count += delete_token(catalogue, id)?;
-                }
+                let mut ids = token_ids(catalogue, TOKENS_OF_ACCOUNT, name.as_str())?;
+                ids.retain(|id| !keep_tokens.contains(id));
+                revoked.append(&mut revoke(catalogue, ids)?);
             }
-            revoked_count += delete_orphans(catalogue, keep_tokens)?;
+            if let Some(id) = keep_tokens.iter().find(|id| revoked.contains(*id)) {
+                let detail = format!("cannot keep token {id}: this change revokes the token that created it");
+                return Err(Rejection::new(Code::Precondition, detail)
+                    .with_hint("keep its parent too; d3bctl token list shows it")
+                    .into());
+            }
         }
         AccessChange::DeleteAccount { name } => {
             existing(catalogue, name)?;
             check_not_last_admin(catalogue, name)?;
-            revoked_count =
-                catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE account = ?")?.execute([name.as_str()])?;
+            revoked = revoke(catalogue, token_ids(catalogue, TOKENS_OF_ACCOUNT, name.as_str())?)?;
             // A future account with the same name must not inherit these databases.
             disown(catalogue, name)?;
             catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_accounts WHERE name = ?")?.execute([name.as_str()])?;
-            revoked_count += delete_orphans(catalogue, &[])?;
+            catalogue.run_own("/*d3b*/UPDATE sqlite_d3b_account_count SET count = count - 1")?;
+            journal(catalogue, Some(name), None)?;
         }
         AccessChange::CreateToken(token) => create_token(catalogue, token, entry)?,
         AccessChange::DeleteToken { id, account } => {
-            let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
-            if catalogue.own(sql)?.execute([id, account.as_str()])? == 0 {
+            if !has_token(catalogue, account, id)? {
                 return reject(Code::NotFound, format!("token {id} not found for account {account}"));
             }
-            revoked_count = 1 + delete_orphans(catalogue, &[])?;
+            revoked = revoke(catalogue, vec![id.clone()])?;
         }
     }
     released::prune(catalogue)?;
-    Ok(vec![StatementResult { rows_affected: revoked_count as u64, ..StatementResult::default() }])
+    Ok(vec![StatementResult { rows_affected: revoked.len() as u64, ..StatementResult::default() }])
 }
 
 fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Result<(), OperationError> {
     existing(catalogue, &token.account)?;
-    // Descendants expire no later than their parents, so this leaves no orphans.
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE expires_ms <= ?")?.execute([entry.time_ms])?;
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE expires_ms <= ?";
+    revoke(catalogue, token_ids(catalogue, sql, entry.time_ms)?)?;
     let sql = "/*d3b*/SELECT count(*) FROM sqlite_d3b_tokens WHERE account = ? AND is_session = ?";
     let count = count(catalogue, sql, params![token.account.as_str(), token.is_session])?;
     if token.is_session && count >= SESSIONS_MAX {
-        let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = (SELECT id FROM sqlite_d3b_tokens \
-                   WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1)";
-        catalogue.own(sql)?.execute([token.account.as_str()])?;
-        delete_orphans(catalogue, &[])?;
+        let sql =
+            "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1";
+        revoke(catalogue, token_ids(catalogue, sql, token.account.as_str())?)?;
     } else if !token.is_session && count >= TOKENS_MAX {
         let rejection = Rejection::new(
             Code::TooLarge,
@@ -141,10 +149,13 @@ fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Res
 }
 
 fn insert_account(catalogue: &Database, name: &AccountName, account: &Account) -> rusqlite::Result<()> {
-    let sql = "/*d3b*/INSERT INTO sqlite_d3b_accounts(name, password, rights, created_ms, slot) VALUES(?, ?, ?, ?, ?)";
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_accounts(name, password, rights, created_ms, slot, is_admin) \
+               VALUES(?, ?, ?, ?, ?, ?)";
     let Account { password, rights, created_ms, slot } = account;
-    catalogue.own(sql)?.execute(params![name.as_str(), password.0, encode(rights), created_ms, slot.0])?;
-    Ok(())
+    let is_admin = rights.include_everywhere(Role::Admin);
+    catalogue.own(sql)?.execute(params![name.as_str(), password.0, encode(rights), created_ms, slot.0, is_admin])?;
+    catalogue.run_own("/*d3b*/UPDATE sqlite_d3b_account_count SET count = count + 1")?;
+    journal(catalogue, Some(name), None)
 }
 
 /// Returns false if the ID or the secret is taken.
@@ -157,65 +168,136 @@ fn insert_token(catalogue: &Database, token: &Token) -> rusqlite::Result<bool> {
     let key = public_key.as_ref().map(encode);
     let values =
         params![id, account, secret.0, note, created_ms, expires_ms, is_session, slot.0, parent, key, new.is_key()];
+    journal(catalogue, None, Some(id))?;
     Ok(catalogue.own(sql)?.execute(values)? == 1)
 }
 
-fn delete_token(catalogue: &Database, id: &str) -> rusqlite::Result<usize> {
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([id])
+const TOKENS_OF_ACCOUNT: &str = "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?";
+
+fn token_ids(catalogue: &Database, sql: &str, argument: impl rusqlite::ToSql) -> rusqlite::Result<Vec<String>> {
+    catalogue.own(sql)?.query_map([argument], |row| row.get(0))?.collect()
 }
 
-/// Deletes the [`Accounts::orphaned_tokens`] and returns their count. Fails if the client asked to keep one of them.
-fn delete_orphans(catalogue: &Database, keep_tokens: &[String]) -> Result<usize, OperationError> {
-    let accounts = load(|sql| catalogue.own(sql))?;
-    let orphans = accounts.orphaned_tokens();
-    if let Some(id) = keep_tokens.iter().find(|id| orphans.contains(id.as_str())) {
-        let detail = format!("cannot keep token {id}: this change revokes the token that created it");
-        return Err(Rejection::new(Code::Precondition, detail)
-            .with_hint("keep its parent too; d3bctl token list shows it")
-            .into());
+fn has_token(catalogue: &Database, account: &AccountName, id: &str) -> rusqlite::Result<bool> {
+    catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_tokens WHERE id = ? AND account = ?")?.exists([id, account.as_str()])
+}
+
+/// Deletes tokens and their descendants, and returns the IDs of all of them.
+fn revoke(catalogue: &Database, mut ids: Vec<String>) -> rusqlite::Result<BTreeSet<String>> {
+    let mut revoked = BTreeSet::new();
+    while let Some(id) = ids.pop() {
+        if catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([&id])? > 0 {
+            journal(catalogue, None, Some(&id))?;
+            ids.extend(token_ids(catalogue, "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE parent = ?", &id)?);
+            revoked.insert(id);
+        }
     }
-    for id in &orphans {
-        delete_token(catalogue, id)?;
-    }
-    Ok(orphans.len())
+    Ok(revoked)
+}
+
+/// Records that the row of an account or a token has changed. Every write to those tables must call this.
+fn journal(catalogue: &Database, account: Option<&AccountName>, token: Option<&str>) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_access_journal(account, token) VALUES(?, ?)";
+    catalogue.own(sql)?.execute(params![account.map(AccountName::as_str), token])?;
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_access_journal \
+               WHERE number <= (SELECT max(number) FROM sqlite_d3b_access_journal) - ?";
+    catalogue.own(sql)?.execute([JOURNAL_ROWS]).map(drop)
 }
 
 fn disown(catalogue: &Database, name: &AccountName) -> rusqlite::Result<usize> {
     catalogue.own("/*d3b*/UPDATE tables SET owner = '' WHERE owner = ?")?.execute([name.as_str()])
 }
 
+const ACCOUNTS: &str = "/*d3b*/SELECT name, password, rights, created_ms, slot FROM sqlite_d3b_accounts";
+const TOKENS: &str = "/*d3b*/SELECT id, account, secret, note, created_ms, expires_ms, is_session, slot, parent, \
+                      public_key FROM sqlite_d3b_tokens";
+
+fn account_row(row: &Row<'_>) -> rusqlite::Result<(AccountName, Account)> {
+    let account = Account {
+        password: PasswordHash(row.get(1)?),
+        rights: rights_at(row, 2)?,
+        created_ms: row.get(3)?,
+        slot: Slot(row.get(4)?),
+    };
+    Ok((name_of(row, 0)?, account))
+}
+
+fn token_row(row: &Row<'_>) -> rusqlite::Result<Token> {
+    let new = NewToken {
+        id: row.get(0)?,
+        account: name_of(row, 1)?,
+        secret: Digest(row.get(2)?),
+        note: row.get(3)?,
+        expires_ms: row.get(5)?,
+        is_session: row.get(6)?,
+        public_key: public_key_at(row, 9)?,
+    };
+    Ok(Token { new, created_ms: row.get(4)?, slot: Slot(row.get(7)?), parent: row.get(8)? })
+}
+
 /// Reads all accounts and tokens of a catalogue. [`Accounts::changed`] is left at zero.
-pub(crate) fn load<'c>(
-    prepare: impl Fn(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
-) -> rusqlite::Result<Accounts> {
-    let account = |row: &Row<'_>| {
-        let account = Account {
-            password: PasswordHash(row.get(1)?),
-            rights: rights_at(row, 2)?,
-            created_ms: row.get(3)?,
-            slot: Slot(row.get(4)?),
-        };
-        Ok((name_of(row, 0)?, account))
-    };
-    let sql = "/*d3b*/SELECT name, password, rights, created_ms, slot FROM sqlite_d3b_accounts";
-    let by_name = prepare(sql)?.query_map([], account)?.collect::<rusqlite::Result<_>>()?;
-    let token = |row: &Row<'_>| {
-        let secret = Digest(row.get(2)?);
-        let new = NewToken {
-            id: row.get(0)?,
-            account: name_of(row, 1)?,
-            secret,
-            note: row.get(3)?,
-            expires_ms: row.get(5)?,
-            is_session: row.get(6)?,
-            public_key: public_key_at(row, 9)?,
-        };
-        Ok((secret, Token { new, created_ms: row.get(4)?, slot: Slot(row.get(7)?), parent: row.get(8)? }))
-    };
-    let sql = "/*d3b*/SELECT id, account, secret, note, created_ms, expires_ms, is_session, slot, parent, public_key \
-               FROM sqlite_d3b_tokens";
-    let tokens = prepare(sql)?.query_map([], token)?.collect::<rusqlite::Result<_>>()?;
+fn load<'c>(prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>) -> rusqlite::Result<Accounts> {
+    let by_name = prepare(ACCOUNTS)?.query_map([], account_row)?.collect::<rusqlite::Result<_>>()?;
+    let tokens = prepare(TOKENS)?.query_map([], token_row)?.collect::<rusqlite::Result<_>>()?;
     Ok(Accounts { changed: Slot::ZERO, by_name, tokens })
+}
+
+/// The accounts and tokens as of one row of the journal.
+#[derive(Clone)]
+pub(crate) struct LoadedAccounts {
+    pub accounts: Arc<Accounts>,
+    last_row: i64,
+}
+
+impl LoadedAccounts {
+    /// Reads only the rows that have changed since `earlier`, if the journal still lists them. The connection must have
+    /// an open transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn read<'c>(
+        prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>,
+        earlier: Option<&LoadedAccounts>,
+    ) -> rusqlite::Result<LoadedAccounts> {
+        let sql = "/*d3b*/SELECT (SELECT coalesce(max(number), 0) FROM sqlite_d3b_access_journal), \
+                   coalesce((SELECT changed FROM sqlite_d3b_revoked), 0)";
+        let (last_row, changed) = prepare(sql)?.query_row([], |row| Ok((row.get(0)?, Slot(row.get(1)?))))?;
+        let accounts = match earlier.filter(|it| (it.last_row..=it.last_row + JOURNAL_ROWS).contains(&last_row)) {
+            Some(earlier) => earlier.update(prepare)?,
+            None => load(prepare)?,
+        };
+        Ok(LoadedAccounts { accounts: Arc::new(Accounts { changed, ..accounts }), last_row })
+    }
+
+    fn update<'c>(
+        &self,
+        prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>,
+    ) -> rusqlite::Result<Accounts> {
+        let mut accounts = Accounts::clone(&self.accounts);
+        let mut token_ids = BTreeSet::<String>::new();
+        let mut journal = prepare("/*d3b*/SELECT account, token FROM sqlite_d3b_access_journal WHERE number > ?")?;
+        let mut rows = journal.query([self.last_row])?;
+        while let Some(row) = rows.next()? {
+            if let Some(id) = row.get(1)? {
+                token_ids.insert(id);
+                continue;
+            }
+            let name = name_of(row, 0)?;
+            match prepare(&format!("{ACCOUNTS} WHERE name = ?"))?.query_row([name.as_str()], account_row).optional()? {
+                Some((name, account)) => accounts.by_name.insert_mut(name, account),
+                None => _ = accounts.by_name.remove_mut(&name),
+            }
+        }
+        // All are removed first, because a new token may have the secret of a deleted one.
+        token_ids.iter().for_each(|id| accounts.tokens.remove(id));
+        for id in token_ids {
+            if let Some(token) = prepare(&format!("{TOKENS} WHERE id = ?"))?.query_row([id], token_row).optional()? {
+                accounts.tokens.insert(token);
+            }
+        }
+        Ok(accounts)
+    }
 }
 
 fn proof_of(entry: Entry<'_>) -> &Proof {
@@ -304,10 +386,7 @@ pub(crate) fn auth_failure(
     let is_valid = match proof {
         Proof::None => false,
         Proof::Password(id) => password.id() == *id,
-        Proof::Token { id, .. } => {
-            let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
-            catalogue.own(sql)?.exists([id, name.as_str()])?
-        }
+        Proof::Token { id, .. } => has_token(catalogue, name, id)?,
     };
     let is_allowed = match operation {
         _ if tenant_of(author).is_some_and(|tenant| !rights.include(tenant.role, &tenant.db)) => false,
@@ -432,13 +511,9 @@ fn existing(catalogue: &Database, name: &AccountName) -> Result<Rights, Operatio
 
 /// Rejects a change that would remove the last admin, because only admins can manage accounts and membership.
 fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), OperationError> {
-    let sql = "/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name <> ?";
-    let mut statement = catalogue.own(sql)?;
-    let others = statement.query_map([name.as_str()], |row| rights_at(row, 0))?;
-    for rights in others {
-        if rights?.include_everywhere(Role::Admin) {
-            return Ok(());
-        }
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_accounts WHERE is_admin = 1 AND name <> ?";
+    if catalogue.own(sql)?.exists([name.as_str()])? {
+        return Ok(());
     }
     reject(Code::Precondition, format!("{name} is the last admin of all databases"))
 }
@@ -474,7 +549,7 @@ pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
         }
     }
     let restored: BTreeMap<_, _> =
-        backup.by_name.iter().filter(|(name, _)| !existing.by_name.contains_key(name)).collect();
+        backup.by_name.iter().filter(|(name, _)| !existing.by_name.contains_key(*name)).collect();
     for (name, account) in &restored {
         check_not_expiring(entry, "restore accounts")?;
         insert_account(to, name, &Account { slot: entry.slot, ..(*account).clone() })?;
@@ -486,7 +561,8 @@ pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
             insert_token(to, &Token { slot: entry.slot, ..token.clone() })?;
         }
     }
-    delete_orphans(to, &[]).map(drop)
+    let orphans = load(|sql| to.own(sql))?.orphaned_tokens().into_iter().map(str::to_owned).collect();
+    Ok(revoke(to, orphans).map(drop)?)
 }
 
 fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {

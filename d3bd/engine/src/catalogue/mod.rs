@@ -55,7 +55,9 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
 /// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
-/// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
+/// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`]. `is_admin` is set for an admin of all
+///   databases. `sqlite_d3b_account_count` has the number of accounts, because `count(*)` reads the whole table.
+/// * `sqlite_d3b_access_journal`: the account or token of each recent row change, from which readers update their cache.
 /// * `sqlite_d3b_quotas`: see [`crate::catalogue::quotas`].
 /// * `sqlite_d3b_released`: see [`crate::catalogue::released`].
 /// * `sqlite_d3b_revoked`: one row, see [`crate::catalogue::revoked`].
@@ -73,6 +75,8 @@ const TABLES: &str = "
         fileid TEXT NOT NULL,
         created TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
     );
+    CREATE INDEX tables_by_owner ON tables(owner);
+    CREATE INDEX tables_by_fileid ON tables(fileid);
     CREATE TABLE sqlite_d3b_history(
         id TEXT PRIMARY KEY,
         name TEXT NOT NULL,
@@ -128,8 +132,20 @@ const TABLES: &str = "
         password TEXT NOT NULL,
         rights BLOB NOT NULL,
         created_ms INTEGER NOT NULL,
-        slot INTEGER NOT NULL
+        slot INTEGER NOT NULL,
+        is_admin INTEGER NOT NULL,
+        UNIQUE(is_admin, name)
     ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_account_count(
+        id INTEGER PRIMARY KEY CHECK(id = 1),
+        count INTEGER NOT NULL
+    );
+    INSERT INTO sqlite_d3b_account_count(id, count) VALUES(1, 0);
+    CREATE TABLE sqlite_d3b_access_journal(
+        number INTEGER PRIMARY KEY,
+        account TEXT,
+        token TEXT
+    );
     CREATE TABLE sqlite_d3b_tokens(
         id TEXT PRIMARY KEY,
         account TEXT NOT NULL,
@@ -144,6 +160,7 @@ const TABLES: &str = "
         is_key INTEGER NOT NULL,
         UNIQUE(is_key, created_ms, id),
         UNIQUE(account, id),
+        UNIQUE(parent, id),
         UNIQUE(expires_ms, id)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_quotas(
@@ -471,8 +488,8 @@ fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
     .into()
 }
 
-fn row_count(catalogue: &Database) -> rusqlite::Result<i64> {
-    catalogue.own("/*d3b*/SELECT count(*) FROM tables")?.query_row([], |row| row.get(0))
+fn number(catalogue: &Database, sql: &str) -> rusqlite::Result<i64> {
+    catalogue.own(sql)?.query_row([], |row| row.get(0))
 }
 
 fn raw_upload(
@@ -483,7 +500,7 @@ fn raw_upload(
 ) -> Result<Changed, OperationError> {
     let slot = entry.slot;
     let broken = |reason: &str| raw_rule("insert", file_id, reason);
-    let before = row_count(catalogue)?;
+    let last_rowid = number(catalogue, "/*d3b*/SELECT coalesce(max(rowid), 0) FROM tables")?;
     let mut budget = result_bytes_max();
     let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
     if result.rows_affected != 1 {
@@ -506,8 +523,10 @@ fn raw_upload(
         // The statement has overwritten the previous owner.
         access::check_may_replace(catalogue, entry.author, &name, None)?;
     }
-    // REPLACE removes rows without counting them. Only the row with the same name may be removed.
-    if row_count(catalogue)? != before + i64::from(replaced.is_none()) {
+    // REPLACE removes rows without counting them. Only the row with the same name may be removed. Any other conflict
+    // needs an explicit rowid, so the usual statement does not pay for counting.
+    let added = "/*d3b*/SELECT (SELECT count(*) FROM tables) - (SELECT count(*) FROM sqlite_d3b_history WHERE until_slot IS NULL)";
+    if result.counters.last_insert_rowid <= last_rowid && number(catalogue, added)? != i64::from(replaced.is_none()) {
         return Err(broken("it removed another row"));
     }
     let id = new_id(&name, file_id.as_str(), slot).with_offset(inherited_offset(replaced));

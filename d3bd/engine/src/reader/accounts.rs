@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use d3b::access::Accounts;
-use d3b::{Rejection, Slot};
-use rusqlite::OptionalExtension;
+use d3b::{DatabaseId, Rejection};
 
-use super::Readers;
-use super::connection::ReadConnection;
-use crate::catalogue::access;
+use super::{Readers, deadline};
+use crate::catalogue::access::LoadedAccounts;
 
 impl Readers {
     /// Returns the current accounts if they are cached. Does not block.
@@ -17,7 +15,7 @@ impl Readers {
         self.shared.cache.accounts().ok()
     }
 
-    /// Returns all accounts and tokens.
+    /// Returns all accounts and tokens. After the first call, it reads only those that have changed.
     ///
     /// # Errors
     ///
@@ -27,15 +25,11 @@ impl Readers {
             Ok(accounts) => return Ok(accounts),
             Err(generation) => generation,
         };
-        let accounts = Arc::new(self.on_catalogue(read)?);
-        self.shared.cache.set_accounts(Arc::clone(&accounts), generation);
-        Ok(accounts)
+        let earlier = self.shared.cache.last_accounts();
+        let loaded = self.on_database(DatabaseId::catalogue(), deadline(), |catalogue| {
+            catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(|sql| catalogue.own(sql), earlier.as_ref())?))
+        })?;
+        self.shared.cache.set_accounts(loaded.clone(), generation);
+        Ok(loaded.accounts)
     }
-}
-
-fn read(catalogue: &ReadConnection) -> rusqlite::Result<Accounts> {
-    // The statements may see different commits. Reading the slot first ensures that the accounts are at least as new.
-    let sql = "/*d3b*/SELECT changed FROM sqlite_d3b_revoked";
-    let changed = catalogue.own(sql)?.query_row([], |row| row.get(0)).optional()?.map_or(Slot::ZERO, Slot);
-    Ok(Accounts { changed, ..access::load(|sql| catalogue.own(sql))? })
 }

@@ -7,6 +7,8 @@ use d3b::access::Accounts;
 use d3b::{DatabaseId, DatabaseName, Slot, lock};
 use foldhash::HashMap;
 
+use crate::catalogue::access::LoadedAccounts;
+
 /// Capacity of the name cache. It is cleared when full.
 const NAMES_MAX: usize = 16_384;
 
@@ -46,7 +48,7 @@ pub(super) struct Cache {
     /// Incremented on every change of accounts or tokens.
     accounts_generation: AtomicU64,
     /// The accounts, with the generation they were read at.
-    accounts: Mutex<Option<(u64, Arc<Accounts>)>>,
+    accounts: Mutex<Option<(u64, LoadedAccounts)>>,
     statements: Mutex<Statements>,
 }
 
@@ -139,13 +141,18 @@ impl Cache {
     pub fn accounts(&self) -> Result<Arc<Accounts>, u64> {
         let generation = self.accounts_generation.load(Ordering::Acquire);
         match &*lock(&self.accounts) {
-            Some((known, accounts)) if *known == generation => Ok(Arc::clone(accounts)),
+            Some((known, loaded)) if *known == generation => Ok(Arc::clone(&loaded.accounts)),
             Some(_) | None => Err(generation),
         }
     }
 
+    /// Returns the cached accounts, even if they are outdated.
+    pub fn last_accounts(&self) -> Option<LoadedAccounts> {
+        lock(&self.accounts).as_ref().map(|(_, loaded)| loaded.clone())
+    }
+
     /// Caches the accounts. `generation` must have been read before the catalogue.
-    pub fn set_accounts(&self, accounts: Arc<Accounts>, generation: u64) {
+    pub fn set_accounts(&self, accounts: LoadedAccounts, generation: u64) {
         let mut cached = lock(&self.accounts);
         if cached.as_ref().is_none_or(|(known, _)| *known <= generation) {
             *cached = Some((generation, accounts));

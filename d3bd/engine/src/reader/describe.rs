@@ -103,15 +103,17 @@ impl Describer<'_> {
         let limit = page.limit.map_or(-1, |limit| i64::from(limit) + 1);
         let only: Vec<&str> = page.only.iter().map(DatabaseName::as_str).collect();
         let only = serde_json::json!(only).to_string();
+        // With an OR of both cases, SQLite would scan every name.
+        let scope = if page.only.is_empty() { "?4 = '[]'" } else { "t.name IN (SELECT value FROM json_each(?4))" };
+        let sql = format!(
+            "/*d3b*/SELECT t.name, h.id, t.owner, t.created, w.slot, w.fingerprint, w.summary FROM tables AS t \
+             JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
+             LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
+             WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 AND {scope} ORDER BY t.name LIMIT ?3"
+        );
         let mut rows = self.0.on_catalogue(|catalogue| {
             catalogue
-                .own(
-                    "/*d3b*/SELECT t.name, h.id, t.owner, t.created, w.slot, w.fingerprint, w.summary FROM tables AS t \
-                     JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
-                     LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
-                     WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 \
-                     AND (?4 = '[]' OR t.name IN (SELECT value FROM json_each(?4))) ORDER BY t.name LIMIT ?3",
-                )?
+                .own(&sql)?
                 .query_map(params![page.after, page.find, limit, only], |row| {
                     Ok((info_of(row)?, Watermark::from_row(row, 4)?))
                 })?
