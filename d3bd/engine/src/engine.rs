@@ -11,6 +11,7 @@
 //! database stores its last applied slot and skips earlier entries, names are resolved as of the entry's slot, and a
 //! database file is either missing or complete. All databases therefore converge to the same state.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,10 +23,12 @@ use d3b_sqlite::error::is_full;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::ffi;
 
+use crate::audit::Audit;
 use crate::catalogue::{self, install};
 use crate::database::files::{self, Checkpoint};
 use crate::database::fingerprint::Fingerprint;
-use crate::database::{self, Database, media, watermarks};
+use crate::database::watermarks::{self, Watermark};
+use crate::database::{self, Database, FILE_MISSING, media};
 use crate::entry::ApplyResult;
 use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed};
 use crate::reader::Readers;
@@ -57,7 +60,10 @@ pub struct Engine {
     execution: u32,
     allows_gaps: bool,
     queued: Slot,
-    media_unlisted: std::cell::Cell<u64>,
+    media_unlisted: Cell<u64>,
+    /// Whether media scans still open every database, which also detects those that have regressed.
+    scans_all: Cell<bool>,
+    audit: Option<Audit>,
     durable: Slot,
     /// Approximate size of the results awaiting [`Engine::publish`], in bytes.
     result_bytes: usize,
@@ -81,7 +87,11 @@ impl Engine {
         let id = DatabaseId::catalogue();
         let io = file_failed(Slot::ZERO, directory);
         let sqlite = failed(Slot::ZERO);
-        std::fs::create_dir_all(directory).and_then(|()| install::clean(directory)).map_err(io)?;
+        std::fs::create_dir_all(directory).map_err(io)?;
+        let audit = options.is_quick_start.then(|| Audit::new(directory)).transpose().map_err(io)?;
+        if audit.is_none() {
+            install::clean(directory).map_err(io)?;
+        }
         replay::recover(directory).map_err(io)?;
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
@@ -89,11 +99,14 @@ impl Engine {
         let durable = catalogue::mark(&catalogue).map_err(sqlite)?;
         let readers = Readers::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());
-        // The snapshot or backup that this directory came from may have omitted a corrupt database. Databases created
-        // after the durable mark are excluded, because they may not have been built yet.
-        let live = catalogue::live_since(&catalogue, durable).map_err(sqlite)?;
-        let missing = files::without_file(directory, live).map_err(io)?;
-        let mut fenced: BTreeMap<_, _> = missing.into_iter().map(|id| (id, "its file is missing".to_owned())).collect();
+        let mut fenced = BTreeMap::new();
+        if audit.is_none() {
+            // The snapshot or backup that this directory came from may have omitted a corrupt database. Databases
+            // created after the durable mark are excluded, because they may not have been built yet.
+            let live = catalogue::live_since(&catalogue, durable).map_err(sqlite)?;
+            let missing = files::without_file(directory, live).map_err(io)?;
+            fenced.extend(missing.into_iter().map(|id| (id, FILE_MISSING.to_owned())));
+        }
         fenced.extend(catalogue::fenced(&catalogue).map_err(sqlite)?);
         fenced.into_iter().for_each(|(id, reason)| scheduler.fence(id, reason));
         let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
@@ -115,6 +128,8 @@ impl Engine {
             allows_gaps: options.replays_backup,
             queued: durable,
             media_unlisted: 0.into(),
+            scans_all: audit.is_none().into(),
+            audit,
             durable,
             result_bytes: 0,
             dirty: BTreeMap::new(),
@@ -296,16 +311,42 @@ impl Engine {
 
     // Crash recovery.
 
+    /// Runs the next step of the checks that a [quick start](Options::is_quick_start) has skipped. A step takes about a
+    /// millisecond. Returns whether more are left. [`Engine::fence_regressed`] fences the databases that they find.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn audit(&mut self) -> Result<bool, Fatal> {
+        // A cluster restore builds files for databases that have no job of their own.
+        let may_delete = !self.load().is_changing_catalogue;
+        let Some(audit) = &mut self.audit else { return Ok(false) };
+        let is_busy = |id| {
+            let state = self.scheduler.record(id).map(|record| record.state);
+            matches!(state, Some(RecordState::Running { .. } | RecordState::Repairing { .. }))
+        };
+        if may_delete {
+            audit.delete_temporary(is_busy);
+        }
+        audit.find_lost(&self.router.catalogue, &self.readers.watermarks).map_err(failed(self.queued))?;
+        self.audit.take_if(|audit| audit.is_finished());
+        Ok(self.audit.is_some())
+    }
+
     /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost
-    /// entries.
+    /// entries. After a quick start, only the catalogue counts.
     ///
     /// # Errors
     ///
     /// Fails if the directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
+        let known = self.router.catalogue.state.slot.max(self.queued);
+        if self.audit.is_some() {
+            return Ok(known);
+        }
         let newest = files::newest_slot(&self.directory, &self.readers.watermarks)
             .map_err(file_failed(self.queued, &self.directory))?;
-        Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
+        Ok(newest.max(known))
     }
 
     /// Whether the entry's database has already applied it, for example before a crash. No job may be running.
@@ -584,7 +625,7 @@ impl Engine {
         self.store_mark(self.durable).map(|_| ())
     }
 
-    /// Fences the databases that readers found to have lost committed entries. Returns all fenced databases that a
+    /// Fences the databases that readers found to have lost committed entries or their file. Returns all fenced databases that a
     /// replay may repair.
     ///
     /// # Errors
@@ -593,9 +634,12 @@ impl Engine {
     pub fn fence_regressed(&mut self) -> Result<Vec<DatabaseId>, Fatal> {
         for id in self.readers.watermarks.take_regressed() {
             // The database may have been repaired since the report.
-            if !self.corrupt().contains_key(&id)
-                && let Err(DatabaseError::Corrupt(reason)) = self.readers.watermarks.open_reader(id)
-            {
+            if self.corrupt().contains_key(&id) {
+                continue;
+            }
+            if self.readers.watermarks.is_lost(id) {
+                self.set_corrupt(id, FILE_MISSING.to_owned())?;
+            } else if let Err(DatabaseError::Corrupt(reason)) = self.readers.watermarks.open_reader(id) {
                 self.set_corrupt(id, reason)?;
             }
         }
@@ -691,6 +735,9 @@ impl Engine {
     /// databases created after that slot. Calls `enough` after each database; if it returns true, stops and returns
     /// that database's ID.
     ///
+    /// Databases that are known to have no media files are not opened. Media that was added after the durable mark may
+    /// be missed until its entry is committed, or reapplied after a restart.
+    ///
     /// # Errors
     ///
     /// Fails if a database cannot be read for a reason other than corruption. The engine stays usable, and the scan can
@@ -707,18 +754,21 @@ impl Engine {
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<Option<DatabaseId>, Fatal> {
         assert!(!self.load().is_changing_catalogue, "a media scan must not run during a catalogue change");
+        let scan = MediaScan(self);
         if after.is_none() {
             let mut predecessors = self.router.handovers.predecessors();
-            predecessors.try_for_each(|id| self.visit_media(id, visit))?;
+            predecessors.try_for_each(|id| scan.visit(id, visit))?;
         }
         loop {
-            let ids = catalogue::live_ids_after(&self.router.catalogue, created_after, after, MEDIA_DATABASES)
-                .map_err(failed(self.queued))?;
+            let ids = scan.candidates(created_after, after).map_err(failed(self.queued))?;
             if ids.is_empty() {
+                self.scans_all.set(self.scans_all.get() && created_after.is_some());
                 return Ok(None);
             }
             for id in ids {
-                self.visit_media(id, visit)?;
+                if scan.must_open(id).map_err(failed(self.queued))? {
+                    scan.visit(id, visit)?;
+                }
                 after = Some(id);
                 if enough() {
                     return Ok(after);
@@ -726,19 +776,61 @@ impl Engine {
             }
         }
     }
+}
 
-    fn visit_media(&self, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
-        let path = database::path(&self.directory, id);
+/// The steps of [`Engine::media_in_part`].
+struct MediaScan<'e>(&'e Engine);
+
+impl MediaScan<'_> {
+    /// The next databases to consider, in ID order.
+    fn candidates(&self, created_after: Option<Slot>, after: Option<DatabaseId>) -> rusqlite::Result<Vec<DatabaseId>> {
+        let engine = self.0;
+        let catalogue = &engine.router.catalogue;
+        if let Some(slot) = created_after {
+            return catalogue::created_after(catalogue, slot, after, MEDIA_DATABASES);
+        }
+        if engine.scans_all.get() {
+            return catalogue::live_ids_after(|sql| catalogue.own(sql), after, MEDIA_DATABASES);
+        }
+        let unstored =
+            engine.readers.watermarks.unsaved_with_media().into_iter().chain(engine.corrupt().keys().copied());
+        let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > after).collect();
+        ids.extend(catalogue::with_media_after(catalogue, after, MEDIA_DATABASES)?);
+        Ok(ids.into_iter().take(MEDIA_DATABASES as usize).collect())
+    }
+
+    fn must_open(&self, id: DatabaseId) -> rusqlite::Result<bool> {
+        let engine = self.0;
+        // The watermark of a fenced database does not cover its rejected entries.
+        let may_have_media = engine.scans_all.get()
+            || engine.corrupt().contains_key(&id)
+            || engine.readers.watermarks.get(id)?.is_none_or(|watermark| watermark.may_have_media());
+        Ok(may_have_media && catalogue::exists(&engine.router.catalogue, id)?)
+    }
+
+    fn visit(&self, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
+        let engine = self.0;
+        let path = database::path(&engine.directory, id);
         // Its media files are those of its predecessor, or those named by its entry.
-        if self.router.handovers.is_creating(id) && !path.exists() {
+        if engine.router.handovers.is_creating(id) && !path.exists() {
             return Ok(());
         }
-        let opened = self.readers.watermarks.open_reader(id);
-        match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
-            Err(DatabaseError::Failed(error)) if path.exists() => return Err(sqlite_failed(error, self.queued, id)),
+        let opened = engine.readers.watermarks.open_reader(id);
+        let is_unknown = |watermark: Option<Watermark>| watermark.is_none_or(|it| it.summary.is_none());
+        let mut has_media = false;
+        let mut visit = |reference| {
+            has_media = true;
+            visit(reference);
+        };
+        match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, &mut visit)?)) {
+            Err(DatabaseError::Failed(error)) if path.exists() => return Err(sqlite_failed(error, engine.queued, id)),
             Err(error) => {
-                self.media_unlisted.set(self.media_unlisted.get() + 1);
+                engine.media_unlisted.set(engine.media_unlisted.get() + 1);
                 tracing::warn!(database = %id, ?error, "failed to list the database's media files")
+            }
+            // With a summary, later scans can skip it.
+            Ok(()) if !has_media && engine.readers.watermarks.get(id).is_ok_and(is_unknown) => {
+                drop(engine.readers.watermarks.summarize(id));
             }
             Ok(()) => {}
         }

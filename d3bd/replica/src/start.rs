@@ -6,6 +6,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -71,6 +72,8 @@ const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const START_LIFETIME: Ticks = Ticks(600_000);
 /// Maximum number of acknowledged writes in a transaction that is kept open for batching.
 const OPEN_ENTRIES_MAX: usize = 256;
+/// With a smaller catalogue, which has up to a few hundred databases, every start runs all checks.
+const QUICK_START_BYTES_MIN: u64 = 512 << 10;
 
 /// What the hosting process provides to the replica.
 pub struct Host<'a> {
@@ -163,6 +166,7 @@ impl OpenReplica {
             open_entries_max: OPEN_ENTRIES_MAX,
             defers_on: Some(settings.id),
             execution: execution(),
+            is_quick_start: is_quick_start(&settings.data_dir).map_err(directory)?,
             ..d3b_engine::Options::default()
         };
         let upgrade_marker = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
@@ -584,6 +588,16 @@ impl RunningReplica {
             None => Ok(ReplicaEnd::Stopped),
         }
     }
+}
+
+/// Returns whether to skip the checks that take longer with more databases. They run after a reboot, which may have lost
+/// writes, and when the replica restarts within a process, which it does after finding its catalogue corrupt.
+fn is_quick_start(data_dir: &Path) -> std::io::Result<bool> {
+    static HAS_STARTED: AtomicBool = AtomicBool::new(false);
+    let bytes_min = d3b::test_override("D3B_TEST_QUICK_START_BYTES").unwrap_or(QUICK_START_BYTES_MIN);
+    Ok(!HAS_STARTED.swap(true, Ordering::Relaxed)
+        && d3b_engine::catalogue_bytes(&data_dir.join("databases")) >= bytes_min
+        && crash_marker::is_reliable(data_dir)?)
 }
 
 /// Returns random bytes from the operating system.

@@ -304,6 +304,28 @@ fn corrupt_catalogue_is_rebuilt_from_peer_or_log() {
 }
 
 #[test]
+fn corruption_is_found_after_quick_start() {
+    let options = ClusterOptions { replicas: 1, ..with_scrubber() }.environment("D3B_TEST_QUICK_START_BYTES", "0");
+    let mut cluster = Cluster::with(options);
+    cluster.create_with("busy", "t(x)");
+    cluster.replica(1).run("busy", "INSERT INTO t VALUES('precious')");
+    let catalogue = cluster.replica(1).database_file(&DatabaseId::catalogue().to_string());
+    cluster.replica_mut(1).stop();
+    let leftover = catalogue.with_extension("vacuum.tmp");
+    fs::write(&leftover, "half").expect("failed to write a file");
+    cluster.replica_mut(1).start_ready();
+    wait_until("the temporary file is deleted", || !leftover.exists());
+    cluster.replica_mut(1).stop();
+    // Nothing reads this column of `tables` while the replica starts.
+    flip_text(&catalogue, "busy.sqlite3");
+    cluster.replica_mut(1).start();
+    wait_until("the catalogue is rebuilt", || cluster.replica(1).output().contains("replaying the log"));
+    assert!(cluster.replica(1).output().contains("the catalogue is corrupt; restarting"));
+    cluster.replica_mut(1).wait_ready();
+    assert_eq!(cluster.replica(1).value("busy", SELECT), "precious");
+}
+
+#[test]
 fn replica_with_corrupt_log_stops_permanently() {
     let mut cluster = Cluster::with(with_scrubber());
     cluster.create_with("busy", "t(x)");

@@ -22,7 +22,7 @@ use super::install::{self, Plan};
 use crate::Blobs;
 use crate::database::inheritance::{self, ExportStatus, KeyExport, UnappliedWrite};
 use crate::database::watermarks::Watermarks;
-use crate::database::{changes, media};
+use crate::database::{FILE_MISSING, changes, media};
 use crate::entry::Entry;
 use crate::error::{DatabaseError, InstallError};
 use crate::reader::snapshot::{self, SnapshotError};
@@ -212,6 +212,10 @@ impl FileTask {
 }
 
 fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<Connection, InstallError> {
+    // After a quick start, it may not have been fenced yet.
+    if matches!(watermarks.path(id).try_exists(), Ok(false)) {
+        return Err(unusable_source(FILE_MISSING));
+    }
     match watermarks.open_reader(id) {
         Ok((connection, ..)) => Ok(connection),
         Err(DatabaseError::Failed(error)) => Err(InstallError::Sqlite(error)),

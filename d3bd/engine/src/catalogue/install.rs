@@ -34,7 +34,7 @@ static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
     let (paths, inbox) = channel::<PathBuf>();
     let delete = move || {
         for path in inbox {
-            if let Err(error) = fs::remove_file(&path) {
+            if let Err(error) = if_exists(fs::remove_file(&path)) {
                 tracing::warn!(path = %path.display(), %error, "background file deletion failed; the space is reclaimed at the next restart");
             }
         }
@@ -220,12 +220,17 @@ fn install(
     sync_directory(directory).map_err(io(directory))
 }
 
+/// Whether a file in the database directory is incomplete or awaits deletion.
+pub(crate) fn is_temporary(path: &Path) -> bool {
+    let name = path.to_string_lossy();
+    [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end))
+}
+
 /// Removes incomplete files left by an earlier process.
 pub(crate) fn clean(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        let name = path.to_string_lossy();
-        if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end)) {
+        if is_temporary(&path) {
             // The background deletion thread may have removed it already.
             if_exists(fs::remove_file(&path))?;
         }

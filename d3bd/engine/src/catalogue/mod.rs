@@ -33,10 +33,11 @@ use d3b::{
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{CachedStatement, Connection, OptionalExtension, params};
 
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
+use crate::database::watermarks::ADD_WITH_MEDIA;
 use crate::database::{Database, create_reserved};
 use crate::database::{requests, statement};
 use crate::entry::Entry;
@@ -53,6 +54,7 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
 ///   durable mark at the time they were fenced.
 /// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
+/// * `sqlite_d3b_with_media`: the databases that may have media files, according to those watermarks.
 /// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`]. `is_admin` is set for an admin of all
@@ -111,6 +113,9 @@ const TABLES: &str = "
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
         summary BLOB
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_with_media(
+        id TEXT PRIMARY KEY
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_dropped_requests(
         name TEXT NOT NULL,
@@ -395,6 +400,7 @@ fn record_created(
     if let Some(replaced) = replaced {
         record_dropped(catalogue, replaced, slot)?;
     }
+    catalogue.own(ADD_WITH_MEDIA)?.execute([id.to_string()])?;
     catalogue
         .own("/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, until_slot) VALUES(?, ?, ?, NULL)")?
         .execute(params![id.to_string(), name.as_str(), slot.0])
@@ -728,21 +734,43 @@ pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<(
 /// Removes the rows of a dropped database whose files have been deleted, in the open transaction.
 pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_with_media WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_watermarks WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
 }
 
-/// Returns the next `limit` existing databases after `after`, in ID order. With `created_after`, only those created
-/// after that slot.
-pub(crate) fn live_ids_after(
-    catalogue: &Database,
-    created_after: Option<Slot>,
+/// Returns the next `limit` existing databases after `after`, in ID order.
+pub(crate) fn live_ids_after<'c>(
+    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
     after: Option<DatabaseId>,
     limit: u32,
 ) -> rusqlite::Result<Vec<DatabaseId>> {
-    let after = after.map(|id| id.to_string()).unwrap_or_default();
-    let created_after = created_after.map_or(-1, |slot| i64::try_from(slot.0).unwrap_or(i64::MAX));
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL AND id > ? ORDER BY id LIMIT ?";
+    prepare(sql)?.query_map(params![cursor(after), limit], |row| id_of(row, 0))?.collect()
+}
+
+/// Like [`live_ids_after`], for the databases that were created after `slot`.
+pub(crate) fn created_after(
+    catalogue: &Database,
+    slot: Slot,
+    after: Option<DatabaseId>,
+    limit: u32,
+) -> rusqlite::Result<Vec<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history \
-               WHERE until_slot IS NULL AND id > ? AND from_slot > ? ORDER BY id LIMIT ?";
-    catalogue.own(sql)?.query_map(params![after, created_after, limit], |row| id_of(row, 0))?.collect()
+               WHERE from_slot > ? AND +until_slot IS NULL AND +id > ? ORDER BY +id LIMIT ?";
+    catalogue.own(sql)?.query_map(params![slot.0, cursor(after), limit], |row| id_of(row, 0))?.collect()
+}
+
+/// Like [`live_ids_after`], for the databases that may have had media files at the last checkpoint. Includes dropped ones.
+pub(crate) fn with_media_after(
+    catalogue: &Database,
+    after: Option<DatabaseId>,
+    limit: u32,
+) -> rusqlite::Result<Vec<DatabaseId>> {
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_with_media WHERE id > ? ORDER BY id LIMIT ?";
+    catalogue.own(sql)?.query_map(params![cursor(after), limit], |row| id_of(row, 0))?.collect()
+}
+
+fn cursor(after: Option<DatabaseId>) -> String {
+    after.map(|id| id.to_string()).unwrap_or_default()
 }

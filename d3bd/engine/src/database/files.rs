@@ -84,6 +84,12 @@ pub fn find_catalogue_corruption(directory: &Path) -> Option<String> {
     find_corruption(&database::path(directory, DatabaseId::catalogue()))
 }
 
+/// The size of the catalogue's main file in `directory`, or 0 if there is none.
+#[must_use]
+pub fn catalogue_bytes(directory: &Path) -> u64 {
+    database::path(directory, DatabaseId::catalogue()).metadata().map_or(0, |file| file.len())
+}
+
 /// Checkpoints the WALs in a directory until a deadline. Call it after a clean shutdown. Otherwise any other program that reads a
 /// database would checkpoint it on close, without updating the checksums.
 pub fn checkpoint_all(directory: &Path, deadline: Instant) {

@@ -103,6 +103,9 @@ const TABLES: &str = "
     );
 ";
 
+/// The reason for which a database without a file is fenced.
+pub(crate) const FILE_MISSING: &str = "its file is missing";
+
 /// Capacity of each connection's prepared statement cache.
 const STATEMENTS_MAX: usize = 256;
 
@@ -240,7 +243,7 @@ impl Database {
     /// be read.
     pub fn open(path: &Path, id: DatabaseId) -> Result<Database, DatabaseError> {
         if !path.exists() {
-            return Err(DatabaseError::Corrupt("its file is missing".to_owned()));
+            return Err(DatabaseError::Corrupt(FILE_MISSING.to_owned()));
         }
         let (connection, guard) = connection::open_writer(path)?;
         Database::with(connection, guard, id)

@@ -8,7 +8,8 @@
 //! A commit raises the watermark in memory. A checkpoint stores the watermarks of the databases that it has synced in the
 //! catalogue, in the same transaction as the durable mark. They are loaded on first use, so idle databases cost nothing.
 //!
-//! A watermark also carries the [`Summary`] of that state, if it is known.
+//! A watermark also carries the [`Summary`] of that state, if it is known. `sqlite_d3b_with_media` lists the databases
+//! whose stored watermark does not prove that they have no media files, so that media scans can skip all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -28,6 +29,8 @@ use crate::error::DatabaseError;
 
 /// Maximum number of stored watermarks that are cached.
 const CACHED_MAX: usize = 32 * 1024;
+
+pub(crate) const ADD_WITH_MEDIA: &str = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_with_media(id) VALUES(?)";
 
 /// Prefix of the reason for which a regressed database is fenced. The reason is stored, so it identifies such a database after a
 /// restart too.
@@ -62,6 +65,10 @@ impl Watermark {
         let Some(slot) = row.get(first)? else { return Ok(None) };
         let summary = row.get_ref(first + 2)?.as_blob_or_null()?.and_then(|bytes| postcard::from_bytes(bytes).ok());
         Ok(Some(Watermark { slot: Slot(slot), fingerprint: row.get(first + 1)?, summary }))
+    }
+
+    pub fn may_have_media(&self) -> bool {
+        self.summary.is_none_or(|summary| summary.media > 0)
     }
 
     pub fn is_at(&self, state: State) -> bool {
@@ -189,6 +196,31 @@ impl Watermarks {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn load(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
+        let sql = "/*d3b*/SELECT slot, fingerprint, summary FROM sqlite_d3b_watermarks WHERE id = ?";
+        Ok(self.query(sql, id, |row| Watermark::from_row(row, 0))?.flatten())
+    }
+
+    /// Whether a database exists and was durable, but has no file. If so, it is reported like a regressed one.
+    pub fn is_lost(&self, id: DatabaseId) -> bool {
+        let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history \
+                   WHERE id = ? AND until_slot IS NULL AND from_slot <= (SELECT slot FROM sqlite_d3b_mark)";
+        let is_missing = || matches!(self.path(id).try_exists(), Ok(false));
+        let is_durable = || matches!(self.query(sql, id, |_| Ok(())), Ok(Some(())));
+        // The file may be built or dropped concurrently. It must exist between two reads that both list it.
+        let is_lost = is_missing() && is_durable() && is_missing() && is_durable();
+        if is_lost {
+            self.lock().regressed.insert(id);
+        }
+        is_lost
+    }
+
+    /// Reads a database's row from the catalogue.
+    fn query<T>(
+        &self,
+        sql: &str,
+        id: DatabaseId,
+        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<Option<T>> {
         let mut catalogue = lock(&self.catalogue);
         let (connection, guard) = match catalogue.take() {
             Some(open) => open,
@@ -202,13 +234,14 @@ impl Watermarks {
             }
         };
         guard.set(Mode::Internal);
-        let stored = connection
-            .prepare_cached("/*d3b*/SELECT slot, fingerprint, summary FROM sqlite_d3b_watermarks WHERE id = ?")?
-            .query_row([id.to_string()], |row| Watermark::from_row(row, 0))
-            .optional()?
-            .flatten();
+        let found = connection.prepare_cached(sql)?.query_row([id.to_string()], read).optional()?;
         *catalogue = Some((connection, guard));
-        Ok(stored)
+        Ok(found)
+    }
+
+    /// The databases that may have media files according to a watermark that is not stored yet.
+    pub fn unsaved_with_media(&self) -> Vec<DatabaseId> {
+        self.lock().unsaved.iter().filter(|(_, watermark)| watermark.may_have_media()).map(|(id, _)| *id).collect()
     }
 
     /// Records a commit.
@@ -294,6 +327,12 @@ impl Watermarks {
         for (id, watermark) in synced {
             let summary = watermark.summary.and_then(|summary| postcard::to_allocvec(&summary).ok());
             insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint, summary])?;
+            let sql = if watermark.may_have_media() {
+                ADD_WITH_MEDIA
+            } else {
+                "/*d3b*/DELETE FROM sqlite_d3b_with_media WHERE id = ?"
+            };
+            catalogue.own(sql)?.execute([id.to_string()])?;
         }
         Ok(())
     }

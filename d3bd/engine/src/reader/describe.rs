@@ -10,7 +10,7 @@ use rusqlite::{OptionalExtension, Row, params};
 
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, deadline, timed_out};
-use crate::catalogue::not_found;
+use crate::catalogue::{live_ids_after, not_found};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::summary::Summary;
 use crate::database::watermarks::Watermark;
@@ -61,14 +61,7 @@ impl Readers {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn ids(&self) -> Result<Vec<DatabaseId>, Rejection> {
-        let live = self.on_catalogue(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL ORDER BY id")?
-                .query_map([], |row| row.get::<_, String>(0))?
-                .collect::<rusqlite::Result<Vec<String>>>()
-        })?;
-        let ids = live.iter().filter_map(|id| id.parse().ok());
-        Ok(std::iter::once(DatabaseId::catalogue()).chain(ids).collect())
+        Ok(std::iter::once(DatabaseId::catalogue()).chain(self.describe().ids_after(None, u32::MAX)?).collect())
     }
 
     /// The name of an existing database.
@@ -86,6 +79,15 @@ impl Readers {
 }
 
 impl Describer<'_> {
+    /// Returns the next `limit` IDs after `after`, in order. The catalogue is not included.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn ids_after(&self, after: Option<DatabaseId>, limit: u32) -> Result<Vec<DatabaseId>, Rejection> {
+        self.0.on_catalogue(|catalogue| live_ids_after(|sql| catalogue.own(sql), after, limit))
+    }
+
     /// The name of a database and the slot of its last committed write, if both are known.
     #[must_use]
     pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {

@@ -168,6 +168,9 @@ impl Pool {
     pub fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
         let path = database::path(&self.directory, id);
         if !path.exists() {
+            if self.watermarks.is_lost(id) {
+                return Err(fenced_rejection(database::FILE_MISSING));
+            }
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
         ReadConnection::open(&self.watermarks, id).map_err(|error| match error {

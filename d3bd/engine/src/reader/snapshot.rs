@@ -249,7 +249,7 @@ impl SnapshotSource {
         let failed = |error| listed.failed(error);
         let from = database::path(&self.directory, id);
         if !from.exists() {
-            return Err(listed.corrupt("its file is missing".to_owned()));
+            return Err(listed.corrupt(database::FILE_MISSING.to_owned()));
         }
         let (source, guard) = connection::open_reader(&from).map_err(|error| failed(error.into()))?;
         guard.set(Mode::Internal);

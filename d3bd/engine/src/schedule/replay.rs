@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
-use d3b::fs::sync_directory;
+use d3b::fs::{if_exists, sync_directory};
 use d3b::{DatabaseId, DatabaseName, Slot, command};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
@@ -35,8 +35,8 @@ use crate::reader::Readers;
 use crate::reader::snapshot::{self, Pace, SnapshotError};
 use crate::{Blobs, Options};
 
-/// Prefix of the scratch directories, which are inside the database directory.
-const SCRATCH: &str = "replay-";
+/// The parent of the scratch directories, inside the database directory. It only exists while they do.
+const SCRATCH: &str = "replay";
 
 /// Extension of a finished copy in its scratch directory.
 const FINISHED: &str = "finished";
@@ -115,7 +115,7 @@ impl Replay {
         let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = scheduler.readers.watermarks.get(id)?.unwrap_or(unwritten);
         let fenced_at = catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(durable);
-        let scratch = scheduler.directory.join(format!("{SCRATCH}{}", REPLAYS.fetch_add(1, Ordering::Relaxed)));
+        let scratch = scheduler.directory.join(SCRATCH).join(REPLAYS.fetch_add(1, Ordering::Relaxed).to_string());
         let options = Options { open_entries_max: 0, defers_on: None, ..scheduler.options };
         Ok(Some(Replay {
             id,
@@ -150,7 +150,7 @@ impl Replay {
         if log_base > after.next() || !self.serials.is_complete_after(after) || !self.revoked.is_complete_after(after) {
             return Err(ReplayError::Compacted(after));
         }
-        fs::create_dir(&self.scratch)?;
+        fs::create_dir_all(&self.scratch)?;
         let with_wal =
             connection::open_reader(&self.original).map_err(ReplayError::from).and_then(|(source, guard)| {
                 guard.set(Mode::Internal);
@@ -244,7 +244,7 @@ impl Replay {
         File::open(&copy)?.sync_all()?;
         let finished = copy.with_extension(FINISHED);
         checksum::rename(&copy, &finished)?;
-        self.scratch.ancestors().take(2).try_for_each(sync_directory)?;
+        self.scratch.ancestors().take(3).try_for_each(sync_directory)?;
         Ok(finished)
     }
 }
@@ -256,6 +256,7 @@ impl Drop for Replay {
         // removes anything that cannot be removed now.
         if self.original.exists() || !database::path(&self.scratch, self.id).with_extension(FINISHED).exists() {
             let _ = fs::remove_dir_all(&self.scratch);
+            let _ = self.scratch.parent().map(fs::remove_dir);
         }
     }
 }
@@ -263,11 +264,9 @@ impl Drop for Replay {
 /// Removes the scratch directories of earlier processes. If one crashed between removing the original and moving the finished copy into
 /// place, completes that first.
 pub(crate) fn recover(directory: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
+    let parent = directory.join(SCRATCH);
+    for entry in if_exists(fs::read_dir(&parent))?.into_iter().flatten() {
         let scratch = entry?;
-        if !scratch.file_name().to_string_lossy().starts_with(SCRATCH) {
-            continue;
-        }
         for file in fs::read_dir(scratch.path())? {
             let file = file?;
             let original = directory.join(file.file_name()).with_extension("sqlite3");
@@ -282,7 +281,6 @@ pub(crate) fn recover(directory: &Path) -> io::Result<()> {
                 sync_directory(directory)?;
             }
         }
-        fs::remove_dir_all(scratch.path())?;
     }
-    Ok(())
+    if_exists(fs::remove_dir_all(parent)).map(drop)
 }

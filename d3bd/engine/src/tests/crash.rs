@@ -43,7 +43,8 @@ pub(super) fn content(lab: &Lab) -> Vec<String> {
             .unwrap()
             .map(Result::unwrap)
             .collect();
-        tables.retain(|table| !["sqlite_d3b_mark", "sqlite_d3b_history", "sqlite_d3b_watermarks"].contains(&&**table));
+        let local = ["sqlite_d3b_mark", "sqlite_d3b_history", "sqlite_d3b_watermarks", "sqlite_d3b_with_media"];
+        tables.retain(|table| !local.contains(&&**table));
         tables.push("sqlite_schema".to_owned());
         for table in tables {
             all.extend(rows_of(&connection, &table).into_iter().map(|row| format!("{file} {table} {row}")));

@@ -34,6 +34,7 @@ mod repair;
 mod restore;
 mod revoked;
 mod rowids;
+mod scale;
 mod scripts;
 mod scrub;
 mod serials;

@@ -57,6 +57,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to close idle databases, meaning those with no entries applied during the last interval.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
+/// Minimum delay between the steps of [`Engine::audit`].
+const AUDIT_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before retrying a blob that no peer could provide.
 const FETCH_RETRY: Duration = Duration::from_millis(500);
 
@@ -197,6 +199,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         reported_accounts: Slot::ZERO,
         missing_files: MissingFiles::new(),
         closed: now,
+        next_audit: Some(now),
         sweeps: Sweeps::new(),
         replays: Replays::default(),
     };
@@ -235,6 +238,8 @@ struct Applier {
     checkpoints: Checkpoints,
     /// When unused databases were last closed.
     closed: Instant,
+    /// When the next step of [`Engine::audit`] is due, if any are left.
+    next_audit: Option<Instant>,
     sweeps: Sweeps,
     replays: Replays,
 }
@@ -290,6 +295,10 @@ impl Applier {
     /// Runs one step of a round: submits entries, hands out their jobs, and reports once no jobs remain or the round
     /// has timed out.
     fn advance(&mut self) -> Result<NextStep, Failure> {
+        // Before the check for free space, because it may free some.
+        if self.next_audit.is_some_and(|due| due <= Instant::now()) {
+            self.next_audit = self.parts.engine.audit()?.then(|| Instant::now() + AUDIT_INTERVAL);
+        }
         if self.round.is_none() && !self.has_space() {
             self.report();
             return Ok(NextStep::Wait(BUSY_POLL_INTERVAL));

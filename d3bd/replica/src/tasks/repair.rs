@@ -166,6 +166,8 @@ impl Repairer {
         let destination = copy.clone();
         // Reindex, because the peer may run a different SQLite version.
         let take = move || {
+            // SQLite would apply the WAL of an earlier attempt to the new copy.
+            d3b::fs::if_exists(std::fs::remove_file(destination.with_extension("tmp-wal")))?;
             if !blobs.take_out(&reference.digest, &destination)? {
                 return Err(io::ErrorKind::NotFound.into());
             }

@@ -35,6 +35,8 @@ const ROUND_BYTES_MIN: u64 = 480 << 20;
 /// Fixed cost per database, in bytes. Opening and checking a small database takes as long as reading this much of a
 /// large one.
 const DATABASE_BYTES_MIN: u64 = 1 << 20;
+/// Number of database IDs to read from the catalogue at a time.
+const IDS_PER_PAGE: u32 = 256;
 /// Fixed cost per blob, in bytes.
 const BLOB_BYTES_MIN: u64 = 64 << 10;
 /// Number of log bytes to verify per read.
@@ -300,20 +302,23 @@ impl ScrubRound {
     }
 
     fn databases(&self) {
-        let ids = match self.scrubber.readers.ids() {
-            Ok(ids) => ids,
-            Err(rejection) => {
-                return tracing::warn!(reason = rejection.detail, "cannot list the databases");
-            }
-        };
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
-        for id in ids {
-            if !self.is_compared_through_log(id) {
-                report(&self.scrubber.events, id, self.scrubber.readers.scrub(id, &pace));
+        let mut ids = vec![DatabaseId::catalogue()];
+        let mut after = None;
+        while !ids.is_empty() {
+            for id in ids {
+                if !self.is_compared_through_log(id) {
+                    report(&self.scrubber.events, id, self.scrubber.readers.scrub(id, &pace));
+                }
+                if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
+                    return;
+                }
             }
-            if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
-                return;
-            }
+            ids = match self.scrubber.readers.describe().ids_after(after, IDS_PER_PAGE) {
+                Ok(ids) => ids,
+                Err(rejection) => return tracing::warn!(reason = rejection.detail, "cannot list the databases"),
+            };
+            after = ids.last().copied();
         }
     }
 
