@@ -13,6 +13,7 @@ use d3b::api::ByteSize;
 use d3b::fs::if_exists;
 use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full};
+use d3b_sqlite::guard::Mode;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::backup::{Backup, StepResult};
@@ -20,7 +21,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 
 use crate::database::apply::{self, Conclusion};
-use crate::database::{Database, changes, requests};
+use crate::database::{Database, changes, requests, size};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 
@@ -57,8 +58,10 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     let (connection, guard) = connection::open_unfinished(&file.0)?;
     let mut copy = Database::with(connection, guard, database.id)?;
     copy.begin()?;
-    // VACUUM reorders the schema objects.
+    // VACUUM reorders the schema objects, and drops `sqlite_sequence` if no table needs it.
     copy.touched_schema = true;
+    copy.guard.set(Mode::Internal);
+    copy.size.schema = size::measure_schema(&copy.connection)?.0;
     let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
     let conclusion = apply::conclude(&mut copy, entry, Ok(OperationResult::Results(vec![result])), "")?;
     copy.commit()?;

@@ -80,8 +80,8 @@ fn size_follows_every_kind_of_change() {
     check_committed(&commit(&mut lab, overlay));
     rejected(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES('d')", "INSERT INTO t(x) VALUES('a')"])));
     assert_eq!(count(&mut lab), Value::Integer(2));
-    let before = used(&mut lab);
     results(&lab.one(sql("shop", &["VACUUM"])));
+    let before = used(&mut lab);
     lab.restart();
     assert_eq!((check_sizes(&mut lab), used(&mut lab)), (Ok(()), before));
 }
