@@ -1,7 +1,7 @@
 // The account list for admins, and the page for one account and its tokens.
 
 import { change, getJson, path, send } from "./api.js";
-import { dialog, field, h, pageOf, reload, time, toast } from "./dom.js";
+import { dialog, field, h, nameInput, pageOf, reload, time, toast } from "./dom.js";
 import { may, openSession, session } from "./session.js";
 
 const ROLES = {
@@ -9,7 +9,7 @@ const ROLES = {
   writer: "writer: can also modify and create databases",
   admin: "admin: can also replace and delete other users' databases",
 };
-const LIFETIMES = { 30: "after 30 days", 90: "after 90 days", 365: "after a year", "": "never" };
+const LIFETIMES = { 30: "after 30 days", 90: "after 90 days", 365: "after a year", 3650: "after 10 years", "": "never" };
 
 export async function accountsPage(container, [name], signal) {
   if (!session.access) {
@@ -71,11 +71,16 @@ function showAccounts(container, accounts) {
 function showAccount(container, account, tokens) {
   const { account: name, role, created } = account;
   const own = name === session.account;
-  const row = ({ id, note, created: since, expires, browser }) =>
+  const row = ({ id, note, created: since, expires, browser, algorithm }) =>
     h(
       "tr",
       {},
-      h("th", { scope: "row" }, browser ? "Browser session" : note || `Token ${id}`),
+      h(
+        "th",
+        { scope: "row" },
+        browser ? "Browser session" : note || `Token ${id}`,
+        algorithm && h("small", {}, `${algorithm} signing key`),
+      ),
       h("td", { class: "minor" }, time(since)),
       h("td", {}, expires ? time(expires) : "never"),
       h(
@@ -112,7 +117,7 @@ function showAccount(container, account, tokens) {
       "div",
       { class: "head" },
       h("h2", {}, "Tokens"),
-      h("button", { onclick: () => createToken(name) }, "New token"),
+      h("button", { onclick: () => addToken(name) }, "New token"),
     ),
     h(
       "p",
@@ -122,9 +127,6 @@ function showAccount(container, account, tokens) {
     tokens.length > 0 ? pageOf(head, { tokens }, "tokens", row) : h("p", { class: "empty" }, "No tokens."),
   );
 }
-
-const nameInput = () =>
-  h("input", { required: true, autocomplete: "off", autocapitalize: "none", spellcheck: "false" });
 
 // A new-password field, with a checkbox that reveals the password.
 function newPassword() {
@@ -244,24 +246,39 @@ async function remove(account) {
   location.hash = "#/accounts";
 }
 
-async function createToken(account) {
-  const note = h("input", { maxlength: 200, autocomplete: "off", placeholder: "backup job" });
+// Creates a token, which is limited to `db` if that is given. Resolves to the response, or undefined if cancelled.
+export function createToken(account, db) {
+  const roles = Object.keys(ROLES).filter((role) => may(role, db));
+  const role = h(
+    "select",
+    {},
+    roles.map((name) => h("option", { selected: name === "writer" }, name)),
+  );
+  const note = h("input", { value: db, maxlength: 200, autocomplete: "off", placeholder: "backup job" });
   const lifetime = h(
     "select",
     {},
-    Object.entries(LIFETIMES).map(([days, text]) => h("option", { value: days, selected: days === "90" }, text)),
+    Object.entries(LIFETIMES)
+      // A tenant token must expire.
+      .filter(([days]) => days !== "" || db === undefined)
+      .map(([days, text]) => h("option", { value: days, selected: days === "90" }, text)),
   );
   const own = ownPassword();
-  const created = await dialog({
-    title: `New token for ${account}`,
-    body: [field("Description", note), field("Expires", lifetime), own.part],
+  return dialog({
+    title: `New token for ${db ?? account}`,
+    body: [field("Description", note), db && field("Role", role), field("Expires", lifetime), own.part],
     action: "Create",
     submit: async ({ signal }) => {
       const json = { account, note: note.value, days: Number(lifetime.value) || undefined };
+      if (db) Object.assign(json, { db, role: role.value });
       // Not retried, because each request creates a new token.
       return (await own.send("POST", "v1/tokens", { json, signal })).json();
     },
   });
+}
+
+async function addToken(account) {
+  const created = await createToken(account);
   if (!created) return;
   const secret = h("input", { readonly: true, value: created.token, onfocus: () => secret.select() });
   await dialog({ title: "Token created", body: field("Token", secret, "Copy it now. It will not be shown again.") });

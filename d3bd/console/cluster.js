@@ -3,7 +3,7 @@
 import { getJson, pause } from "./api.js";
 import { key } from "./chart.js";
 import { colourOf, metricsPanel } from "./metrics.js";
-import { count, h, number, errorBox, whileVisible } from "./dom.js";
+import { count, h, number, errorBox, patch, whileVisible } from "./dom.js";
 import * as members from "./members.js";
 import { may } from "./session.js";
 
@@ -52,16 +52,6 @@ export async function clusterPage(container, _, signal) {
       for (const part of [content, metrics]) part.classList.toggle("outdated", Boolean(error));
     }
   });
-}
-
-// Updates an element's children, keeping unchanged nodes so that a button does not lose focus.
-function patch(element, children) {
-  if (element.childNodes.length !== children.length) return element.replaceChildren(...children);
-  for (const [index, old] of [...element.childNodes].entries()) {
-    const next = children[index];
-    if (old.cloneNode().isEqualNode(next.cloneNode())) patch(old, [...next.childNodes]);
-    else old.replaceWith(next);
-  }
 }
 
 const mayOperate = ({ leader, state }) => may("admin") && leader !== null && state !== "evicted";

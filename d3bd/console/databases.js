@@ -1,7 +1,7 @@
 // The home page: lists and creates databases.
 
 import { change, path, read } from "./api.js";
-import { dialog, field, h, number, onDrop, pageOf, size, time, toast } from "./dom.js";
+import { dialog, field, h, number, onDrop, onSearch, pageOf, size, time, toast } from "./dom.js";
 import { may, session } from "./session.js";
 import { checkDatabaseFile, putFile, showNotices, userError } from "./upload.js";
 
@@ -14,12 +14,7 @@ export async function databasesPage(container, _, signal) {
   container.append(h("div", { class: "head" }, h("h1", {}, "Databases"), tools), list);
   if (creates) onDrop("Drop SQLite files to create databases", signal, createDatabases);
 
-  let searching = new AbortController();
-  const load = async () => {
-    searching.abort();
-    searching = new AbortController();
-    const combined = AbortSignal.any([signal, searching.signal]);
-    const find = search.value.trim();
+  const load = onSearch(search, signal, async (find, combined) => {
     const next = (after) =>
       read("v1/db", { query: { limit: 100, find, after }, signal: combined }).then((response) => response.json());
     const first = await next();
@@ -27,12 +22,7 @@ export async function databasesPage(container, _, signal) {
     else if (find) list.replaceChildren(h("p", { class: "empty" }, `No databases match “${find}”.`));
     else list.replaceChildren(welcome(creates));
     search.hidden = first.databases.length === 0 && !find;
-  };
-  search.addEventListener("input", () =>
-    load().catch((error) => {
-      if (error.name !== "AbortError") throw error;
-    }),
-  );
+  });
   search.addEventListener("keydown", async ({ key }) => {
     if (key !== "Enter") return;
     await load();
@@ -139,6 +129,6 @@ async function checkNameIsFree(name, signal) {
   throw userError(
     "Name already in use",
     `Database ${name} already exists.`,
-    "Choose another name. To overwrite the existing database, open it and click Replace.",
+    "Choose another name. To overwrite the existing database, replace it in its Settings.",
   );
 }

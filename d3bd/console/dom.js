@@ -1,5 +1,8 @@
 // DOM helpers. Strings always become text nodes, never HTML.
 
+// Debounce delay for search boxes, in milliseconds.
+export const SEARCH_DELAY = 250;
+
 // Creates an element: h("a", { href: "#/", onclick: go }, "Home").
 export function h(tag, attributes, ...children) {
   const element = document.createElement(tag);
@@ -27,11 +30,14 @@ export const number = (value) => NUMBER.format(value);
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 
 const DATE = new Intl.DateTimeFormat("en-CA", { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" });
-// Formats a server timestamp in the local time zone.
+// Formats a date as "2026-11-24 08:15:00", in the local time zone.
+export const localTime = (date) => DATE.format(date).replace(",", "");
+
+// Renders a server timestamp in the local time zone.
 export function time(text) {
   const date = new Date(text);
   if (Number.isNaN(date.getTime())) return text;
-  return h("time", { datetime: text, title: text }, DATE.format(date).replace(",", ""));
+  return h("time", { datetime: text, title: text }, localTime(date));
 }
 
 // Renders an error with its detail and hint.
@@ -66,6 +72,27 @@ export function field(label, input, hint) {
     input,
     hint && h("small", { id: `${id}-hint` }, hint),
   );
+}
+
+// A required input for a name, which browsers must not correct or complete.
+export const nameInput = (value) =>
+  h("input", { value, required: true, autocomplete: "off", autocapitalize: "none", spellcheck: "false" });
+
+// A titled box.
+export const panel = (title, ...children) => h("section", { class: "panel" }, h("h2", {}, title), ...children);
+
+// Preformatted text with a Copy button. `content` is the text as shown.
+export function copyable(label, text, content = text) {
+  const pre = h("pre", {}, content);
+  async function copy() {
+    getSelection().selectAllChildren(pre);
+    // navigator.clipboard is only available in secure contexts.
+    if (navigator.clipboard) await navigator.clipboard.writeText(text);
+    else document.execCommand("copy");
+    toast("Copied.");
+  }
+  const button = h("button", { type: "button", class: "plain", "aria-label": `Copy ${label}`, onclick: copy }, "Copy");
+  return h("div", { class: "copyable" }, pre, button);
 }
 
 // Shows a modal dialog. If `submit` is given, a button labelled `action` calls it, and the dialog stays open until it
@@ -178,6 +205,34 @@ export function pageOf(head, list, items, row, next) {
     }
   });
   return h("div", {}, h("table", { class: "list" }, h("thead", {}, h("tr", {}, titles)), body), notice, more);
+}
+
+// Updates an element's children, keeping unchanged nodes so that a button does not lose focus.
+export function patch(element, children) {
+  if (element.childNodes.length !== children.length) return element.replaceChildren(...children);
+  for (const [index, old] of [...element.childNodes].entries()) {
+    const next = children[index];
+    if (old.cloneNode().isEqualNode(next.cloneNode())) patch(old, [...next.childNodes]);
+    else old.replaceWith(next);
+  }
+}
+
+// Calls `load(text, signal)` when the user pauses typing in a search box, and aborts the previous call. Returns a
+// function that calls it immediately.
+export function onSearch(input, signal, load) {
+  let running;
+  let typing;
+  function run() {
+    clearTimeout(typing);
+    running?.abort();
+    running = new AbortController();
+    return load(input.value.trim(), AbortSignal.any([signal, running.signal]));
+  }
+  input.addEventListener("input", () => {
+    clearTimeout(typing);
+    typing = setTimeout(run, SEARCH_DELAY);
+  });
+  return run;
 }
 
 // Runs a task while the tab is visible, and restarts it when the user returns. Browsers allow only a few connections

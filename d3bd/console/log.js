@@ -39,8 +39,8 @@ export async function logPage(container, [db], signal) {
   const notice = h("div", {});
   const empty = h("p", { class: "empty" }, db ? `No log entries for ${db}.` : "The log is empty.");
   const older = h("button", { onclick: showOlder, hidden: first.next === undefined }, "Show older entries");
-  const titles = [["Slot", "number"], ["Time", "minor"], ["Database"], ["Change"], ["Outcome"]];
-  if (session.access) titles.splice(2, 0, ["Account", "minor"]);
+  const titles = [["Time"], ["Database"], ["Change"], ["Outcome"], ["Slot", "number minor"]];
+  if (session.access) titles.splice(1, 0, ["Account", "minor"]);
   const head = titles.map(([text, kind]) => h("th", { scope: "col", class: kind }, text));
   const table = h("table", { class: "list log" }, h("thead", {}, h("tr", {}, head)), body);
   container.append(
@@ -139,21 +139,25 @@ export async function logPage(container, [db], signal) {
   });
 }
 
-function row(entry) {
-  const { slot, last_slot: last, time: at, db, kind, change, outcome, key, state, account } = entry;
+// Describes what an entry changes: its SQL, or the server's description.
+export function describeEntry(entry) {
   // A digest's prefix is enough to identify a file.
-  const changes = [...statementsOf(entry), change?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…")].filter(Boolean);
-  const what = changes.length > 0 ? changes.join("; ") : kind;
+  const change = entry.change?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…");
+  return [...statementsOf(entry), change].filter(Boolean).join("; ") || entry.kind;
+}
+
+function row(entry) {
+  const { slot, last_slot: last, time: at, db, outcome, key, state, account } = entry;
   const result = outcome ?? (state === "applied" ? "" : state);
   return h(
     "tr",
     { "data-slot": slot },
-    h("td", { class: "number" }, last ? `${slot}–${last}` : slot),
-    h("td", { class: "minor" }, time(at)),
+    h("td", {}, time(at)),
     session.access && h("td", { class: "minor" }, account),
     h("td", { class: "names" }, db && h("a", { href: path`#/db/${db}` }, db)),
-    h("td", { class: "change", title: key && `key ${key}` }, what.slice(0, 1000)),
+    h("td", { class: "change", title: key && `key ${key}` }, describeEntry(entry).slice(0, 1000)),
     h("td", { class: hasFailed(entry) ? "bad" : outcome && "good" }, result),
+    h("td", { class: "number minor hint" }, last ? `${slot}–${last}` : slot),
   );
 }
 

@@ -8,9 +8,20 @@ import { databasesPage } from "./databases.js";
 import { h, errorBox, toast, whileVisible } from "./dom.js";
 import { logPage } from "./log.js";
 import { logOut, may, session, startSession } from "./session.js";
+import { sinksPage } from "./sinks.js";
+import { usagePage } from "./usage.js";
 
-const PAGES = { "": databasesPage, db: databasePage, log: logPage, cluster: clusterPage, accounts: accountsPage };
-const LINKS = { "": "Databases", log: "Log", cluster: "Cluster", accounts: "Accounts" };
+const PAGES = {
+  "": databasesPage,
+  db: databasePage,
+  usage: usagePage,
+  sinks: sinksPage,
+  log: logPage,
+  cluster: clusterPage,
+  accounts: accountsPage,
+};
+const LINKS = { "": "Databases", usage: "Usage", sinks: "Sinks", log: "Log", cluster: "Cluster", accounts: "Accounts" };
+const ADMIN_LINKS = ["sinks", "accounts"];
 // Poll interval for the cluster status, in milliseconds.
 const POLL_INTERVAL = 5_000;
 
@@ -57,7 +68,7 @@ function decode(part) {
 }
 
 function frame() {
-  const links = Object.entries(LINKS).filter(([name]) => name !== "accounts" || may("admin"));
+  const links = Object.entries(LINKS).filter(([name]) => !ADMIN_LINKS.includes(name) || may("admin"));
   document
     .getElementById("nav")
     .replaceChildren(...links.map(([name, text]) => h("a", { href: `#/${name}`, "data-page": name }, text)));

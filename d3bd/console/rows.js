@@ -1,7 +1,7 @@
 // The table browser: toolbar, filters, rows and pagination.
 
 import { path, pause } from "./api.js";
-import { count, dialog, field, h, number, errorBox, reload as redraw, whileVisible } from "./dom.js";
+import { count, dialog, field, h, number, errorBox, reload as redraw, SEARCH_DELAY, whileVisible } from "./dom.js";
 import { editsPanel } from "./edits.js";
 import { exportRows } from "./export.js";
 import { focusCell } from "./grid.js";
@@ -13,13 +13,11 @@ import { draft } from "./sql.js";
 import { coloured } from "./syntax.js";
 import { same } from "./values.js";
 
-// Debounce delay for the search box, in milliseconds.
-const SEARCH_DELAY = 250;
 // Poll interval for changed rows, in milliseconds. After a slow poll, the page waits 10 times its duration instead.
 const POLL_INTERVAL = 1000;
 
-// `importFile` prompts for a file and imports it.
-export async function showRows(container, table, { edits, importFile, signal }) {
+// `importFile` prompts for a file and imports it. `alter` opens the table editor, if the table can be altered.
+export async function showRows(container, table, { edits, importFile, alter, signal }) {
   const listing = new Listing(table, location.hash);
   const button = (text, onclick, kind) => h("button", { class: kind, onclick }, text);
   const search = h("input", { type: "search", placeholder: "Search", "aria-label": "Search all columns" });
@@ -49,6 +47,7 @@ export async function showRows(container, table, { edits, importFile, signal }) 
       h("span", { class: "gap" }),
       remove,
       button("Definition", showDefinition),
+      alter && button("Edit table", alter),
       button("Query", query),
       button("Export", () => exportRows(table.db, table.name, exported)),
       table.writable && button("Import", importFile),

@@ -30,6 +30,29 @@ export async function listColumns({ db, name }, signal) {
   }));
 }
 
+// Lists the ordinary tables as {name, columns: [{name, type, pk}], foreignKeys: [{parent, from, to}]}. An item of `to`
+// is null if it refers to the parent's primary key implicitly.
+export async function listRelations(db, signal) {
+  const sql = `SELECT t.name,
+      (SELECT json_group_array(json_object('name', name, 'type', type, 'pk', pk) ORDER BY cid)
+        FROM temp.pragma_table_xinfo(t.name, 'main')),
+      (SELECT json_group_array(json_object('id', id, 'parent', "table", 'from', "from", 'to', "to") ORDER BY id, seq)
+        FROM temp.pragma_foreign_key_list(t.name, 'main'))
+    FROM temp.pragma_table_list AS t
+    WHERE t.schema = 'main' AND t.type = 'table' AND t.name NOT LIKE 'sqlite\\_%' ESCAPE '\\'
+    ORDER BY t.name COLLATE NOCASE`;
+  const { rows } = await run(db, sql, [], { signal });
+  return rows.map(([name, columns, links]) => ({
+    name,
+    columns: JSON.parse(columns),
+    foreignKeys: Array.from(Map.groupBy(JSON.parse(links), ({ id }) => id).values(), (parts) => ({
+      parent: parts[0].parent,
+      from: parts.map(({ from }) => from),
+      to: parts.map(({ to }) => to),
+    })),
+  }));
+}
+
 // The catalogue can only be written through the database and account routes.
 export const mayWrite = (db) => may("writer", db) && db !== "schemas";
 

@@ -1,6 +1,7 @@
 // The tables tab of a database: a table list next to the selected table's rows.
 
 import { path } from "./api.js";
+import { alterTable, createTable } from "./designer.js";
 import { h, onDrop, errorBox } from "./dom.js";
 import { editsOf } from "./edits.js";
 import { chooseFile, importFiles } from "./import.js";
@@ -22,13 +23,18 @@ export async function showTables(container, info, [chosen], signal) {
   const drop = (files) => importFiles(db, tables, files, { shown: table });
   if (mayWrite(db)) onDrop("Drop a CSV or JSON file to import it", signal, drop);
   if (tables.length === 0) {
-    container.append(welcome(db, () => importFile()));
+    container.append(welcome(db, () => importFile(), signal));
     return;
   }
 
   const rows = h("section", { class: "rows" });
   const side = sideList(tables, table);
-  if (mayWrite(db)) side.append(h("button", { class: "plain", onclick: () => importFile() }, "New table from file"));
+  if (mayWrite(db)) {
+    side.append(
+      h("button", { class: "plain", onclick: () => createTable(db, signal) }, "New table"),
+      h("button", { class: "plain", onclick: () => importFile() }, "New table from file"),
+    );
+  }
   container.append(h("div", { class: table ? "split chosen" : "split" }, side, rows));
   side.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
   if (!table) {
@@ -37,7 +43,9 @@ export async function showTables(container, info, [chosen], signal) {
     return;
   }
   try {
-    const options = { edits: editsOf(info), importFile: () => importFile(table), signal };
+    const edits = editsOf(info);
+    const alter = table.type === "table" && mayWrite(db) && (() => alterTable(table, edits, signal));
+    const options = { edits, importFile: () => importFile(table), alter, signal };
     await showRows(rows, await describe(table, signal), options);
   } catch (error) {
     rows.append(errorBox(error));
@@ -58,11 +66,17 @@ function sideList(tables, chosen) {
   return h("nav", { class: "side", "aria-label": "Tables" }, tables.length > MANY && filter, h("ul", {}, items));
 }
 
-function welcome(db, importFile) {
+function welcome(db, importFile, signal) {
   const ways = [
     h("p", {}, "Drop a CSV or JSON file onto this page, or ", h("a", { href: path`#/db/${db}/sql` }, "write SQL"), " such as:"),
     h("pre", {}, "CREATE TABLE users(id INTEGER PRIMARY KEY, name TEXT)"),
-    h("p", {}, h("button", { class: "primary", onclick: importFile }, "New table from file")),
+    h(
+      "p",
+      {},
+      h("button", { class: "primary", onclick: () => createTable(db, signal) }, "New table"),
+      " ",
+      h("button", { onclick: importFile }, "New table from file"),
+    ),
   ];
   return h("section", { class: "welcome" }, h("h2", {}, "This database has no tables yet"), mayWrite(db) && ways);
 }

@@ -110,8 +110,8 @@ export class Browser {
     const find = `[...(document.querySelector("dialog[open]") ?? document).querySelectorAll("a, button")]
       .filter((element) => element.checkVisibility() && !element.disabled)
       .find((element) => [element.textContent, element.ariaLabel].includes(${JSON.stringify(text)}))`;
-    await this.until(`Boolean(${find})`);
-    await this.value(`${find}.click()`);
+    // One evaluation, because the page may redraw between two.
+    await this.until(`((element) => (element?.click(), Boolean(element)))(${find})`);
   }
 
   // Sends a key press.
@@ -144,6 +144,17 @@ export class Browser {
       await this.tabTo(label);
       await this.type(text);
     }
+  }
+
+  // Sets the value of the input with this label, or checks or unchecks it.
+  async set(label, value) {
+    const find = `[...document.querySelectorAll("input")]
+      .find(({ ariaLabel, labels }) => (ariaLabel ?? labels[0]?.textContent) === ${JSON.stringify(label)})`;
+    await this.until(`${find}?.disabled === false`);
+    await this.value(`((input) => {
+      input.${typeof value === "boolean" ? "checked" : "value"} = ${JSON.stringify(value)};
+      input.dispatchEvent(new Event("input", { bubbles: true }));
+    })(${find})`);
   }
 
   // Selects an option in the list with this label.

@@ -93,7 +93,8 @@ async function upload() {
   await browser.see("Name already in use");
   await browser.click("Cancel");
   await browser.click("copy");
-  await browser.click("Replace");
+  await browser.click("Settings");
+  await browser.click("Replace database");
   await browser.see("will be lost");
   await browser.choose(file);
   await browser.click("Replace");
@@ -125,19 +126,36 @@ async function log() {
   await browser.see("CREATE TABLE items(name)");
   await query(shop, "INSERT INTO items VALUES('lamp')");
   await browser.see("INSERT INTO items VALUES('lamp')");
+  // A database whose last change has left the log still shows a time.
+  const { slot } = await (await fetch(`${server}/v1/db/typed`)).json();
+  const compact = async () => (await fetch(`${server}/v1/admin/compact?to_slot=${slot + 1}`, { method: "POST" })).json();
+  await browser.until(async () => (await compact()).base > slot);
+  await browser.click("Databases");
+  await browser.click("typed");
+  await browser.see("changed before 2");
 }
 
 async function remove() {
   for (const name of ["copy", "typed"]) {
     await browser.click("Databases");
     await browser.click(name);
-    await browser.click("Delete");
-    await browser.see(`Delete ${name}?`);
-    await browser.click("Delete");
-    await browser.see(`Deleted ${name}.`);
+    await browser.see("Add row");
+    assert.deepEqual(await browser.texts(".head button"), ["Download"]);
+    await deleteDatabase(name);
   }
   const list = await (await fetch(`${server}/v1/db`)).json();
   assert.ok(list.databases.every(({ name }) => name !== "copy" && name !== "typed"));
+}
+
+async function deleteDatabase(name) {
+  await browser.click("Settings");
+  await browser.click("Delete database");
+  await browser.fill({ "Type its name to confirm": name.slice(0, 1) });
+  await browser.click("Delete");
+  await browser.see("The name does not match");
+  await browser.value(`document.querySelector("dialog input").value = ${JSON.stringify(name)}`);
+  await browser.click("Delete");
+  await browser.see(`Deleted ${name}.`);
 }
 
 // Enables access control and creates a reader and a writer. Returns an admin token.
@@ -177,14 +195,16 @@ async function writer() {
   await browser.click("Databases");
   await browser.click(shop);
   await browser.see("lamp");
-  assert.ok(!(await buttons()).includes("Delete"));
+  assert.deepEqual(await browser.texts(".tabs a"), ["Tables", "SQL", "Schema", "Media", "Connect", "Usage"]);
   await browser.click("Databases");
   await browser.click("New database");
   await browser.fill({ Name: "own" });
   await browser.press("Enter");
-  await browser.click("Delete");
-  await browser.click("Delete");
-  await browser.see("Deleted own.");
+  await browser.click("Restore");
+  await browser.see("has no continuous backup");
+  await browser.click("Connect");
+  await browser.see(`${server}/v1/db/own/`);
+  await deleteDatabase("own");
   await browser.click("Log out");
   await browser.see("Log in to d3b");
 }
@@ -205,7 +225,7 @@ async function reader(token) {
   await browser.click("Databases");
   await browser.click(shop);
   await browser.see("lamp");
-  for (const text of ["Delete", "Add row", "Import"]) assert.ok(!(await buttons()).includes(text), text);
+  for (const text of ["Edit table", "New table", "Add row", "Import"]) assert.ok(!(await buttons()).includes(text), text);
   await browser.click("Show row 1");
   await browser.see("Row in items");
   assert.deepEqual(await browser.texts("dialog textarea, dialog button"), ["Close"]);

@@ -77,6 +77,8 @@ export async function compareImports(browser, server, d3bctl) {
   await browser.see("twice");
   for (const count of [2, 4]) {
     await browser.drop("twice.json", '[{"n":1},{"n":2,"s":null}]');
+    // Until the dialog opens, "Import" is the toolbar's button.
+    await browser.see("INSERT INTO twice");
     await browser.click("Import");
     await browser.until(
       `document.querySelectorAll(".sheet tbody tr").length === ${count} && !document.querySelector("dialog")`,
