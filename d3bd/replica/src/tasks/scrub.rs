@@ -32,9 +32,9 @@ use d3b_driver::{ComparisonPlanner, DriverStatus, Event, Phase, ScrubAction};
 
 /// Minimum cost of a round in bytes, so that a replica with little data does not reread it constantly.
 const ROUND_BYTES_MIN: u64 = 480 << 20;
-/// Fixed cost per database, in bytes. Opening and checking a small database takes as long as reading this much of a
-/// large one.
-const DATABASE_BYTES_MIN: u64 = 1 << 20;
+/// Fixed cost per database, in bytes. Opening and checking a small database whose files are not cached takes as long
+/// as reading this much of a large one.
+const DATABASE_BYTES_MIN: u64 = 2 << 20;
 /// Number of database IDs to read from the catalogue at a time.
 const IDS_PER_PAGE: u32 = 256;
 /// Fixed cost per blob, in bytes.
@@ -303,6 +303,11 @@ impl ScrubRound {
 
     fn databases(&self) {
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
+        // The structure check runs at full speed, and a large catalogue would compete with the start of the replica.
+        let catalogue = self.scrubber.readers.describe().database(&DatabaseName::catalogue());
+        if !self.speed.read(catalogue.map_or(0, |info| info.size)) || !self.speed.rest() {
+            return;
+        }
         let mut ids = vec![DatabaseId::catalogue()];
         let mut after = None;
         while !ids.is_empty() {
