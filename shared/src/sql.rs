@@ -71,9 +71,7 @@ impl<'a> SqlToken<'a> {
     fn first(text: &'a str) -> SqlToken<'a> {
         let bytes = text.as_bytes();
         let (kind, length) = match bytes[0] {
-            b' ' | b'\t' | b'\n' | b'\x0c' | b'\r' => {
-                (TokenKind::Space, count(bytes, |byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\x0c' | b'\r')))
-            }
+            b' ' | b'\t' | b'\n' | b'\x0c' | b'\r' => (TokenKind::Space, count(bytes, is_space)),
             0xef if text.starts_with('\u{feff}') => (TokenKind::Space, '\u{feff}'.len_utf8()),
             b'-' if text.starts_with("--") => (TokenKind::Space, text.find('\n').map_or(text.len(), |at| at + 1)),
             b'/' if text.starts_with("/*") => {
@@ -97,6 +95,11 @@ impl<'a> SqlToken<'a> {
 
 fn count(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
     bytes.iter().take_while(|byte| belongs(**byte)).count()
+}
+
+/// Like `sqlite3Isspace`. A vertical tab can continue whitespace, but cannot start it.
+fn is_space(byte: u8) -> bool {
+    byte.is_ascii_whitespace() || byte == b'\x0b'
 }
 
 fn is_identifier_byte(byte: u8) -> bool {
@@ -126,7 +129,7 @@ fn named_parameter(bytes: &[u8]) -> usize {
             byte if is_identifier_byte(*byte) => at += 1,
             b':' if bytes.get(at + 1) == Some(&b':') => at += 2,
             b'(' if at > 1 => {
-                let inner = count(&bytes[at..], |byte| byte != b')' && !byte.is_ascii_whitespace());
+                let inner = count(&bytes[at..], |byte| byte != b')' && !is_space(byte));
                 return if bytes.get(at + inner) == Some(&b')') { at + inner + 1 } else { at };
             }
             _ => break,

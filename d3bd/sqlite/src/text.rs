@@ -63,7 +63,7 @@ fn starts_with_keyword(sql: &str, words: &[&str]) -> bool {
 pub fn first_word(sql: &str) -> &str {
     let mut rest = sql;
     loop {
-        rest = rest.trim_start_matches([' ', '\t', '\n', '\x0c', '\r', '\u{feff}', ';']);
+        rest = rest.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r', '\u{feff}', ';']);
         if let Some(comment) = rest.strip_prefix("--") {
             rest = comment.find('\n').map_or("", |end| &comment[end + 1..]);
         } else if let Some(comment) = rest.strip_prefix("/*") {

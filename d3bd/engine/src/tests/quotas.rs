@@ -50,6 +50,7 @@ fn size_follows_every_kind_of_change() {
         "ALTER TABLE t ADD z AS (y || y); ALTER TABLE t ADD n INT DEFAULT '0000000000000000000000000001'",
         "PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'n INT', 'n TEXT') WHERE name = 't'",
         "CREATE TABLE copy AS SELECT * FROM t; ALTER TABLE copy DROP COLUMN y; ALTER TABLE copy RENAME TO other",
+        "CREATE \x0bTABLE spaced AS SELECT 1",
         "ALTER TABLE other ALTER COLUMN n TO n INTEGER",
         "CREATE TABLE w(k TEXT PRIMARY KEY, v, g AS (v || v) STORED) WITHOUT ROWID; INSERT INTO w VALUES('a', 'b')",
         "CREATE TABLE a(id INTEGER PRIMARY KEY AUTOINCREMENT, r REAL); INSERT INTO a(r) VALUES(1); ANALYZE",
