@@ -85,6 +85,9 @@ fn owner_cannot_shed_its_quota() {
     auth.sql(&ann, "c", "INSERT INTO t VALUES(1)").expect(200);
     auth.sql(&ann, "c", "INSERT INTO t SELECT * FROM t").expect_error(Code::QuotaExceeded);
     send(&auth.root, "PUT", "db/c/quota", json!({ "size": 100 })).expect(200);
+    send(&ann, "POST", "db/c/rename", json!({ "name": "b" })).expect(200);
+    assert_eq!(quota("b"), Some(100));
+    send(&ann, "POST", "db/b/rename", json!({ "name": "c" })).expect(200);
     send(&ann, "DELETE", "db/c", Value::Null).expect(200);
     send(&ann, "POST", "db/a/branches", json!({ "name": "c" })).expect_error(Code::QuotaExceeded);
     auth.create(&ann, "c").expect(201);

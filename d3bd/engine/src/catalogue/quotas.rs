@@ -60,19 +60,21 @@ pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName)
     }
 }
 
-/// Gives a branch or a renamed database the quota of its source. A quota that was left on the name `to` takes precedence, for
-/// the same reason as in [`release`].
+/// Gives a branch or a renamed database the quota of its source. A quota that was left on the name `to` takes precedence if it
+/// is smaller, for the same reason as in [`release`].
 pub(crate) fn inherit(
     catalogue: &Database,
     entry: Entry<'_>,
     from: &DatabaseName,
     to: &DatabaseName,
 ) -> rusqlite::Result<()> {
-    let own = |db: &DatabaseName| stored(&mut catalogue.own(CURRENT)?, db.as_str());
-    if own(to)?.is_some() {
+    let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
+    if quotas.has_smaller(to.as_str(), from.as_str())? {
         return Ok(());
     }
-    store(catalogue, entry, to.as_str(), own(from)?)
+    let size = stored(&mut quotas.current, from.as_str())?;
+    drop(quotas);
+    store(catalogue, entry, to.as_str(), size)
 }
 
 /// Copies the quotas of a backup's catalogue.
@@ -138,6 +140,16 @@ impl<'c> CurrentQuotas<'c> {
     pub fn of(&mut self, db: &str) -> rusqlite::Result<(Option<u64>, bool)> {
         let own = stored(&mut self.current, db)?;
         Ok((limit(own.or(self.default)), own.is_none()))
+    }
+
+    /// Whether `db` has a quota of its own that is smaller than the limit of `source`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn has_smaller(&mut self, db: &str, source: &str) -> rusqlite::Result<bool> {
+        let Some(own) = limit(stored(&mut self.current, db)?) else { return Ok(false) };
+        Ok(self.of(source)?.0.is_none_or(|source| own < source))
     }
 }
 

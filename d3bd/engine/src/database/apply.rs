@@ -491,8 +491,7 @@ fn check_quota(database: &Database, entry: Entry<'_>) -> Result<Size, OperationE
     let Some(quota) = entry.quota.filter(|quota| after.total() > quota.cast_signed()) else {
         return Ok(Size { admitted: after.total(), ..after });
     };
-    let only_deletes = !meter.may_add.get() && database.guard.has_used_virtual();
-    if after.may_follow(before, only_deletes) {
+    if after.may_follow(before, !meter.may_add.get()) {
         return Ok(after);
     }
     Err(quota_exceeded(&entry.keyed.operation.database(), after.total().unsigned_abs(), quota).into())

@@ -29,8 +29,8 @@ const ROW_BYTES: i64 = 8;
 /// Size of the row that describes a media file.
 pub const MEDIA_ROW_BYTES: i64 = 256;
 
-/// Bytes that deletions from a full-text index may always add, see [`Size::may_follow`].
-const TOMBSTONE_BYTES_MIN: i64 = 64 << 10;
+/// Bytes that deletions may always add, see [`Size::may_follow`].
+const OVERDRAFT_BYTES_MIN: i64 = 64 << 10;
 
 /// Cost of measuring one byte, in bytes of copying.
 const WORK_PER_BYTE: u64 = 4;
@@ -55,11 +55,11 @@ impl Size {
 
     /// Whether an operation may end at this size although it exceeds the quota. It may if it did not grow the database.
     ///
-    /// A deletion from a full-text index adds tombstones, which are at most as large as the index. Such deletions may
-    /// exceed the quota, but triggers could abuse that, so they can only double the database.
+    /// A deletion can add tombstones to a full-text index, or rows to an audit table. Deletions may therefore exceed the
+    /// quota. Triggers could abuse that, so they can only double the database.
     pub fn may_follow(self, before: Size, only_deletes: bool) -> bool {
-        let tombstones_max = before.admitted.saturating_mul(2).saturating_add(TOMBSTONE_BYTES_MIN);
-        self.total() <= before.total() || only_deletes && self.total() <= tombstones_max
+        let overdraft_max = before.admitted.saturating_mul(2).saturating_add(OVERDRAFT_BYTES_MIN);
+        self.total() <= before.total() || only_deletes && self.total() <= overdraft_max
     }
 }
 
@@ -179,7 +179,7 @@ impl Resize {
             Resize::AddColumn { .. } if !may_have_changed => Ok((0, 0)),
             Resize::AddColumn { table, columns_before } => {
                 let columns = stored_columns(connection, &table)?;
-                Ok((0, columns.get(columns_before).map_or(Ok(0), |added| default_bytes(connection, &table, added))?))
+                Ok((0, columns.get(columns_before).map_or(Ok(0), |added| column_bytes(connection, &table, added))?))
             }
             Resize::Tables { bytes_before } if may_have_changed => {
                 Ok((bytes_before, tables_bytes(connection, &tables)?))
@@ -254,13 +254,12 @@ fn value_bytes(value: ValueRef<'_>) -> i64 {
     }
 }
 
-/// Returns the size of a column that has the same value in every row.
-fn default_bytes(connection: &Connection, table: &str, column: &str) -> rusqlite::Result<i64> {
-    let from = format!("main.{} NOT INDEXED", quoted_name(table));
-    let sql = format!("SELECT {column}, (SELECT count(*) FROM {from}) FROM {from} LIMIT 1");
+/// Returns the size of a column's values. A new column is not always the default: the records of an uploaded file may have
+/// surplus fields.
+fn column_bytes(connection: &Connection, table: &str, column: &str) -> rusqlite::Result<i64> {
+    let sql = format!("SELECT {column} FROM main.{} NOT INDEXED", quoted_name(table));
     let Some(mut select) = prepare_if_readable(connection, &sql)? else { return Ok(0) };
-    let bytes = select.query_row([], |row| Ok(value_bytes(row.get_ref(0)?).saturating_mul(row.get(1)?)));
-    Ok(bytes.optional()?.unwrap_or(0))
+    select.query_map([], |row| row.get_ref(0).map(value_bytes))?.sum()
 }
 
 /// Returns `None` if the table needs a collation that d3b does not have.

@@ -44,7 +44,8 @@ pub(crate) fn run(
     let mut shadows = Vec::new();
     let mut resize = None;
     take_kept();
-    if database.has_virtual_tables()? && !only_removes(&statement.sql) {
+    let has_virtual_tables = database.has_virtual_tables()?;
+    if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables) {
         database.recorder.meter().may_add.set(true);
     }
     if kind == Kind::Other {
@@ -128,8 +129,18 @@ pub(crate) fn run(
     Ok(result)
 }
 
-fn only_removes(sql: &str) -> bool {
-    text::first_word(sql).eq_ignore_ascii_case("DELETE") || text::only_reads(sql)
+/// Whether a statement only reads or deletes, apart from its triggers. See [`super::size::Size::may_follow`].
+fn only_removes(sql: &str, has_virtual_tables: bool) -> bool {
+    let first = text::first_word(sql);
+    let is = |word| first.eq_ignore_ascii_case(word);
+    if is("INSERT") {
+        // FTS5's command for deleting from a contentless or external content table.
+        return has_virtual_tables && sql.contains("'delete'");
+    }
+    if is("WITH") {
+        return !d3b::sql::tokens(sql).any(|token| token.is("INTO") || token.is("UPDATE"));
+    }
+    is("DELETE") || text::only_reads(sql) || text::is_savepoint(sql)
 }
 
 /// Whether the statement that [`run`] has just rejected keeps the changes that it made before the error. Call it only once.

@@ -35,6 +35,19 @@ impl UsageReader<'_> {
         self.0.on_catalogue(|catalogue| CurrentQuotas::new(|sql| catalogue.own(sql))?.of(db.as_str()))
     }
 
+    /// Returns the quota that a branch of `source` named `db` would get, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn quota_of_branch(self, db: &DatabaseName, source: &DatabaseName) -> Result<Option<u64>, Rejection> {
+        self.0.on_catalogue(|catalogue| {
+            let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
+            let from = if quotas.has_smaller(db.as_str(), source.as_str())? { db } else { source };
+            Ok(quotas.of(from.as_str())?.0)
+        })
+    }
+
     /// Fills in the quota and activity of each database.
     ///
     /// # Errors

@@ -124,6 +124,37 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
 }
 
 #[test]
+fn deletes_may_grow_a_full_database_within_a_bound() {
+    let mut lab = shop();
+    let schema = "CREATE VIRTUAL TABLE f USING fts5(x, content=''); INSERT INTO f(rowid, x) VALUES(1, 'a b c');
+        INSERT INTO t(x) VALUES(100), (200), (1000000); CREATE TABLE audit(x);
+        CREATE TRIGGER audit AFTER DELETE ON t BEGIN INSERT INTO audit VALUES(zeroblob(old.x)); END";
+    results(&lab.one(script(schema)));
+    lab.one(quota(Some("shop"), QuotaSetting::Bytes(1)));
+    let deletes = [
+        "DELETE FROM t WHERE id = 1",
+        "WITH old(id) AS (VALUES(2)) DELETE FROM t WHERE id IN old",
+        "INSERT INTO f(f, rowid, x) VALUES('delete', 1, 'a b c')",
+    ];
+    for text in deletes {
+        results(&lab.one(sql("shop", &[text])));
+    }
+    check_code(&lab.one(script("DELETE FROM t")), Code::QuotaExceeded);
+}
+
+#[test]
+fn new_column_counts_the_surplus_fields_of_an_upload() {
+    let mut lab = Lab::new();
+    let blob = lab.blob(&database_file(
+        "CREATE TABLE t(x, y); INSERT INTO t VALUES(1, NULL), (2, zeroblob(1000));
+         PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE t(x)'",
+    ));
+    lab.one(upload("shop", Some(blob), InsertMode::CreateOnly));
+    results(&lab.one(script("ALTER TABLE t ADD y")));
+    assert_eq!(check_sizes(&mut lab), Ok(()));
+}
+
+#[test]
 fn replayed_entries_get_the_quota_of_their_slot() {
     let mut lab = shop();
     lab.engine().checkpoint().unwrap();

@@ -90,11 +90,11 @@ impl UsageApi<'_> {
         let readers = handle.parts().readers.clone();
         let name = db.clone();
         let parent = if let Some(RestoreOrigin::Branch(parent)) = origin { Some(parent.name.clone()) } else { None };
-        let find_quota = move || match (UsageReader(&readers).quota(&name)?, parent) {
-            ((_, true), Some(parent)) => UsageReader(&readers).quota(&parent),
-            (own, _) => Ok(own),
+        let find_quota = move || match parent {
+            Some(parent) => UsageReader(&readers).quota_of_branch(&name, &parent),
+            None => UsageReader(&readers).quota(&name).map(|(quota, _)| quota),
         };
-        let (Some(quota), _) = blocking(find_quota).await?? else { return Ok(()) };
+        let Some(quota) = blocking(find_quota).await?? else { return Ok(()) };
         let started_at = Instant::now();
         let _pin = handle.parts().pin_blob(blob)?;
         let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));
