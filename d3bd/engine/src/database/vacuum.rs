@@ -80,6 +80,9 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
         Err(error) if !is_full(&error) => return Err(error.into()),
         Ok(()) | Err(_) => super::check_syncs()?,
     }
+    if let Some(watermarks) = &database.watermarks {
+        watermarks.raise(database.id, database.state, None);
+    }
     Ok(conclusion)
 }
 

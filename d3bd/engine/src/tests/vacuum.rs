@@ -55,3 +55,12 @@ fn vacuum_is_applied_once_despite_write_failures() {
     }
     panic!("VACUUM never completed");
 }
+
+#[test]
+fn listing_shows_the_state_after_vacuum() {
+    let mut lab = with_free_pages();
+    results(&lab.one(sql("shop", &["VACUUM"])));
+    let readers = lab.engine().readers();
+    let listed = readers.describe().databases(&crate::reader::DatabasePage::default(), &soon()).unwrap();
+    assert_eq!(listed.databases, [readers.describe().database(&name("shop")).unwrap()]);
+}
