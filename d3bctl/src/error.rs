@@ -155,7 +155,11 @@ impl CliError {
         match self {
             // The server's hints refer to HTTP, so substitute d3bctl equivalents.
             _ if self.is(Code::NoQuorum) => Some(no_quorum.to_owned()),
-            _ if self.is(Code::Exists) => Some(REPLACE.to_owned()),
+            CliError::Client(error)
+                if self.is(Code::Exists) && error.hint().is_some_and(|it| it.contains("replace it")) =>
+            {
+                Some(REPLACE.to_owned())
+            }
             CliError::Client(error) => error.hint(),
             CliError::Failed { hint, .. } => hint.clone(),
             CliError::At { error, .. } => error.hint(),

@@ -44,7 +44,7 @@ fn branch_and_rename_reach_every_replica() {
     // A branch has none of its parent's keys.
     keyed(&cluster, "write", "/v1/db/copy/query", &write).expect(200);
     assert!(ctl(&cluster, 6, "branch shop copy").contains("already exists"));
-    assert!(ctl(&cluster, 6, "rename shop copy").contains("already exists"));
+    assert!(ctl(&cluster, 6, "rename shop copy").contains("choose another name"));
     assert!(ctl(&cluster, 6, "branch shop old --at 2026-01-01").contains("backup.url"));
     ctl(&cluster, 5, "rename nothing other");
     ctl(&cluster, 4, "rename shop schemas");
@@ -55,6 +55,7 @@ fn branch_and_rename_reach_every_replica() {
     let rename = || keyed(&cluster, "rename", "/v1/db/shop/rename", &json!({ "name": "old" })).expect(200).text();
     assert_eq!(rename(), rename());
     replica.get("/v1/db/shop").expect_error(Code::DatabaseNotFound);
+    replica.get("/v1/db/old/requests/write").expect(200);
     ctl(&cluster, 0, "rename copy shop");
     replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect_error(Code::Conflict);
     // A retry is not executed on the next database with the name.

@@ -279,7 +279,7 @@ impl Describer<'_> {
     ///
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
-        self.find_request(db, |connection| {
+        self.find_request(db, |connection, id| {
             let sql = "/*d3b*/SELECT slot, time_ms, request, answer, (SELECT created FROM sqlite_d3b_state) \
                        FROM sqlite_d3b_requests WHERE key = ?";
             let row = |row: &Row<'_>| {
@@ -290,8 +290,8 @@ impl Describer<'_> {
             let Some((slot, time_ms, request, stored)) = found else { return Ok(None) };
             let (subject, outcome) = requests::decode_result(&stored, slot)
                 .map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
-            // The catalogue also stores requests for other databases.
-            if !db.is_catalogue() && subject.is_some_and(|subject| subject != *db) {
+            // The catalogue also stores requests for other databases. A database stores those for its former names.
+            if id == DatabaseId::catalogue() && !db.is_catalogue() && subject.is_some_and(|subject| subject != *db) {
                 return Ok(None);
             }
             Ok(Some(StoredRequest { key: key.clone(), slot, time_ms, request, outcome }))
@@ -308,7 +308,7 @@ impl Describer<'_> {
         if let Some((code, fingerprint)) = self.0.shared.outcomes.at(slot) {
             return Ok(Some((code.to_owned(), fingerprint)));
         }
-        self.find_request(db, |connection| {
+        self.find_request(db, |connection, _| {
             let sql = "/*d3b*/SELECT code, fingerprint FROM sqlite_d3b_requests WHERE slot = ?";
             Ok(connection.own(sql)?.query_row([slot.0], |row| Ok((row.get(0)?, row.get(1)?))).optional()?)
         })
@@ -318,10 +318,10 @@ impl Describer<'_> {
     fn find_request<T>(
         &self,
         db: &DatabaseName,
-        find: impl Fn(&ReadConnection) -> Result<Option<T>, OperationError>,
+        find: impl Fn(&ReadConnection, DatabaseId) -> Result<Option<T>, OperationError>,
     ) -> Result<Option<T>, Rejection> {
         for id in [self.0.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
-            let found = self.0.on_database(id, deadline(), |connection| find(connection))?;
+            let found = self.0.on_database(id, deadline(), |connection| find(connection, id))?;
             if found.is_some() {
                 return Ok(found);
             }
