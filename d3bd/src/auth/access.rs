@@ -321,6 +321,14 @@ impl Authenticator {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
                 .with_hint("shape tokens are only valid for GET /v1/db/DB/shape"));
         }
+        // Like a tenant token, a shape token must not reach a later database with the same name.
+        if let (Some(issued_ms), Identity::Account(account)) =
+            (caller.grants.as_ref().and_then(|it| it.issued_ms), &caller.author.identity)
+        {
+            let db = parameters::database(uri.path())?;
+            let reader = Tenant { account: account.clone(), db, role: Role::Reader, issued_ms };
+            Box::pin(self.handle.databases().check_tenant(&reader)).await?;
+        }
         let role = match need {
             Permission::Account if caller.tenant().is_some() => return Err(caller.missing_role("an account")),
             Permission::Nothing | Permission::Account | Permission::AccountOrTenant => return Ok(caller),

@@ -81,6 +81,7 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
         let latest = |seconds: f64| if seconds.fract() == 0.0 { seconds + 1.0 } else { seconds };
         let issued_ms = iat.map(|seconds| milliseconds(latest(seconds).max(nbf)));
         let created = key.id.starts_with(SINGLE_JWT_PREFIX).then_some(*slot);
+        let issued_ms = created.map_or(issued_ms, |_| Some(*created_ms));
         return Ok((key, proof, Grant::Shapes(ShapeAccess { grants, key: key.secret, created, issued_ms })));
     }
     let db = claims.db.as_str().and_then(|name| DatabaseName::new(name).ok()).filter(|db| !db.is_catalogue());

@@ -18,7 +18,7 @@ pub(crate) struct ShapeAccess {
     pub(super) key: Digest,
     /// The slot that created the token, or `None` if an application signed it.
     pub created: Option<Slot>,
-    /// The `iat` claim, in Unix milliseconds.
+    /// The time of [`Self::created`] or the `iat` claim, in Unix milliseconds.
     pub(super) issued_ms: Option<u64>,
 }
 

@@ -297,3 +297,19 @@ fn relayed_request_keeps_the_scope_of_its_token() {
     // Only the serving replica reads the body, which names the database.
     insert("other").expect_error(Code::Forbidden);
 }
+
+#[test]
+fn shape_token_does_not_reach_a_later_database_with_its_name() {
+    let auth = start();
+    let shapes = json!([{ "db": "shop", "table": "orders" }]);
+    let key = new_key(&auth);
+    let signed = || sign(&key, &json!({ "shapes": shapes, "iat": (now_ms() as f64 + 0.5) / 1e3 }));
+    let stored = || mint(&auth, &auth.root, &json!({ "shapes": shapes })).token;
+    let status = |token: String| auth.get(&token, "/v1/db/shop/shape?table=orders&offset=-1").status;
+    let earlier = [signed(), stored()];
+    for (from, to) in [("shop", "moved"), ("other", "shop")] {
+        auth.send(1, &auth.root, "POST", &format!("/v1/db/{from}/rename"), &json!({ "name": to })).expect(200);
+    }
+    assert_eq!(earlier.map(status), [401, 401]);
+    wait_until("new tokens work", || [signed(), stored()].map(status) == [200, 200]);
+}
