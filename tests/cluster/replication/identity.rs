@@ -65,7 +65,8 @@ fn wait_healed(cluster: &mut Cluster) {
     running.sort_unstable();
     wait_until(&format!("the voters are {running:?}"), || {
         cluster.live().into_iter().all(|number| {
-            let members = cluster.replica(number).cluster_info().replicas;
+            // A replica that hears of its promotion while it has no leader restarts itself.
+            let Some(members) = cluster.replica(number).try_cluster_info().map(|it| it.replicas) else { return false };
             members.iter().all(|member| member.role == "voter") && members.iter().map(|it| it.id).eq(running.clone())
         })
     });
