@@ -101,6 +101,8 @@ pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints
     match credentials {
         _ if api_error.code != Code::Unauthorized => {}
         Some(Credentials::Token(_) | Credentials::Password { .. }) => {}
+        // Some commands send the password instead of the login.
+        Some(Credentials::Login(_)) if api_error.detail == "wrong account name or password" => {}
         Some(Credentials::Login(login)) => {
             let account = &login.account;
             api_error.detail = match login.last_day().filter(|_| login.has_expired()) {

@@ -70,6 +70,8 @@ fn login_lasts_until_token_expires_and_is_bound_to_cluster() {
     assert!(first.len() == 1 && second.len() == 1 && first != second, "{first:?} {second:?}");
     // A login expires, so granting permanent access also requires the password.
     check("account create bob --role reader", PASSWORD, 4, "D3B_PASSWORD");
+    let mistyped = run(d3bctl(&directory).env("D3B_PASSWORD", "wrong").args(["token", "create"]), "");
+    assert!(mistyped.errors.contains("wrong account name or password"), "{mistyped:?}");
     let with_password = |line: &str, input: &str| {
         let printed = run(d3bctl(&directory).env("D3B_PASSWORD", PASSWORD.trim()).args(line.split(' ')), input);
         assert!(printed.code == 0 && !printed.errors.contains("revoked"), "{line}: {printed:?}");
