@@ -29,6 +29,9 @@ pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, 
             Ok(fresh) if fresh.replica == ReplicaId::UNASSIGNED.0 => {
                 Err(format!("{endpoint} has not joined; check its log"))
             }
+            Ok(fresh) if fresh.replica == id && fresh.replicas.iter().all(|replica| replica.id != id) => {
+                Err(format!("{endpoint} is not among the members that it knows; check its log"))
+            }
             Err(error @ ClientError::Unreachable(_)) => Err(error.to_string()),
             response => Ok(response),
         }
