@@ -92,7 +92,11 @@ export class Browser {
   async until(expression) {
     const look = typeof expression === "function" ? expression : () => this.value(expression);
     const end = Date.now() + TIMEOUT_MS;
-    while (!(await look())) {
+    // The console reloads the page after a login or logout, which aborts a pending evaluation.
+    const ignoreReload = (error) => {
+      if (!/^Inspected target navigated|^Execution context was destroyed/.test(error.message)) throw error;
+    };
+    while (!(await Promise.resolve(look()).catch(ignoreReload))) {
       if (Date.now() > end) {
         throw new Error(`timed out waiting for: ${expression}\nPage content:\n${await this.value("document.body.innerText")}`);
       }
