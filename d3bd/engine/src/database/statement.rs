@@ -134,8 +134,12 @@ fn only_removes(sql: &str, has_virtual_tables: bool) -> bool {
     let first = text::first_word(sql);
     let is = |word| first.eq_ignore_ascii_case(word);
     if is("INSERT") {
-        // FTS5's command for deleting from a contentless or external content table.
-        return has_virtual_tables && sql.contains("'delete'");
+        // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
+        let is_command = || {
+            let head: Vec<_> = d3b::sql::significant_tokens(sql).take(7).collect();
+            head.windows(3).any(|it| it[1].text == "(" && it[0].name().is_some_and(|table| it[2].names(&table)))
+        };
+        return has_virtual_tables && sql.contains("'delete'") && is_command();
     }
     if is("WITH") {
         return !d3b::sql::tokens(sql).any(|token| token.is("INTO") || token.is("UPDATE"));

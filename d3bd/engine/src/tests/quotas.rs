@@ -103,7 +103,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
         "CREATE TABLE u AS SELECT * FROM t",
         "CREATE VIEW v AS SELECT 1",
         "ALTER TABLE t ADD y",
-        "INSERT INTO f VALUES('e')",
+        "INSERT INTO f(x) VALUES('delete')",
         "DELETE FROM t; INSERT INTO t(x) VALUES(zeroblob(1001))",
     ];
     for text in growth {
