@@ -1,8 +1,8 @@
 //! Tests of quotas, and of the logical size that they limit.
 
 use d3b::api::usage::QuotaSetting;
-use d3b::script::ScriptText;
 
+use super::scripts::script;
 use super::transactions::{begin, check_committed, commit, run};
 use super::*;
 use crate::database::size;
@@ -25,10 +25,6 @@ pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
 
 fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
     Operation::Quota { db: db.map(name), setting }
-}
-
-fn script(text: &str) -> Operation {
-    Operation::Script { db: name("shop"), text: ScriptText::Inline(text.into()) }
 }
 
 fn insert(db: &str, bytes: u32) -> Operation {

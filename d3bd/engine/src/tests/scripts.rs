@@ -4,7 +4,7 @@ use d3b::script::ScriptText;
 
 use super::*;
 
-fn script(text: &str) -> Operation {
+pub(super) fn script(text: &str) -> Operation {
     Operation::Script { db: name("shop"), text: ScriptText::Inline(text.into()) }
 }
 
