@@ -454,9 +454,11 @@ fn no_todos_or_ignored_tests() {
 
 #[test]
 fn tests_do_not_sleep() {
-    let pauses = rust("tests")
-        .into_iter()
-        .filter(|source| source.path != "tests/support/wait.rs" && source.text.contains(concat!("thread::", "sleep")));
+    // The load generator is tested against a server that stalls.
+    let allowed = ["tests/support/wait.rs", "tests/bench/load/src/load/tests.rs"];
+    let pauses = rust("tests").into_iter().filter(|source| {
+        !allowed.contains(&source.path.as_str()) && source.text.contains(concat!("thread::", "sleep"))
+    });
     check(pauses.map(|source| format!("{} sleeps; use the helpers in support/wait.rs", source.path)).collect());
 }
 

@@ -1,9 +1,8 @@
 //! `d3bctl`, the d3b command-line client. It talks to d3bd only through the HTTP API.
 //!
-//! [`cli`] parses the command line, [`config`] resolves the global options, and [`cmd`] runs the command. [`mod@bench`]
-//! is the load generator, which the benchmarks in `tests/` also use.
+//! [`cli`] parses the command line, [`config`] resolves the global options, and [`cmd`] runs the command. The load
+//! generator in `tests/bench/load` shares the global options, the session and the output formats.
 
-pub mod bench;
 pub mod cli;
 pub mod cmd;
 pub mod completion;

@@ -8,10 +8,10 @@ use d3bctl::cli::{self, AnyCommand, Cli};
 use d3bctl::cmd;
 use d3bctl::completion;
 use d3bctl::config::contexts;
-use d3bctl::config::settings::{Settings, colored};
-use d3bctl::error::{EXIT_PIPE, Result};
+use d3bctl::config::settings::Settings;
+use d3bctl::error::Result;
 use d3bctl::output::Output;
-use d3bctl::output::report::report;
+use d3bctl::output::report::finish;
 use d3bctl::session::Session;
 use d3bctl::signals;
 
@@ -19,18 +19,10 @@ fn main() -> ExitCode {
     // If a shell invoked us for completion (COMPLETE is set), this prints the candidates and exits.
     CompleteEnv::with_factory(completion::command).complete();
     let cli = cli::parse();
-    let interactive = std::io::stderr().is_terminal();
     if !matches!(cli.command, AnyCommand::Run(_)) {
-        signals::install(interactive);
+        signals::install(std::io::stderr().is_terminal());
     }
-    let color = colored(cli.globals.color, interactive);
-    let Err(error) = run(&cli) else { return ExitCode::SUCCESS };
-    let code = error.exit_code();
-    // Stay silent when a reader such as head(1) closes the pipe.
-    if code != EXIT_PIPE {
-        report(&error, color, cli.globals.verbose);
-    }
-    ExitCode::from(code)
+    finish(run(&cli), &cli.globals)
 }
 
 fn run(cli: &Cli) -> Result<()> {

@@ -10,8 +10,6 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use d3b::client::HttpClient;
 
@@ -20,16 +18,8 @@ static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// While a write is in flight, a hint on how to look up its outcome.
 static PENDING_WRITE: Mutex<Option<String>> = Mutex::new(None);
 
-/// Signals within this interval count as one, because timeout(1) signals both the process and its group.
-const SAME_SIGNAL: Duration = Duration::from_millis(300);
-/// Whether the next signal only sets [`STOP`].
-static GRACEFUL: AtomicBool = AtomicBool::new(false);
-/// Set when a signal has requested a graceful stop.
-static STOP: AtomicBool = AtomicBool::new(false);
 /// If set, Ctrl-C aborts this client's requests instead of exiting.
 static INTERRUPTIBLE: Mutex<Option<HttpClient>> = Mutex::new(None);
-/// A hint to print if the process is interrupted before cleanup.
-static LEFTOVERS: Mutex<Option<String>> = Mutex::new(None);
 
 /// A guard that removes a file if the process is interrupted while it is alive.
 #[derive(Debug)]
@@ -54,20 +44,6 @@ pub fn set_pending_write(write: Option<String>) {
     *PENDING_WRITE.lock().expect("lock poisoned") = write;
 }
 
-/// Enables graceful stop: the first signal sets the returned flag. A second signal exits, printing `leftovers` as a
-/// hint.
-pub fn stop_gracefully(leftovers: String) -> &'static AtomicBool {
-    *LEFTOVERS.lock().expect("lock poisoned") = Some(leftovers);
-    GRACEFUL.store(true, Ordering::Release);
-    &STOP
-}
-
-/// Undoes [`stop_gracefully`], so that the next signal exits.
-pub fn stop_at_once() {
-    GRACEFUL.store(false, Ordering::Release);
-    *LEFTOVERS.lock().expect("lock poisoned") = None;
-}
-
 /// Makes Ctrl-C abort the client's requests (see [`HttpClient::stop`]) instead of exiting. `None` restores the default.
 pub fn set_interruptible(client: Option<HttpClient>) {
     *INTERRUPTIBLE.lock().expect("lock poisoned") = client;
@@ -79,9 +55,18 @@ fn interrupt_requests() -> bool {
     client.inspect(HttpClient::stop).is_some()
 }
 
+/// Makes signals interrupt the command. See [`listen`].
+pub fn install(interactive: bool) {
+    listen(move |signal| {
+        if signal != libc::SIGINT || !interrupt_requests() {
+            exit(signal, interactive, None);
+        }
+    });
+}
+
 /// Starts the signal thread. Must be called before any other thread is spawned, because threads inherit the signal
 /// mask.
-pub fn install(interactive: bool) {
+pub fn listen(mut on_signal: impl FnMut(i32) + Send + 'static) {
     // SAFETY: the set is initialized by sigemptyset before it is read; the calls touch nothing else.
     let set = unsafe {
         let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
@@ -98,18 +83,9 @@ pub fn install(interactive: bool) {
     };
     std::thread::spawn(move || {
         let mut signal = 0;
-        let mut stopped: Option<Instant> = None;
         // SAFETY: both pointers are to live values of this thread.
         while unsafe { libc::sigwait(&raw const set, &raw mut signal) } == 0 {
-            if signal == libc::SIGINT && interrupt_requests() {
-                continue;
-            }
-            if GRACEFUL.swap(false, Ordering::AcqRel) {
-                STOP.store(true, Ordering::Release);
-                stopped = Some(Instant::now());
-            } else if stopped.is_none_or(|stopped| stopped.elapsed() > SAME_SIGNAL) {
-                exit(signal, interactive);
-            }
+            on_signal(signal);
         }
     });
 }
@@ -130,8 +106,8 @@ pub fn program(line: &str) -> Command {
     command
 }
 
-/// Cleans up and exits with status 128 plus the signal number.
-fn exit(signal: i32, interactive: bool) {
+/// Cleans up, prints `hint`, and exits with status 128 plus the signal number.
+pub fn exit(signal: i32, interactive: bool, hint: Option<&str>) -> ! {
     // The lock is never released, so no other thread can create or complete a file.
     let unfinished = UNFINISHED.lock().expect("lock poisoned");
     for path in unfinished.iter() {
@@ -147,11 +123,11 @@ fn exit(signal: i32, interactive: bool) {
     if let Some(hint) = PENDING_WRITE.lock().expect("lock poisoned").take() {
         text.push_str(&format!("hint: a write may have taken effect: {hint}\n"));
     }
-    if let Some(leftovers) = LEFTOVERS.lock().expect("lock poisoned").take() {
-        text.push_str(&format!("hint: {leftovers}\n"));
+    if let Some(hint) = hint {
+        text.push_str(&format!("hint: {hint}\n"));
     }
     // If standard error is closed, the exit code still reports the interrupt.
     let _ = std::io::stderr().write_all(text.as_bytes());
     // SAFETY: _exit takes a number and does not return; nothing is left to clean up.
-    unsafe { libc::_exit(128 + signal) };
+    unsafe { libc::_exit(128 + signal) }
 }

@@ -8,6 +8,13 @@ use std::sync::OnceLock;
 pub struct Programs {
     pub d3bd: PathBuf,
     pub d3bctl: PathBuf,
+    pub bench: PathBuf,
+}
+
+impl Programs {
+    fn within(directory: &Path) -> Programs {
+        Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl"), bench: directory.join("d3b-bench") }
+    }
 }
 
 static PROGRAMS: OnceLock<Programs> = OnceLock::new();
@@ -20,8 +27,7 @@ pub fn programs() -> &'static Programs {
 /// Uses the programs in a directory instead of building them. Call it before the first cluster starts.
 pub fn use_programs_in(directory: &Path) {
     let directory = directory.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    let programs = Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl") };
-    PROGRAMS.set(programs).expect("no cluster has started yet");
+    PROGRAMS.set(Programs::within(&directory)).expect("no cluster has started yet");
 }
 
 fn build() -> Programs {
@@ -33,7 +39,18 @@ fn build() -> Programs {
     };
     let target = directory.parent().expect("the profile's directory lies in the target directory");
     let mut command = Command::new(env!("CARGO"));
-    command.args(["build", "--quiet", "--workspace", "--lib", "--bin", "d3bd", "--bin", "d3bctl"]);
+    command.args([
+        "build",
+        "--quiet",
+        "--workspace",
+        "--lib",
+        "--bin",
+        "d3bd",
+        "--bin",
+        "d3bctl",
+        "--bin",
+        "d3b-bench",
+    ]);
     command.args(["--profile", profile]);
     command.arg("--target-dir").arg(target).current_dir(workspace());
     if profile == "dev" {
@@ -49,7 +66,7 @@ fn build() -> Programs {
     }
     let status = command.status().expect("cargo can be run");
     assert!(status.success(), "the programs under test do not build");
-    Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl") }
+    Programs::within(&directory)
 }
 
 /// `target/PROFILE`. This program is either `target/PROFILE/deps/TEST` or `target/PROFILE/PROGRAM`.

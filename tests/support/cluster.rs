@@ -257,8 +257,13 @@ impl Cluster {
 
     /// Returns a `d3bctl` command that targets the given replicas.
     pub fn d3bctl_at(&self, ids: &[u32]) -> Command {
+        self.client_at(&programs().d3bctl, ids)
+    }
+
+    /// Returns a command that runs `d3bctl` or `d3b-bench` against the given replicas.
+    pub fn client_at(&self, program: &Path, ids: &[u32]) -> Command {
         let endpoints: Vec<String> = ids.iter().map(|id| self.replica(*id).url("")).collect();
-        let mut command = d3bctl(self.directory());
+        let mut command = without_settings(Command::new(program), self.directory());
         command.args(["-e", &endpoints.join(",")]);
         command
     }

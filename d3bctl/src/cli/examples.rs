@@ -93,7 +93,6 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("cluster replace", &["d3bctl cluster replace 3 5 http://db5:8055"]),
     ("cluster remove", &["d3bctl cluster remove 3"]),
     ("cluster rebuild", &["d3bctl -e http://db3:8055 cluster rebuild"]),
-    ("bench", &["d3bctl bench --work insert=1,read=9 --clients 64 --duration 3s --warm-up 0"]),
     ("debug bundle", &["d3bctl debug bundle d3b.tar.zst"]),
     ("download", &["d3bctl download shop copy-of-shop.sqlite3"]),
     ("branch", &["d3bctl branch shop shop-test", "d3bctl branch shop shop-before --at '10m ago'"]),

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 
-use crate::bench::mix::Mix;
-use crate::bench::tpcb::BeginMode;
-
 mod branches;
 mod diagnosis;
 pub mod examples;
@@ -141,8 +138,6 @@ pub enum RemoteCommand {
         #[arg(long, value_name = "DB")]
         db: Option<String>,
     },
-    /// Benchmark the cluster and verify that no acknowledged write was lost
-    Bench(Bench),
     /// Print the client and server versions
     Version,
     /// Show the current account and its rights
@@ -568,74 +563,6 @@ pub struct TokenCreate {
     pub public_key: Option<PathBuf>,
 }
 
-#[derive(Debug, Args)]
-pub struct Bench {
-    /// Operation to run: insert, keyed-insert, batch, update, read, stale-read, media-put, media-get or tpcb; or a
-    /// weighted mix such as insert=1,read=9
-    #[arg(long, value_name = "MIX", default_value = "insert")]
-    pub work: Mix,
-    /// Number of clients; each has its own connection and one request in flight
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub clients: u32,
-    /// Send this many requests per second regardless of latency (open loop); by default each client waits for its
-    /// previous response (closed loop)
-    #[arg(long, value_name = "N", value_parser = parse_rate)]
-    pub rate: Option<f64>,
-    /// Measurement duration
-    #[arg(long, default_value = "10s", value_parser = parse_duration)]
-    pub duration: Duration,
-    /// Warm-up time before measuring; 0 disables it
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration_or_none)]
-    pub warm_up: Duration,
-    /// Number of databases to spread the operations over
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub databases: u32,
-    /// Rows per database for reads and updates
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
-    pub rows: u32,
-    /// Rows per batch
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub batch: u32,
-    /// Size of each row's text
-    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub size: u32,
-    /// Size of each media file
-    #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = clap::value_parser!(u32).range(0..=64 << 20))]
-    pub media_size: u32,
-    /// Number of branches for tpcb; each has 10 tellers and 100,000 accounts
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub scale: u32,
-    /// Statement that starts a tpcb transaction
-    #[arg(long, value_name = "MODE", default_value = "plain")]
-    pub begin: BeginMode,
-    /// Pause between the statements of a tpcb transaction
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_duration_or_none)]
-    pub think: Duration,
-    /// Endpoint that clients connect to first; they fail over to the next one
-    #[arg(long, default_value = "all")]
-    pub target: BenchTarget,
-    /// Number of load generator threads; one is enough for most servers
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-    pub threads: u32,
-    /// Also print per-second results
-    #[arg(long)]
-    pub timeline: bool,
-    /// Keep the benchmark databases
-    #[arg(long)]
-    pub keep: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BenchTarget {
-    /// Spread clients evenly over all endpoints
-    All,
-    /// The first endpoint
-    First,
-    /// The leader at the start of the benchmark
-    Leader,
-}
-
 /// The condition for `wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
@@ -658,18 +585,17 @@ impl WaitCondition {
 /// The longest timeout that d3bd accepts.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    Some(parse_duration_or_none(text)?).filter(|it| !it.is_zero()).ok_or_else(|| "it must be more than 0".to_owned())
-}
-
-fn parse_duration_or_none(text: &str) -> Result<Duration, String> {
-    let duration = d3b::parse_duration(text).ok_or("expected a duration such as 500ms, 5s or 2m")?;
-    if duration <= TIMEOUT_MAX { Ok(duration) } else { Err("it must be at most an hour".to_owned()) }
-}
-
-fn parse_rate(text: &str) -> Result<f64, String> {
-    let rate = text.parse().ok().filter(|rate: &f64| (0.001..=10_000_000.0).contains(rate));
-    rate.ok_or_else(|| "expected a number from 0.001 to 10,000,000".to_owned())
+/// Parses a duration option.
+///
+/// # Errors
+///
+/// Fails unless the duration is more than zero and at most [`TIMEOUT_MAX`].
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    match d3b::parse_duration(text).ok_or("expected a duration such as 500ms, 5s or 2m")? {
+        Duration::ZERO => Err("it must be more than 0".to_owned()),
+        duration if duration > TIMEOUT_MAX => Err("it must be at most an hour".to_owned()),
+        duration => Ok(duration),
+    }
 }
 
 /// Returns the clap definition of the command line.

@@ -62,20 +62,6 @@ fn missing_and_conflicting_arguments_are_usage_errors() {
     check_usage(&["list", "--timeout", "2h"]);
     check_usage(&["log", "list", "-n", "1001"]);
     check_usage(&["list", "-q", "-v"]);
-    check_usage(&["bench", "--work", "select"]);
-    check_usage(&["bench", "--rate", "0"]);
-    check_usage(&["bench", "--duration", "0s"]);
-}
-
-#[test]
-fn allows_zero_warm_up() {
-    for (text, seconds) in [("0", 0), ("0s", 0), ("3s", 3)] {
-        let AnyCommand::Remote(RemoteCommand::Bench(bench)) = parse(&["bench", "--warm-up", text]).unwrap().command
-        else {
-            panic!()
-        };
-        assert_eq!(bench.warm_up, Duration::from_secs(seconds));
-    }
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 mod accounts;
 mod backup;
-mod bench;
 mod branches;
 mod cluster;
 mod context;
@@ -133,7 +132,6 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Wait { condition, db } => status::wait(*condition, db.as_deref(), session),
         RemoteCommand::Version => status::version(session, output),
         RemoteCommand::Whoami => login::whoami(session, output),
-        RemoteCommand::Bench(arguments) => bench::run(arguments, session, output),
     }
 }
 
@@ -206,8 +204,12 @@ fn unhealthy(exit: Exit, cause: &str) -> Result<()> {
     Err(exit.with_hint(cause, "run d3bctl cluster status for details"))
 }
 
-/// Fails if any replica is unavailable.
-fn all_serve(failing: usize) -> Result<()> {
+/// Checks the number of replicas that are unavailable.
+///
+/// # Errors
+///
+/// Fails if there is one.
+pub fn all_serve(failing: usize) -> Result<()> {
     if failing == 0 { Ok(()) } else { unhealthy(Exit::Unhealthy, &format!("unavailable replicas: {failing}")) }
 }
 

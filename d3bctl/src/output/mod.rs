@@ -1,7 +1,7 @@
 //! Streams results to standard output in the `--output` format.
 
 pub(crate) mod curl;
-pub(crate) mod progress;
+pub mod progress;
 pub mod report;
 
 mod sheet;
@@ -21,12 +21,13 @@ pub use sheet::{Sheet, escaped};
 pub type Column<T> = (&'static str, fn(&T) -> Value);
 
 /// Builds a column list. Each column is either a field name or `"name" = |item| value`.
+#[macro_export]
 macro_rules! columns {
     (@one $field:ident) => { (stringify!($field), |item| $crate::output::cell(&item.$field)) };
     (@one $name:literal $value:expr) => { ($name, $value) };
-    ($($name:tt $(= $value:expr)?),* $(,)?) => { &[$(columns!(@one $name $($value)?)),*] };
+    ($($name:tt $(= $value:expr)?),* $(,)?) => { &[$($crate::columns!(@one $name $($value)?)),*] };
 }
-pub(crate) use columns;
+pub use columns;
 
 /// Returns one item's column names and values.
 pub fn fields<T>(item: &T, columns: &[Column<T>]) -> Vec<(&'static str, Value)> {

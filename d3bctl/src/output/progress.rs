@@ -23,7 +23,8 @@ impl Drop for Indicator {
 }
 
 impl Indicator {
-    fn new(settings: &Settings, length: Option<u64>, template: &str, message: String) -> Indicator {
+    /// Shows a bar with an `indicatif` template.
+    pub fn new(settings: &Settings, length: Option<u64>, template: &str, message: String) -> Indicator {
         if settings.flags.quiet || !settings.interactive {
             return Indicator::hidden();
         }
@@ -50,12 +51,6 @@ impl Indicator {
     /// Counts items, such as files.
     pub fn items(settings: &Settings, message: impl Into<String>, length: u64) -> Indicator {
         Indicator::new(settings, Some(length), "{msg} [{bar:30}] {pos}/{len}", message.into())
-    }
-
-    /// Tracks a task of known duration, in milliseconds.
-    pub fn time(settings: &Settings, message: impl Into<String>, duration: Duration) -> Indicator {
-        let milliseconds = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Indicator::new(settings, Some(milliseconds), "[{bar:30}] {elapsed} {msg}", message.into())
     }
 
     /// Shows a spinner for a task of unknown duration.

@@ -1,11 +1,26 @@
 //! Error reporting.
 
 use std::error::Error as _;
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
 
 use d3b::client::ClientError;
 
-use crate::error::CliError;
+use crate::cli::Globals;
+use crate::config::settings::colored;
+use crate::error::{CliError, EXIT_PIPE};
 use crate::session::print_error;
+
+/// Reports a program's error, if any, and returns its exit code.
+pub fn finish(result: Result<(), CliError>, globals: &Globals) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    let code = error.exit_code();
+    // Stay silent when a reader such as head(1) closes the pipe.
+    if code != EXIT_PIPE {
+        report(&error, colored(globals.color, std::io::stderr().is_terminal()), globals.verbose);
+    }
+    ExitCode::from(code)
+}
 
 /// Prints an error with its server code (if any), cause, location and hints.
 pub fn report(error: &CliError, color: bool, verbose: bool) {

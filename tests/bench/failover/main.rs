@@ -10,17 +10,15 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use d3b_bench::d3b::{D3b, Spec};
+use d3b_bench::ledger::Number;
+use d3b_bench::tpcb::TpcbOptions;
+use d3b_bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
+use d3b_bench::{HttpResponse, Ledger, LoadOutcome, LoadPlan, Lost, ResponseVerdict, Tally, WorkKind, Workload, run};
 use d3b_tests::measure::{Acknowledged, Gap, Spread, is_release, plan, prepare, settle, targets};
 use d3b_tests::wait::{wait_for, wait_until};
 use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, TestReplica};
-use d3bctl::bench::d3b::{D3b, Spec};
-use d3bctl::bench::ledger::Number;
-use d3bctl::bench::tpcb::TpcbOptions;
-use d3bctl::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
-use d3bctl::bench::{
-    HttpResponse, Ledger, LoadOutcome, LoadPlan, Lost, ResponseVerdict, Tally, WorkKind, Workload, run,
-};
 use serde_json::{Value, json};
 
 /// Measures write unavailability during failover.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use d3b_bench::d3b::{D3b, Spec};
+use d3b_bench::tpcb::TpcbOptions;
+use d3b_bench::{LoadTarget, Workload};
 use d3b_tests::Cluster;
 use d3b_tests::measure::{prepare, targets};
-use d3bctl::bench::d3b::{D3b, Spec};
-use d3bctl::bench::tpcb::TpcbOptions;
-use d3bctl::bench::{LoadTarget, Workload};
 
 use super::system::{OperationKind, ROWS, RunningSystem, SIZE, System};
 

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use d3b_bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use d3b_tests::Http;
-use d3bctl::bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use serde_json::{Value, json};
 
 use super::system::{JSON, OperationKind, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};

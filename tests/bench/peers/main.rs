@@ -21,10 +21,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use clap::Parser;
+use d3b_bench::LoadPlan;
+use d3b_bench::load::run;
 use d3b_tests::measure::{Probe, cpu_time, is_release, is_wanted, plan};
 use d3b_tests::wait_until;
-use d3bctl::bench::LoadPlan;
-use d3bctl::bench::load::run;
 
 use relational::Comparison;
 use system::{Benchmark, OperationKind, RunningSystem, SCENARIOS, System};
@@ -49,7 +49,7 @@ struct PeersCli {
     /// Directory of PostgreSQL's programs [default: postgresql/bin in the --peers directory]
     #[arg(long, value_name = "DIR")]
     postgres: Option<PathBuf>,
-    /// Directory with the d3bd and d3bctl to measure [default: build them]
+    /// Directory with the d3bd, d3bctl and d3b-bench to measure [default: build them]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Data directory [default: the system's temporary directory]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use d3b::splitmix64;
 use d3b_tests::Cluster;
+use d3b_tests::build::programs;
 use d3b_tests::measure::{Spread, is_wanted};
 use serde_json::Value;
 
@@ -19,7 +20,7 @@ const IMPORT_TABLE: &str = "CREATE TABLE items(id INTEGER PRIMARY KEY, name TEXT
 
 #[derive(Clone, Copy)]
 enum Load {
-    /// `begin` is a value of `d3bctl bench --begin`. PostgreSQL always runs a plain BEGIN.
+    /// `begin` is a value of `d3b-bench --begin`. PostgreSQL always runs a plain BEGIN.
     Tpcb {
         clients: u32,
         begin: &'static str,
@@ -90,7 +91,7 @@ impl Comparison<'_> {
         let Load::Tpcb { clients, begin, think_ms } = load else {
             cluster.create("shop");
             cluster.replica(cluster.leader()).run("shop", IMPORT_TABLE);
-            let mut import = d3bctl(cluster);
+            let mut import = client(&programs().d3bctl, cluster);
             let start = Instant::now();
             output_of(import.args(["import", "shop", "items"]).arg(csv));
             for id in cluster.ids() {
@@ -107,10 +108,10 @@ impl Comparison<'_> {
         };
         let Comparison { seconds, warm_up, .. } = self;
         let options = format!(
-            "-o json bench --work tpcb --scale {SCALE} --clients {clients} --begin {begin} --think {think_ms}ms \
+            "-o json --work tpcb --scale {SCALE} --clients {clients} --begin {begin} --think {think_ms}ms \
              --duration {seconds}s --warm-up {warm_up}s"
         );
-        let report = output_of(d3bctl(cluster).args(options.split(' ')));
+        let report = output_of(client(&programs().bench, cluster).args(options.split(' ')));
         let report: Value = serde_json::from_str(&report).expect("invalid report");
         let number = |value: &Value| value.as_f64().expect("expected a number");
         let failures: f64 = ["refused", "unknown", "reconnects"].iter().map(|name| number(&report[name])).sum();
@@ -133,10 +134,10 @@ impl Comparison<'_> {
     }
 }
 
-/// Returns a `d3bctl` command whose first endpoint is the leader.
-fn d3bctl(cluster: &Cluster) -> Command {
+/// Returns a command whose first endpoint is the leader.
+fn client(program: &Path, cluster: &Cluster) -> Command {
     let leader = cluster.leader();
-    cluster.d3bctl_at(&[vec![leader], cluster.ids_except(leader)].concat())
+    cluster.client_at(program, &[vec![leader], cluster.ids_except(leader)].concat())
 }
 
 /// Writes a CSV file with about 80 bytes per row.

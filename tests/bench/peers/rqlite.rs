@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use d3b_bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use d3b_tests::Http;
-use d3bctl::bench::{HttpResponse, Lost, ResponseVerdict, WorkKind, Workload};
 use serde_json::json;
 
 use super::system::{JSON, OperationKind, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use d3b_bench::{LoadTarget, Workload};
 use d3b_tests::cluster::free_port;
 use d3b_tests::measure::target;
 use d3b_tests::process::ChildProcess;
 use d3b_tests::{Http, TestResponse, wait_until};
-use d3bctl::bench::{LoadTarget, Workload};
 
 /// The size of a value in bytes.
 pub const SIZE: usize = 100;

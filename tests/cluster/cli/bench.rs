@@ -1,15 +1,22 @@
-//! `d3bctl bench`: measurement, verification and cleanup.
+//! `d3b-bench`: measurement, verification and cleanup.
 
+use std::process::Command;
+
+use d3b_tests::build::programs;
 use d3b_tests::process::ChildProcess;
 use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_for, wait_until};
 use serde_json::{Value, json};
 
+fn d3b_bench(cluster: &Cluster) -> Command {
+    cluster.client_at(&programs().bench, &cluster.ids())
+}
+
 /// Runs the benchmark with JSON output. Returns the exit code and the report.
 #[track_caller]
 fn bench(cluster: &Cluster, arguments: &[&str]) -> (i32, Value) {
-    let mut command = cluster.d3bctl();
-    command.args(["-o", "json", "bench", "--warm-up", "0", "--duration", "1s"]);
-    let output = command.args(arguments).output().expect("failed to run d3bctl");
+    let mut command = d3b_bench(cluster);
+    command.args(["-o", "json", "--warm-up", "0", "--duration", "1s"]);
+    let output = command.args(arguments).output().expect("failed to run d3b-bench");
     let errors = String::from_utf8_lossy(&output.stderr);
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| {
         panic!("{arguments:?}: {error}: {}\n{errors}", String::from_utf8_lossy(&output.stdout))
@@ -50,8 +57,10 @@ fn measures_verifies_and_cleans_up_every_workload() {
     assert!(report["open_loop"]["backlog_max"].is_number(), "{report:#}");
 
     for (format, is_drawn) in [("table", true), ("csv", false)] {
-        let arguments = ["-o", format, "bench", "--warm-up", "0", "--duration", "500ms", "--work", "stale-read"];
-        let out = crate::cli::shell::ctl(&cluster, 0, &arguments, "").out;
+        let arguments = ["-o", format, "--warm-up", "0", "--duration", "500ms", "--work", "stale-read"];
+        let output = d3b_bench(&cluster).args(arguments).output().expect("failed to run d3b-bench");
+        let out = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{output:?}");
         let parts = ["latency in ms", "requests per second", "\u{2588}"];
         assert_eq!(parts.map(|part| out.contains(part)), [is_drawn; 3], "{out}");
     }
@@ -66,11 +75,11 @@ fn measures_verifies_and_cleans_up_every_workload() {
 fn survives_leader_failure_without_losing_writes() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader();
-    let mut command = cluster.d3bctl();
-    command.args(["-o", "json", "bench", "--warm-up", "0", "--duration", "8s"]);
+    let mut command = d3b_bench(&cluster);
+    command.args(["-o", "json", "--warm-up", "0", "--duration", "8s"]);
     command.args(["--work", "keyed-insert=1,insert=1", "--clients", "6"]);
     command.stdout(std::process::Stdio::piped());
-    let mut child = command.spawn().expect("failed to run d3bctl");
+    let mut child = command.spawn().expect("failed to run d3b-bench");
     wait_until("the benchmark is running", || cluster.replica(leader).cluster_info().applied > 200);
     cluster.replica_mut(leader).kill();
     cluster.leader();
@@ -88,8 +97,8 @@ fn survives_leader_failure_without_losing_writes() {
 fn disturbed_tpcb(options: &str, disturb: impl FnOnce(&TestReplica, &str)) -> (Option<i32>, Value) {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
-    let mut command = cluster.d3bctl();
-    command.args(["-o", "json", "bench", "--work", "tpcb", "--warm-up", "0", "--duration", "10m", "--clients", "4"]);
+    let mut command = d3b_bench(&cluster);
+    command.args(["-o", "json", "--work", "tpcb", "--warm-up", "0", "--duration", "10m", "--clients", "4"]);
     let mut bench = ChildProcess::spawn(command.args(options.split(' ')).stdout(std::process::Stdio::piped()));
     let db = wait_for("the database exists", || replica.databases().pop()).name;
     wait_until("transactions commit", || {

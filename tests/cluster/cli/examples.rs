@@ -20,6 +20,7 @@ d3bctl() {
   *) "$D3BCTL" --yes "$@" ;;
   esac
 }
+d3b-bench() { "$BENCH" "$@"; }
 name="O'Hara"
 "#;
 
@@ -42,7 +43,6 @@ const SKIPPED: &[&str] = &[
     "--join",
     " --at ",
     "--s3-endpoint",
-    "--duration 30s",
 ];
 
 struct ExampleShell {
@@ -88,7 +88,7 @@ impl ExampleShell {
         let url = format!("file://{}", self.store.path().display());
         let text = format!("{PRELUDE}{script}\n").replace("s3://backups/d3b", &url);
         let mut command = without_settings(Command::new("bash"), directory);
-        command.args(["-c", &text]).env("D3BCTL", &programs().d3bctl);
+        command.args(["-c", &text]).env("D3BCTL", &programs().d3bctl).env("BENCH", &programs().bench);
         command.env("D3B_ENDPOINTS", self.cluster.endpoints().join(","));
         command.env("D3B_ACCOUNT", "ann").env("D3B_PASSWORD", "correct horse");
         let input = directory.join("input");
@@ -154,6 +154,7 @@ fn docs_examples_work() {
     for page in [
         "getting-started/quickstart",
         "reference/consistency",
+        "guides/benchmarking",
         "guides/migrations",
         "operations/backup-and-restore",
         "guides/multi-tenancy",

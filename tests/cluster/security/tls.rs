@@ -130,13 +130,16 @@ fn clients_and_peers_need_cluster_certificate() {
     let ca = authority.path("ca.crt");
     let certificate = authority.path("client.crt");
     let key = authority.path("client.key");
-    let with_certificates = || {
-        let mut command = cluster.d3bctl();
+    let with_certificates = |mut command: Command| {
         command.env("D3B_CA", &ca).env("D3B_CERT", &certificate).env("D3B_KEY", &key);
         command
     };
-    check_success(with_certificates().args(["bench", "--warm-up", "0", "--duration", "300ms", "--clients", "4"]));
-    let status = with_certificates().args(["-o", "table", "cluster", "status"]).output().expect("failed to run d3bctl");
+    let bench = cluster.client_at(&d3b_tests::build::programs().bench, &cluster.ids());
+    check_success(with_certificates(bench).args(["--warm-up", "0", "--duration", "300ms", "--clients", "4"]));
+    let status = with_certificates(cluster.d3bctl())
+        .args(["-o", "table", "cluster", "status"])
+        .output()
+        .expect("failed to run d3bctl");
     let status = String::from_utf8_lossy(&status.stdout).into_owned();
     assert_eq!(status.matches("has certificates valid until").count(), 3, "{status}");
 

@@ -1,6 +1,6 @@
-//! Database setup for the `d3bctl bench` load generator.
+//! Database setup for the `d3b-bench` load generator.
 
-use d3bctl::bench::d3b::{FILL, TABLES};
+use d3b_bench::d3b::{FILL, TABLES};
 use serde_json::json;
 
 use crate::wait::wait_until;

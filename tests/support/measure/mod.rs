@@ -6,7 +6,7 @@ mod probe;
 
 use std::time::Duration;
 
-use d3bctl::bench::{LoadPlan, LoadTarget};
+use d3b_bench::{LoadPlan, LoadTarget};
 
 use crate::Cluster;
 

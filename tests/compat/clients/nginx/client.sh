@@ -28,6 +28,6 @@ node --input-type=module -e '
 curl -sSf -X DELETE "$proxy/v1/db/shop/media/pets%2Fcat"
 # Exit code 10 means that a replica could not be verified, which is expected because the leader is killed during this
 # run.
-"$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
+"$(dirname "$d3bctl")/d3b-bench" -e "$proxy" --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
 node protocols.mjs "$proxy/v1/db/shop/"
 if command -v chromium; then node console.mjs "$proxy/v1/db/shop" "$d3bctl"; fi

@@ -1,35 +1,42 @@
-//! The `bench` command: creates databases, runs the load, verifies the writes on every replica, and drops the
+//! The `d3b-bench` program: creates databases, runs the load, verifies the writes on every replica, and drops the
 //! databases.
 
 mod charts;
+mod interrupt;
+mod options;
 mod report;
 mod verify;
 
+use std::io::IsTerminal as _;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clap::Parser as _;
 use d3b::client::{Body, ClientError, Endpoint, Method, Request};
+use d3b::lock;
 use d3b::tls::ClientTls;
+use d3bctl::cmd::all_serve;
+use d3bctl::config::contexts;
+use d3bctl::config::settings::Settings;
+use d3bctl::error::{CliError, Exit, Result, rejected, usage};
+use d3bctl::output::Output;
+use d3bctl::output::progress::Indicator;
+use d3bctl::session::{CATALOGUE, Session, print_error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-use super::all_serve;
-use super::database::put_file;
-use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
-use crate::bench::load::{LoadPlan, clients_per_thread, run as load};
-use crate::bench::mix::{Mix, OperationKind};
-use crate::bench::tpcb::{self, TpcbOptions};
-use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
-use crate::cli::{Bench, BenchTarget};
-use crate::error::{CliError, Exit, Result, rejected, usage};
-use crate::output::Output;
-use crate::output::progress::Indicator;
-use crate::session::{CATALOGUE, Session, print_error};
-use crate::signals;
+use crate::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
+use crate::load::{LoadPlan, clients_per_thread, run as load};
+use crate::mix::{Mix, OperationKind};
+use crate::tpcb::{self, TpcbOptions};
+use crate::{Ledger, LoadOutcome, LoadTarget, Tls};
 
+use interrupt::{LEFTOVERS, STOP};
+use options::{Bench, BenchTarget};
 use report::Report;
 use verify::{ReplicaAt, Verification, current_slot, verify};
 
@@ -45,7 +52,21 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Minimum timeout for setup and verification requests. `--timeout` is meant for the load itself.
 const STEP_WAIT: Duration = Duration::from_secs(60);
 
-pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<()> {
+/// Runs the benchmark that the process arguments describe.
+pub fn main() -> ExitCode {
+    let arguments = Bench::parse();
+    interrupt::install(std::io::stderr().is_terminal());
+    d3bctl::output::report::finish(connect_and_run(&arguments), &arguments.globals)
+}
+
+fn connect_and_run(arguments: &Bench) -> Result<()> {
+    let session = Session::new(Settings::new(&contexts::complete(&arguments.globals)?)?)?;
+    let mut output = Output::new(&session.settings);
+    let result = run(arguments, &session, &mut output).map_err(|error| session.explain(error));
+    result.and(output.flush())
+}
+
+fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<()> {
     let (spec, run) = spec(arguments, session);
     if session.settings.flags.dry_run {
         let databases = spec.databases.len();
@@ -55,11 +76,11 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
     let targets = targets(arguments.target, session)?;
     let names = if spec.databases.len() == 1 { run.clone() } else { format!("{run}-...") };
     let leftovers = format!("databases named {names} may be left over; drop them with d3bctl delete");
-    let stop = signals::stop_gracefully(leftovers);
+    *lock(&LEFTOVERS) = Some(leftovers);
     let mut created = 0;
     let measured = prepare(&spec, &mut created, session)
         .and_then(|()| catch_up(&spec, &targets, session))
-        .and_then(|()| measure(arguments, &spec, &targets, stop, session))
+        .and_then(|()| measure(arguments, &spec, &targets, session))
         .and_then(|(outcome, ledgers)| Ok((outcome, verify(&spec, &ledgers, session)?)));
     let dropped = if arguments.keep {
         session.note(&format!("kept: {names}"));
@@ -67,7 +88,7 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
     } else {
         drop_databases(&spec.databases[..created], session)
     };
-    signals::stop_at_once();
+    *lock(&LEFTOVERS) = None;
     let (outcome, verification) = measured?;
     Report::new(arguments, &spec, &outcome, &verification, session).write(arguments.timeline, output)?;
     output.flush()?;
@@ -172,7 +193,9 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
     let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
     let text = "x".repeat(spec.size);
     for db in &spec.databases {
-        change(put_file(db, Body::default(), false).parameter("owner", "d3bctl bench"), CATALOGUE, session)?;
+        let create = Request::new(Method::PUT, &["v1", "db", db, "file"]).header("if-none-match", "*");
+        let create = create.body("application/vnd.sqlite3", Body::default()).parameter("owner", "d3b-bench");
+        change(create, CATALOGUE, session)?;
         *created += 1;
         run_batch(&TABLES, db, session)?;
         if spec.mix.has(OperationKind::Tpcb) {
@@ -219,7 +242,6 @@ fn measure(
     arguments: &Bench,
     spec: &Arc<Spec>,
     targets: &[LoadTarget],
-    stop: &std::sync::atomic::AtomicBool,
     session: &Session,
 ) -> Result<(LoadOutcome, Vec<Ledger>)> {
     let clients = arguments.clients as usize;
@@ -241,9 +263,10 @@ fn measure(
         work
     });
     let total = arguments.warm_up + arguments.duration;
-    let progress = Indicator::time(&session.settings, "", total);
+    let total_ms = u64::try_from(total.as_millis()).unwrap_or(u64::MAX);
+    let progress = Indicator::new(&session.settings, Some(total_ms), "[{bar:30}] {elapsed} {msg}", String::new());
     let mut last = (Duration::ZERO, 0);
-    let (outcome, workloads) = load(&plan, targets, workloads.collect(), stop, |now| {
+    let (outcome, workloads) = load(&plan, targets, workloads.collect(), &STOP, |now| {
         let seconds = (now.elapsed - last.0).as_secs_f64();
         // Update the displayed rate only once per second, to keep it readable.
         if seconds >= 1.0 {
@@ -256,7 +279,7 @@ fn measure(
     })
     .map_err(cannot_run)?;
     drop(progress);
-    if stop.load(Ordering::Acquire) {
+    if STOP.load(Ordering::Acquire) {
         session.note("stopped early; verifying what was written");
     }
     let mut ledgers = vec![Ledger::default(); spec.databases.len()];

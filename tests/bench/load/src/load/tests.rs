@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::*;
-use crate::bench::{HttpResponse, WorkKind};
+use crate::{HttpResponse, WorkKind};
 
 enum ScriptedReply {
     Status(u16),

@@ -4,7 +4,8 @@
 //! one event loop over non-blocking sockets and reuses its buffers. The generator also reports its own CPU time.
 //!
 //! The event loop ([`load`]) handles only HTTP/1.1 and timing. A [`Workload`] builds requests and checks responses.
-//! [`d3b::D3b`] is the workload for d3bd, and `tests/bench/peers` has workloads for other systems.
+//! [`d3b::D3b`] is the workload for d3bd, and `tests/bench/peers` has workloads for other systems. [`command`] is
+//! the `d3b-bench` program.
 //!
 //! * In a *closed loop*, each client sends its next request when the previous one completes.
 //! * In an *open loop*, requests are scheduled at a fixed rate regardless of response times. Latency is measured from
@@ -13,6 +14,7 @@
 //! Latency includes retries, and is recorded for operations that start, or are due, within the measurement window.
 //! Throughput counts the operations that complete within it.
 
+pub mod command;
 pub mod d3b;
 pub mod ledger;
 pub mod load;

@@ -1,20 +1,21 @@
-//! The benchmark report. Its JSON fields are documented in d3bctl(1).
+//! The benchmark report. Its JSON fields are documented in `docs/guides/benchmarking.md`.
 
 use std::time::Duration;
 
 use d3b::Value;
+use d3bctl::cli::Format;
+use d3bctl::error::Result;
+use d3bctl::output::{Column, Output, columns, json, text};
+use d3bctl::session::Session;
 use serde::Serialize;
 
 use super::charts;
 use super::verify::Verification;
-use crate::bench::d3b::Spec;
-use crate::bench::measure::{Latency, LoadOutcome, TimelinePoint};
-use crate::bench::mix::OperationKind;
-use crate::bench::tpcb::BeginMode;
-use crate::cli::{Bench, BenchTarget, Format};
-use crate::error::Result;
-use crate::output::{Column, Output, columns, json, text};
-use crate::session::Session;
+use super::{Bench, BenchTarget};
+use crate::d3b::Spec;
+use crate::measure::{Latency, LoadOutcome, TimelinePoint};
+use crate::mix::OperationKind;
+use crate::tpcb::BeginMode;
 
 /// Above this CPU utilization, the load generator may have been the bottleneck.
 const BUSY: f64 = 0.9;

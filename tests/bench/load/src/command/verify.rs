@@ -2,19 +2,19 @@
 
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
 use d3b::client::{HttpClient, Request, Response};
+use d3bctl::error::Result;
+use d3bctl::output::progress::Indicator;
+use d3bctl::session::Session;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 
 use super::STEP_WAIT;
-use crate::bench::d3b::{Spec, content};
-use crate::bench::ledger::Number;
-use crate::bench::mix::OperationKind;
-use crate::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
-use crate::bench::{Ledger, Tally, tpcb};
-use crate::error::Result;
-use crate::output::progress::Indicator;
-use crate::session::Session;
+use crate::d3b::{Spec, content};
+use crate::ledger::Number;
+use crate::mix::OperationKind;
+use crate::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
+use crate::{Ledger, Tally, tpcb};
 
 /// Maximum rows with an unknown outcome per query.
 const NAMED_MAX: usize = 200;

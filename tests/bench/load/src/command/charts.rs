@@ -1,6 +1,6 @@
 //! Latency and throughput charts drawn with block characters, in under 80 columns.
 
-use crate::bench::measure::TimelinePoint;
+use crate::measure::TimelinePoint;
 
 /// Width of the longest bar and of the time axis, in characters.
 const BAR_WIDTH: u64 = 42;
