@@ -2,7 +2,7 @@
 
 use d3b::entry::{Applied, WriteBudget, WriteLimits};
 use d3b::{Author, BlobReference, Counters, KeyedOperation, Slot};
-use d3b_sqlite::vfs::{self, EntryClock};
+use d3b_sqlite::random::EntrySource;
 
 use crate::EXECUTION;
 
@@ -38,10 +38,10 @@ pub struct ApplyResult {
     pub needs_blob: Option<(Slot, BlobReference)>,
 }
 
-/// Sets the clock that SQL sees on this thread to a log time, in milliseconds since the Unix epoch.
+/// The clock and the random values that SQL sees, given a log time in milliseconds since the Unix epoch.
 ///
 /// Upgrade tests need a rule that changes with the next execution version, which does not exist yet. Under that
 /// version, the clock is truncated to whole seconds.
-pub(crate) fn set_clock(time_ms: u64, execution: u32) -> EntryClock {
-    vfs::enter_entry(if execution > EXECUTION { time_ms - time_ms % 1_000 } else { time_ms })
+pub(crate) fn source(time_ms: u64, seed: u64, execution: u32) -> EntrySource {
+    EntrySource::new(if execution > EXECUTION { time_ms - time_ms % 1_000 } else { time_ms }, seed)
 }

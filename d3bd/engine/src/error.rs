@@ -133,7 +133,7 @@ impl FailureKind {
         attempt <= IMMEDIATE_RETRIES && !matches!(self, FailureKind::DiskFull | FailureKind::Corruption)
     }
 
-    fn of(error: &rusqlite::Error) -> FailureKind {
+    pub fn of(error: &rusqlite::Error) -> FailureKind {
         if let rusqlite::Error::ToSqlConversionFailure(cause) = error
             && cause.is::<io::Error>()
         {

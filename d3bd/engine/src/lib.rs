@@ -55,7 +55,7 @@ pub use schedule::replay::{Replay, ReplayError};
 ///
 /// It covers everything that an outcome depends on except the [SQLite version](release): memory and step limits, and
 /// the rules of this crate. An entry with an older version is applied under that version's rules, see
-/// `entry::set_clock`.
+/// `entry::source`.
 ///
 /// Version 2 added sinks.
 pub const EXECUTION: u32 = 2;

@@ -3,7 +3,6 @@
 //! In a replay, a missing result is an error. In a round, the call is recorded and returns a placeholder, so that one run
 //! finds many calls. Such a run is incomplete, and must be rolled back.
 
-use std::cell::RefCell;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
@@ -12,7 +11,7 @@ use d3b::{Code, Rejection, Value};
 use rusqlite::{Connection, ffi};
 
 use crate::error::sqlite_failure;
-use crate::limits;
+use crate::{context, limits};
 
 /// A round may report this many calls, or [`GROWTH`] times as many as it has results for.
 const CALLS_MIN: usize = 1024;
@@ -51,11 +50,7 @@ unsafe extern "C" {
     fn d3b_forget_functions(db: *mut ffi::sqlite3);
 }
 
-thread_local! {
-    static CURRENT: RefCell<Option<Box<Calls>>> = const { RefCell::new(None) };
-}
-
-/// The function calls of one statement.
+/// The function calls of one statement, see [`context::OperationContext::calls`].
 #[derive(Default)]
 pub struct Calls {
     declared: Vec<Declaration>,
@@ -101,22 +96,6 @@ impl Calls {
         Calls { declared, case_sensitive_like, results, is_round, ..Calls::default() }
     }
 
-    /// Runs `work`, which runs the statement once on this thread.
-    pub fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        struct Leave<'c>(&'c mut Calls);
-
-        impl Drop for Leave<'_> {
-            fn drop(&mut self) {
-                *self.0 = *CURRENT.take().unwrap_or_default();
-            }
-        }
-
-        self.run = Run::default();
-        CURRENT.set(Some(Box::new(std::mem::take(self))));
-        let _leave = Leave(self);
-        work()
-    }
-
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.missing.is_empty()
@@ -132,6 +111,7 @@ impl Calls {
             None if self.run.has_violation => Some(Placeholder::Null),
             _ => None,
         };
+        self.run = Run::default();
         self.probe.is_some()
     }
 
@@ -216,7 +196,7 @@ impl Calls {
 }
 
 fn with_current<T>(work: impl FnOnce(&mut Calls) -> T) -> Option<T> {
-    CURRENT.with_borrow_mut(|calls| calls.as_deref_mut().map(work))
+    context::get(|context| context.calls.map(|calls| work(&mut calls.borrow_mut())))
 }
 
 /// A guard that keeps the current functions declared. Statements prepared under it must not outlive it or be cached.
@@ -229,7 +209,7 @@ impl Drop for Declared<'_> {
     }
 }
 
-/// Declares this thread's current functions, if there are any.
+/// Declares the current context's functions, if there are any.
 ///
 /// # Errors
 ///

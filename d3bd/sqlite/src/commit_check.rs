@@ -10,7 +10,6 @@
 //! (<https://sqlite.org/lang_transaction.html>).
 
 use std::borrow::Cow;
-use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
 use rusqlite::types::ValueRef;
@@ -20,15 +19,11 @@ use rusqlite::vtab::{
 };
 use rusqlite::{Connection, ffi};
 
+use crate::context::{self, OperationContext};
 use crate::error::{sql_error, sqlite_error, sqlite_failure};
 
 /// Makes [`Brake`] join the open transaction. It must be the first statement of every transaction that is checked.
 pub const JOIN: &str = "/*d3b*/DELETE FROM sqlite_d3b_commit_check WHERE 0";
-
-thread_local! {
-    /// Set from the start of a dry run until it reaches [`Brake`].
-    static DRY_RUN: Cell<bool> = const { Cell::new(false) };
-}
 
 /// Enables dry runs on a connection.
 ///
@@ -47,12 +42,10 @@ pub fn register(connection: &Connection) -> rusqlite::Result<()> {
 /// Fails if COMMIT would fail for another reason, such as an unfinished statement, or if the transaction did not run
 /// [`JOIN`].
 pub fn violates_foreign_keys(commit: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<bool> {
-    DRY_RUN.set(true);
-    let result = commit();
-    let reached_brake = !DRY_RUN.replace(false);
+    let (result, report) = OperationContext { is_dry_run: true, ..OperationContext::default() }.run(commit);
     let Err(error) = result else { return Err(sql_error("a COMMIT dry run unexpectedly committed the transaction")) };
     match sqlite_error(&error).map(|error| error.extended_code.get()) {
-        Some(ffi::SQLITE_BUSY) if reached_brake => Ok(false),
+        Some(ffi::SQLITE_BUSY) if report.has_passed_dry_run => Ok(false),
         Some(ffi::SQLITE_CONSTRAINT_FOREIGNKEY) => Ok(true),
         _ => Err(error),
     }
@@ -110,7 +103,8 @@ impl UpdateVTab for Brake {
 
 impl TransactionVTab for Brake {
     fn sync(&mut self) -> rusqlite::Result<()> {
-        if DRY_RUN.replace(false) {
+        if context::is_set(|context| context.is_dry_run) {
+            context::note(|report| report.has_passed_dry_run = true);
             return Err(sqlite_failure(ffi::SQLITE_BUSY, None));
         }
         Ok(())

@@ -3,7 +3,6 @@
 //! A database that finds the disk full retries on its own until space is available. Other databases keep running, so
 //! dropping one of them can free space.
 
-use std::cell::Cell;
 use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::context;
 use crate::wal_index::{checkpointed_bytes, log_path};
 
 /// Initial and maximum backoff while free space has not grown.
@@ -23,25 +23,8 @@ const RETRY_GROWTH_BYTES: u64 = 1 << 20;
 /// Number of bytes that user databases must leave free, or 0 for none. The catalogue may use this reserve.
 static RESERVE_BYTES: AtomicU64 = AtomicU64::new(0);
 
-thread_local! {
-    static USES_RESERVE: Cell<bool> = const { Cell::new(false) };
-}
-
-pub fn reserve_bytes() -> u64 {
-    if USES_RESERVE.get() { 0 } else { RESERVE_BYTES.load(Ordering::Relaxed) }
-}
-
-/// Runs work that frees disk space. Its writes may use the reserve.
-pub fn using_reserve<T>(work: impl FnOnce() -> T) -> T {
-    struct Reset;
-    impl Drop for Reset {
-        fn drop(&mut self) {
-            USES_RESERVE.set(false);
-        }
-    }
-    USES_RESERVE.set(true);
-    let _reset = Reset;
-    work()
+pub(crate) fn reserve_bytes() -> u64 {
+    if context::is_set(|context| context.uses_reserve) { 0 } else { RESERVE_BYTES.load(Ordering::Relaxed) }
 }
 
 /// Sets the process-wide reserve: how many bytes databases must leave free for the log and the catalogue.

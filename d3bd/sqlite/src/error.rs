@@ -1,9 +1,9 @@
 //! SQLite errors: rejections, which are identical on every replica, and local failures.
 
-use std::cell::Cell;
-
 use d3b::Rejection;
 use rusqlite::{ErrorCode, ffi};
+
+use crate::context;
 
 /// Why an operation or read did not complete.
 #[derive(Debug)]
@@ -80,32 +80,15 @@ pub(crate) fn sql_error(message: impl Into<String>) -> rusqlite::Error {
     sqlite_failure(ffi::SQLITE_ERROR, Some(message.into()))
 }
 
-thread_local! {
-    /// Whether SQLite has rolled back a failed statement's changes.
-    static UNDONE: Cell<bool> = const { Cell::new(false) };
-    /// Whether a statement has stopped with the conflict resolution FAIL.
-    static KEPT: Cell<bool> = const { Cell::new(false) };
-}
-
 /// Called by SQLite when it rolls back a failed statement's changes, which it does not do for `OR FAIL` and
 /// `RAISE(FAIL)`.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_undone() {
-    UNDONE.set(true);
-}
-
-/// Whether SQLite has rolled back a failed statement on this thread since the last call.
-pub fn take_undone() -> bool {
-    UNDONE.replace(false)
+    context::note(|report| report.is_undone = true);
 }
 
 /// Called by SQLite when a statement stops because of `OR FAIL`, `ON CONFLICT FAIL` or `RAISE(FAIL)`.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_kept() {
-    KEPT.set(true);
-}
-
-/// Whether a statement has stopped with the conflict resolution FAIL on this thread since the last call.
-pub fn take_kept() -> bool {
-    KEPT.replace(false)
+    context::note(|report| report.is_kept = true);
 }

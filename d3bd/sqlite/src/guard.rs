@@ -225,6 +225,11 @@ impl Guard {
         self.shared.steps_max()
     }
 
+    /// The step limit of the connection's [`Restriction`], which replaces that of its operations.
+    pub(crate) fn restricted_steps_max(&self) -> Option<u64> {
+        self.shared.restriction.get().map(|restriction| restriction.steps_max)
+    }
+
     pub fn set_read_only(&self) {
         self.shared.read_only.store(true, Ordering::Relaxed);
     }

@@ -14,8 +14,8 @@ use std::ffi::c_int;
 use d3b::sql::{TokenKind, tokens};
 use rusqlite::{Connection, ErrorCode, ffi};
 
+use crate::context::OperationContext;
 use crate::error::has_code;
-use crate::functions::math;
 use crate::missing::{self, ask};
 use crate::text::quoted_name;
 
@@ -173,13 +173,14 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     let digits = ffi::SQLITE_TESTCTRL_FP_DIGITS;
     // SAFETY: the connection is open. This control takes a connection, an integer and a nullable pointer.
     unsafe { ffi::sqlite3_test_control(digits, copy.handle(), 15 as c_int, std::ptr::null_mut::<c_int>()) };
-    let other_counts = math::with_other_rounding(counts)?;
+    let other_build = OperationContext { rounds_up: true, ..OperationContext::default() };
+    let other_counts = other_build.run(counts).0?;
     let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
     let mut check = |argument: &str| {
         let sql = format!("PRAGMA integrity_check({argument})");
         let mut findings = 0;
         missing::add_functions(copy, &sql)?;
-        let checked = math::with_other_rounding(|| {
+        let (checked, _) = other_build.run(|| {
             copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|finding| {
                 let finding = finding?;
                 differing.extend(indexes.iter().position(|index| is_about(&finding, &index.name)));

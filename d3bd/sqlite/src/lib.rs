@@ -20,6 +20,7 @@ pub mod checksum;
 pub mod client_functions;
 pub mod commit_check;
 pub mod connection;
+pub mod context;
 pub mod disk_space;
 pub mod error;
 pub mod full_text;

@@ -5,26 +5,26 @@
 //! determined by values and are the same on every replica, while smaller ones depend on cache state. Every replica
 //! therefore rejects a write at the same allocation.
 //!
-//! An allocation over the limit fails, and SQLite reports SQLITE_NOMEM. [`take_failure`] reports whether the system was
-//! really out of memory, which is a local failure and never an outcome.
+//! An allocation over the limit fails, and SQLite reports SQLITE_NOMEM. The context's report says whether the system
+//! was really out of memory, which is a local failure and never an outcome.
 //!
 //! The tests of this crate and of the engine lower the limits so that ordinary statements reach them.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::hash::{BuildHasher as _, RandomState};
-use std::marker::PhantomData;
+use std::rc::Rc;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use d3b::Client;
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::fair_share::may_take;
-use rusqlite::{Connection, ffi};
+use rusqlite::Connection;
 
+use crate::context::{self, OperationContext};
+use crate::guard::Guard;
 use crate::has_low_limits;
-use crate::time_slice::TimeSlice;
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
 /// same values.
@@ -44,15 +44,13 @@ pub fn result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
-/// The limits of this thread's current write.
-fn write_limits() -> WriteLimits {
-    const LOW: WriteLimits = WriteLimits { steps: 20_000_000, bytes: 2 << 20 };
-    STAMP.get().unwrap_or(if has_low_limits() { LOW } else { WriteLimits::DEFAULT })
+fn default_limits() -> WriteLimits {
+    if has_low_limits() { WriteLimits { steps: 20_000_000, bytes: 2 << 20 } } else { WriteLimits::DEFAULT }
 }
 
 /// Maximum number of VDBE steps per operation. The default is equivalent to several seconds.
 pub fn steps_max() -> u64 {
-    USAGE.get().scale.saturating_mul(write_limits().steps)
+    with_meter(|meter| meter.scaled(meter.limits.steps)).unwrap_or(default_limits().steps)
 }
 
 /// Maximum memory held in large allocations by one operation or read, in bytes. Part of the execution version. Replacing a
@@ -73,7 +71,7 @@ fn reads_bytes_max() -> u64 {
 /// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. It also limits each
 /// temporary file for sorting or subquery results.
 pub fn written_bytes_max() -> u64 {
-    USAGE.get().scale.saturating_mul(write_limits().bytes)
+    with_meter(Meter::written_bytes_max).unwrap_or(default_limits().bytes)
 }
 
 /// A script's limits on steps, changed rows and temporary files grow by their base value for every this many bytes of
@@ -177,14 +175,10 @@ pub enum Failure {
     Reads,
 }
 
-/// Resource usage of a thread's current operation.
+/// What an operation has used so far.
 #[derive(Debug, Clone, Copy)]
 struct Usage {
-    /// [`UNOWNED`], [`READS`], or a write's owner ID.
-    owner: u64,
-    /// The client that a read runs for.
-    client: ReadingClient,
-    /// Multiplier for the default limits, see [`script_piece_bytes`].
+    /// Multiplier for the limits, see [`script_piece_bytes`].
     scale: u64,
     /// Bytes held in large allocations.
     memory: u64,
@@ -192,190 +186,155 @@ struct Usage {
     work: u64,
     /// The operation is interrupted when `work` reaches this.
     work_max: u64,
+    /// [`Meter::must_stop`] is called again when `work` reaches this.
+    check_at: u64,
     /// Bytes of changed rows, counting both old and new versions.
     written: u64,
     /// Bytes of new rows and their index entries.
     added: u64,
     /// Bytes of pages that may have changed. A page that changes repeatedly is counted each time.
     changed: u64,
+}
+
+const UNUSED: Usage =
+    Usage { scale: 1, memory: 0, work: 0, work_max: u64::MAX, check_at: 0, written: 0, added: 0, changed: 0 };
+
+/// Counts SQLite's work for one operation or read, and enforces its limits. See [`OperationContext::meter`].
+#[derive(Clone)]
+pub struct Meter {
+    /// [`UNOWNED`], [`READS`], or a write's owner ID.
+    owner: u64,
+    /// The client that a read runs for.
+    client: ReadingClient,
+    limits: WriteLimits,
     /// The available disk space.
     budget: WriteBudget,
-    /// The condition that interrupts it early.
-    end: Option<OperationEnd>,
-    /// `end` is checked again when `work` reaches this.
-    check_at: u64,
+    /// Interrupts the operation regardless of its work.
+    must_stop: Option<Rc<dyn Fn() -> bool>>,
+    usage: Cell<Usage>,
 }
 
-/// Interrupts an operation regardless of its work. The pointers are valid for the lifetime of the operation's
-/// [`Limited`].
-#[derive(Debug, Clone, Copy)]
-enum OperationEnd {
-    /// A read is interrupted at its deadline, or when its client disconnects.
-    Read { deadline: Instant, connection: *mut ffi::sqlite3 },
-    /// A write is preempted at the end of its time slice.
-    Write { slice: *const TimeSlice, connection: *mut ffi::sqlite3 },
-}
-
-impl OperationEnd {
-    fn is_due(self) -> bool {
-        // SAFETY: the pointers are valid, see above, and SQLite allows both calls on any thread.
-        unsafe {
-            match self {
-                OperationEnd::Read { deadline, connection } => {
-                    Instant::now() >= deadline || ffi::sqlite3_is_interrupted(connection) != 0
-                }
-                OperationEnd::Write { slice, connection } => {
-                    let over = (*slice).is_over();
-                    if over {
-                        ffi::sqlite3_interrupt(connection);
-                    }
-                    over
-                }
-            }
+impl Meter {
+    fn unlimited() -> Meter {
+        Meter {
+            owner: UNOWNED,
+            client: ReadingClient::default(),
+            limits: default_limits(),
+            budget: NO_BUDGET,
+            must_stop: None,
+            usage: Cell::new(UNUSED),
         }
     }
-}
 
-impl Usage {
-    /// Charges work and periodically checks for an interrupt, after which no more work is allowed.
-    fn add_work(&mut self, bytes: u64) {
-        self.work = self.work.saturating_add(bytes);
-        if let Some(end) = self.end
-            && self.work >= self.check_at
-        {
-            self.check_at = self.work + BYTES_PER_CHECK;
-            if end.is_due() {
-                self.work_max = 0;
-            }
+    /// A meter for a write, which is preempted at the end of the guard's time slice. `limits` replace the defaults.
+    pub fn write(
+        connection: &Connection,
+        guard: &Guard,
+        limits: Option<WriteLimits>,
+        budget: Option<WriteBudget>,
+    ) -> Meter {
+        let limits = limits.unwrap_or_else(default_limits);
+        let work_max = guard.restricted_steps_max().unwrap_or(limits.steps).saturating_mul(BYTES_PER_STEP);
+        let must_stop = guard.slice().map(|slice| -> Rc<dyn Fn() -> bool> {
+            let connection = connection.get_interrupt_handle();
+            Rc::new(move || slice.is_over().then(|| connection.interrupt()).is_some())
+        });
+        Meter {
+            owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed),
+            client: ReadingClient::default(),
+            limits,
+            budget: budget.unwrap_or(NO_BUDGET),
+            must_stop,
+            usage: Cell::new(Usage { work_max, ..UNUSED }),
         }
+    }
+
+    /// A meter for a read, which ends once `is_cancelled` returns true.
+    pub fn read(client: ReadingClient, is_cancelled: impl Fn() -> bool + 'static) -> Meter {
+        Meter { owner: READS, client, must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
+    }
+
+    /// A context that uses this meter and inherits everything else.
+    pub fn context(&self) -> OperationContext<'_> {
+        OperationContext { meter: Some(self), ..OperationContext::default() }
+    }
+
+    /// Whether the operation has written enough for a rollback to leave a large WAL.
+    pub fn has_written_much(&self) -> bool {
+        self.disk_bytes() > LONG_TAIL
+    }
+
+    fn scaled(&self, limit: u64) -> u64 {
+        self.usage.get().scale.saturating_mul(limit)
+    }
+
+    fn written_bytes_max(&self) -> u64 {
+        self.scaled(self.limits.bytes)
     }
 
     /// Upper bound on the disk space used, in bytes.
     fn disk_bytes(&self) -> u64 {
-        self.added.saturating_add(self.changed.min(self.budget.database)).saturating_mul(COPIES)
-    }
-}
-
-const UNLIMITED: Usage = Usage {
-    owner: UNOWNED,
-    client: ReadingClient(0),
-    scale: 1,
-    memory: 0,
-    work: 0,
-    written: 0,
-    added: 0,
-    changed: 0,
-    budget: NO_BUDGET,
-    work_max: u64::MAX,
-    end: None,
-    check_at: 0,
-};
-
-thread_local! {
-    static USAGE: Cell<Usage> = const { Cell::new(UNLIMITED) };
-    static FAILURE: Cell<Option<Failure>> = const { Cell::new(None) };
-    static STAMP: Cell<Option<WriteLimits>> = const { Cell::new(None) };
-}
-
-/// A guard that replaces the default limits of writes on this thread with a command's.
-#[derive(Debug)]
-#[must_use]
-pub struct Stamped {
-    previous: Option<WriteLimits>,
-    /// The guard is tied to this thread.
-    not_send: PhantomData<*const ()>,
-}
-
-impl Stamped {
-    pub fn enter(limits: Option<WriteLimits>) -> Stamped {
-        Stamped { previous: STAMP.replace(limits), not_send: PhantomData }
-    }
-}
-
-impl Drop for Stamped {
-    fn drop(&mut self) {
-        STAMP.set(self.previous);
-    }
-}
-
-/// A guard that counts SQLite's work on this thread from 0 and enforces the limits.
-#[derive(Debug)]
-#[must_use]
-pub struct Limited {
-    previous: Usage,
-    /// The guard is tied to this thread.
-    not_send: PhantomData<*const ()>,
-}
-
-impl Limited {
-    fn enter(usage: Usage) -> Limited {
-        FAILURE.set(None);
-        Limited { previous: USAGE.replace(usage), not_send: PhantomData }
+        let Usage { added, changed, .. } = self.usage.get();
+        added.saturating_add(changed.min(self.budget.database)).saturating_mul(COPIES)
     }
 
-    /// Enters the scope of a write, which is preempted at the end of its time slice. The connection and the slice must
-    /// outlive the guard.
-    pub fn write(connection: &Connection, slice: Option<&TimeSlice>, steps_max: u64) -> Limited {
-        // SAFETY: the handle is only used to interrupt the connection.
-        let connection = unsafe { connection.handle() };
-        let end = slice.map(|slice| OperationEnd::Write { slice, connection });
-        let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
-        Limited::enter(Usage { owner, work_max: steps_max.saturating_mul(BYTES_PER_STEP), end, ..UNLIMITED })
-    }
-
-    /// Sets the write budget for the current write.
-    pub fn within(self, budget: Option<WriteBudget>) -> Limited {
-        USAGE.set(Usage { budget: budget.unwrap_or(NO_BUDGET), ..USAGE.get() });
-        self
-    }
-
-    /// Enters a nested scope that is counted separately from its operation, under the same limits. Use it for
-    /// cache-dependent work, such as preparing a statement.
-    pub fn apart() -> Limited {
-        let mut usage = USAGE.get();
-        if usage.owner > READS {
-            usage.owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
+    /// Returns the usage after `bytes` more work. Periodically checks for an interrupt, after which no more work is allowed.
+    fn after_work(&self, bytes: u64) -> Usage {
+        let mut usage = self.usage.get();
+        usage.work = usage.work.saturating_add(bytes);
+        if let Some(must_stop) = &self.must_stop
+            && usage.work >= usage.check_at
+        {
+            usage.check_at = usage.work.saturating_add(BYTES_PER_CHECK);
+            if must_stop() {
+                usage.work_max = 0;
+            }
         }
-        Limited::enter(Usage { memory: 0, work: 0, check_at: 0, ..usage })
+        usage
     }
 
-    /// Enters a nested scope without limits, for internal work that must not be rejected.
-    pub fn lifted() -> Limited {
-        Limited::enter(UNLIMITED)
-    }
-
-    /// Enters the scope of a read, which ends at its deadline or when its connection is interrupted. The connection
-    /// must outlive the guard.
-    pub fn read(connection: &Connection, deadline: Instant, client: ReadingClient) -> Limited {
-        // SAFETY: the handle is only used to check for interrupts.
-        let connection = unsafe { connection.handle() };
-        let end = Some(OperationEnd::Read { deadline, connection });
-        Limited::enter(Usage { owner: READS, client, end, ..UNLIMITED })
+    fn excess(&self) -> Option<Excess> {
+        if self.owner != UNOWNED && self.usage.get().written > self.written_bytes_max() {
+            return Some(Excess::Limit);
+        }
+        (self.disk_bytes() > self.budget.bytes).then_some(Excess::Budget(self.budget))
     }
 }
 
-impl Drop for Limited {
-    fn drop(&mut self) {
-        USAGE.set(self.previous);
-    }
+/// Returns `None` if the current context has no meter.
+fn with_meter<T>(work: impl FnOnce(&Meter) -> T) -> Option<T> {
+    context::get(|context| context.meter.map(work))
 }
 
-/// Takes the cause of the last allocation failure on this thread; `None` if it hit a deterministic limit.
-pub fn take_failure() -> Option<Failure> {
-    FAILURE.take()
+/// Runs `work` under the current operation's limits, but counts it separately. Use it for cache-dependent work, such as
+/// preparing a statement.
+pub fn apart<T>(work: impl FnOnce() -> T) -> T {
+    let mut meter = with_meter(Meter::clone).unwrap_or_else(Meter::unlimited);
+    if meter.owner > READS {
+        meter.owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
+    }
+    meter.usage.update(|usage| Usage { memory: 0, work: 0, check_at: 0, ..usage });
+    meter.context().run(work).0
+}
+
+/// Runs internal work that must not be rejected, without limits.
+pub fn lifted<T>(work: impl FnOnce() -> T) -> T {
+    Meter::unlimited().context().run(work).0
 }
 
 /// The current operation's work, in equivalent VDBE steps.
 pub fn steps() -> u64 {
-    USAGE.get().work / BYTES_PER_STEP
+    with_meter(|meter| meter.usage.get().work / BYTES_PER_STEP).unwrap_or(0)
 }
 
 /// Charges work. Returns `false` if the operation must stop.
 pub fn spend(bytes: u64) -> bool {
-    let mut usage = USAGE.get();
-    usage.add_work(bytes);
-    USAGE.set(usage);
-    usage.work < usage.work_max
+    let may_continue = with_meter(|meter| {
+        let usage = meter.after_work(bytes);
+        meter.usage.set(usage);
+        usage.work < usage.work_max
+    });
+    may_continue.unwrap_or(true)
 }
 
 /// Like [`spend`], with the cost given in VDBE steps.
@@ -385,9 +344,8 @@ pub fn spend_steps(steps: u64) -> bool {
 
 /// Scales the current write's limits for a script of `size` bytes.
 pub fn widen_for_script(size: u64) {
-    let usage = USAGE.get();
     let scale = 1 + size / script_piece_bytes();
-    USAGE.set(Usage { scale, work_max: usage.work_max.saturating_mul(scale), ..usage });
+    with_meter(|meter| meter.usage.update(|it| Usage { scale, work_max: it.work_max.saturating_mul(scale), ..it }));
 }
 
 /// Charges for generating random bytes. Returns `false` if the operation must stop.
@@ -416,14 +374,17 @@ pub struct RowChange {
 
 /// Charges for a changed row. Returns `false` if the operation has written too much.
 pub fn write(row: RowChange) -> bool {
-    let mut usage = USAGE.get();
-    usage.written = usage.written.saturating_add(row.old).saturating_add(row.new);
-    // All index entries together are rarely larger than the row.
-    usage.added = usage.added.saturating_add(row.new * if row.indexes == 0 { 1 } else { 2 });
-    let pages = row.indexes + u64::from(row.is_scattered);
-    usage.changed += if pages == 0 { row.old.min(PAGE) } else { pages * PAGE };
-    USAGE.set(usage);
-    excess().is_none()
+    let excess = with_meter(|meter| {
+        let mut usage = meter.usage.get();
+        usage.written = usage.written.saturating_add(row.old).saturating_add(row.new);
+        // All index entries together are rarely larger than the row.
+        usage.added = usage.added.saturating_add(row.new * if row.indexes == 0 { 1 } else { 2 });
+        let pages = row.indexes + u64::from(row.is_scattered);
+        usage.changed += if pages == 0 { row.old.min(PAGE) } else { pages * PAGE };
+        meter.usage.set(usage);
+        meter.excess()
+    });
+    excess.flatten().is_none()
 }
 
 /// The write limit that an operation has exceeded.
@@ -437,22 +398,13 @@ pub enum Excess {
 
 /// Returns the write limit that the current operation has exceeded, if any.
 pub fn excess() -> Option<Excess> {
-    let usage = USAGE.get();
-    if usage.owner != UNOWNED && usage.written > written_bytes_max() {
-        return Some(Excess::Limit);
-    }
-    (usage.disk_bytes() > usage.budget.bytes).then_some(Excess::Budget(usage.budget))
-}
-
-/// Whether the operation has written enough for a rollback to leave a large WAL.
-pub fn has_written_much() -> bool {
-    USAGE.get().disk_bytes() > LONG_TAIL
+    with_meter(Meter::excess).flatten()
 }
 
 /// Returns the current operation's temporary file size limit in bytes, and whether free disk space is the limiting
 /// factor.
 pub fn temporary_max() -> (u64, bool) {
-    let Usage { owner, budget, .. } = USAGE.get();
+    let (owner, budget) = with_meter(|meter| (meter.owner, meter.budget)).unwrap_or((UNOWNED, NO_BUDGET));
     let disk_bytes = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
     let default_max = if owner == UNOWNED { u64::MAX } else { written_bytes_max() };
     (disk_bytes.min(default_max), disk_bytes < default_max)
@@ -480,18 +432,20 @@ pub fn pause_in_tests() {
 
 /// Charges a large allocation and returns its header, or `None` if it must fail.
 fn claim(size: u64) -> Option<AllocationHeader> {
-    let mut usage = USAGE.get();
-    usage.memory += size;
-    usage.add_work(size);
-    if usage.owner != UNOWNED && usage.memory > memory_bytes_max(usage.owner == READS) {
-        return None;
-    }
-    if usage.owner == READS && !READS_MEMORY.claim(usage.client, size, reads_bytes_max()) {
-        FAILURE.set(Some(Failure::Reads));
-        return None;
-    }
-    USAGE.set(usage);
-    Some([usage.owner, usage.client.0 as u64])
+    let header = with_meter(|meter| {
+        let mut usage = meter.after_work(size);
+        usage.memory += size;
+        if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) {
+            return None;
+        }
+        if meter.owner == READS && !READS_MEMORY.claim(meter.client, size, reads_bytes_max()) {
+            context::note(|report| report.allocation_failure = Some(Failure::Reads));
+            return None;
+        }
+        meter.usage.set(usage);
+        Some([meter.owner, meter.client.0 as u64])
+    });
+    header.unwrap_or(Some([UNOWNED, 0]))
 }
 
 /// Releases the charge for a large allocation.
@@ -499,12 +453,12 @@ fn release([owner, client]: AllocationHeader, size: u64) {
     if owner == READS {
         READS_MEMORY.release(ReadingClient(client as usize), size);
     }
-    let mut usage = USAGE.get();
-    if usage.owner == owner {
-        // A connection may free memory that it allocated for an earlier read.
-        usage.memory = usage.memory.saturating_sub(size);
-        USAGE.set(usage);
-    }
+    with_meter(|meter| {
+        if meter.owner == owner {
+            // A connection may free memory that it allocated for an earlier read.
+            meter.usage.update(|usage| Usage { memory: usage.memory.saturating_sub(size), ..usage });
+        }
+    });
 }
 
 /// SQLite's allocator for large allocations.
@@ -578,7 +532,7 @@ extern "C" fn d3b_insert(bytes: u64) -> c_int {
 /// Called by SQLite when malloc fails.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_memory_failed() {
-    FAILURE.set(Some(Failure::System));
+    context::note(|report| report.allocation_failure = Some(Failure::System));
 }
 
 /// Called by SQLite for each call of a built-in function.

@@ -3,7 +3,6 @@
 //! A statement that needs one fails, as in stock SQLite. But SQLite also cannot check such a file or scan such an
 //! index, so connections that do not write rows get stubs.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,16 +10,12 @@ use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{FromSql, Null};
 
+use crate::context;
 use crate::error::{message, sql_error, sqlite_error};
 use crate::text::quoted_name;
 
 /// Maximum number of stub functions registered for one statement.
 const STUBS_MAX: usize = 256;
-
-thread_local! {
-    /// The missing collation whose stub was last used for a comparison.
-    static COMPARED: Cell<Option<Arc<str>>> = const { Cell::new(None) };
-}
 
 /// If the error reports a missing function, collation, module or tokenizer, returns its kind and name.
 pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
@@ -106,20 +101,21 @@ pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> 
     for name in &names {
         let shared: Arc<str> = name.as_str().into();
         connection.create_collation(name.as_str(), move |one, other| {
-            COMPARED.set(Some(Arc::clone(&shared)));
+            context::note(|report| report.missing_collation = Some(Arc::clone(&shared)));
             one.cmp(other)
         })?;
     }
     Ok(names)
 }
 
-/// Checks that no stub collation was used on this thread since the last call.
+/// Checks that no stub collation has been used in the current [context].
 ///
 /// # Errors
 ///
 /// Returns SQLite's "no such collation sequence" error otherwise.
 pub fn check_comparisons() -> rusqlite::Result<()> {
-    COMPARED.take().map_or(Ok(()), |name| Err(sql_error(format!("no such collation sequence: {name}"))))
+    let missing = context::with_report(|report| report.missing_collation.clone()).flatten();
+    missing.map_or(Ok(()), |name| Err(sql_error(format!("no such collation sequence: {name}"))))
 }
 
 /// Registers a stub for each missing function that a statement uses. Stubs return NULL, so the connection must not

@@ -10,10 +10,9 @@ use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
 use crate::guard::{Denial, Guard, HIDDEN};
-use crate::limits::Limited;
 use crate::rejection::rejection;
 use crate::text::{self, ColumnChange, Kind};
-use crate::vfs;
+use crate::{context, limits};
 
 /// The prefix of every internal statement. A user statement with this prefix is never cached: the cache is keyed by SQL
 /// text, and would return the statement that was prepared with internal permissions.
@@ -60,17 +59,16 @@ impl Admission {
             Kind::of(sql) == Kind::Data && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
         if cacheable && self.seen.contains(sql) {
             guard.announce(sql);
-            let _limited = Limited::apart();
-            return match connection.prepare_cached(sql) {
+            return limits::apart(|| match connection.prepare_cached(sql) {
                 Ok(statement) => Ok(Prepared::Cached(statement)),
                 Err(error) => Err(rejection(error, guard)?.into()),
-            };
+            });
         }
-        vfs::take_time_asked();
-        let statement = prepare_single(connection, guard, sql)??;
+        let (statement, report) = context::observe(|| prepare_single(connection, guard, sql));
+        let statement = statement??;
         // SQLite evaluates `datetime('now')` to choose an index. A process that reused an earlier entry's plan could
         // visit rows in a different order than one that did not.
-        if cacheable && !vfs::take_time_asked() && statement.parameter_count() <= CACHED_PARAMETERS_MAX {
+        if cacheable && !report.has_read_clock && statement.parameter_count() <= CACHED_PARAMETERS_MAX {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
@@ -111,7 +109,6 @@ impl<'c> DerefMut for Prepared<'c> {
 fn unmet_pragma(connection: &Connection, pragma: &Pragma) -> rusqlite::Result<Option<Rejection>> {
     const INCREMENTAL: u8 = 2;
     let deny = |detail: String, hint| Rejection::new(Code::StatementDenied, detail).with_hint(hint);
-    let _limited = Limited::apart();
     Ok(match (pragma.name.as_str(), &pragma.value) {
         ("encoding", Some(wanted)) => {
             let actual: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
@@ -162,7 +159,7 @@ pub fn prepare_single<'c>(
         return Ok(Err(excess));
     }
     let pragma = Pragma::parse(sql);
-    match pragma.as_ref().map_or(Ok(None), |pragma| unmet_pragma(connection, pragma)) {
+    match pragma.as_ref().map_or(Ok(None), |pragma| limits::apart(|| unmet_pragma(connection, pragma))) {
         Ok(None) => {}
         Ok(Some(unmet)) => return Ok(Err(unmet)),
         Err(error) => return rejection(error, guard).map(Err),
@@ -189,8 +186,7 @@ pub fn prepare_single<'c>(
         return Ok(Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name")));
     }
     guard.announce(sql);
-    let _limited = Limited::apart();
-    match connection.prepare(sql) {
+    limits::apart(|| match connection.prepare(sql) {
         Err(rusqlite::Error::Empty) => Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement"))),
         Ok(statement) => Ok(match guard.check_prepared(sql) {
             Ok(()) => Ok(statement),
@@ -201,5 +197,5 @@ pub fn prepare_single<'c>(
             Ok(Err(rejection.with_hint("send multiple statements as a batch")))
         }
         Err(error) => rejection(error, guard).map(Err),
-    }
+    })
 }

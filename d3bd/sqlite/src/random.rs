@@ -1,55 +1,44 @@
 //! Deterministic `random()` and `randomblob()`, seeded per entry so that every replica generates the same values.
 
 use std::cell::Cell;
-use std::marker::PhantomData;
 
 use d3b::Digest;
 use rusqlite::ffi;
 
-thread_local! {
-    /// The generator state while this thread is applying an entry.
-    static STATE: Cell<Option<u64>> = const { Cell::new(None) };
-    /// The last argument and result of [`ascending`].
-    static ASCENDING: Cell<Option<(u64, u128)>> = const { Cell::new(None) };
-}
+use crate::context;
 
-/// A guard during which random values on this thread come from an entry's seed. Otherwise they come from SQLite.
+/// The clock and the random number generator of a log entry, or of one statement of a transaction.
 #[derive(Debug)]
-#[must_use]
-pub struct EntryRandom {
-    previous: Option<u64>,
-    previous_ascending: Option<(u64, u128)>,
-    /// The guard is tied to this thread.
-    not_send: PhantomData<*const ()>,
+pub struct EntrySource {
+    pub(crate) time_ms: u64,
+    generator: Cell<u64>,
 }
 
-/// Seeds this thread's generator until the guard is dropped.
-pub fn enter_entry(seed: u64) -> EntryRandom {
-    EntryRandom { previous: STATE.replace(Some(seed)), previous_ascending: ASCENDING.take(), not_send: PhantomData }
-}
+impl EntrySource {
+    /// `time_ms` is the log time, in milliseconds since the Unix epoch.
+    pub fn new(time_ms: u64, seed: u64) -> EntrySource {
+        EntrySource { time_ms, generator: Cell::new(seed) }
+    }
 
-impl Drop for EntryRandom {
-    fn drop(&mut self) {
-        STATE.set(self.previous);
-        ASCENDING.set(self.previous_ascending);
+    fn next(&self) -> u64 {
+        let mut state = self.generator.get();
+        let bits = d3b::splitmix64(&mut state);
+        self.generator.set(state);
+        bits
     }
 }
 
-/// The next random value on this thread.
-pub fn next() -> u64 {
-    match STATE.get() {
-        Some(mut state) => {
-            let bits = d3b::splitmix64(&mut state);
-            STATE.set(Some(state));
-            bits
-        }
-        None => {
-            let mut bytes = [0_u8; 8];
-            // SAFETY: the buffer has that length.
-            unsafe { ffi::sqlite3_randomness(8, bytes.as_mut_ptr().cast()) };
-            u64::from_le_bytes(bytes)
-        }
-    }
+/// The last argument and result of [`ascending`].
+pub(crate) type LastAscending = Cell<Option<(u64, u128)>>;
+
+/// The next random value of the current entry, or else of SQLite's generator.
+pub(crate) fn next() -> u64 {
+    context::get(|context| context.entry.map(EntrySource::next)).unwrap_or_else(|| {
+        let mut bytes = [0_u8; 8];
+        // SAFETY: the buffer has that length.
+        unsafe { ffi::sqlite3_randomness(8, bytes.as_mut_ptr().cast()) };
+        u64::from_le_bytes(bytes)
+    })
 }
 
 /// Random bits for an ID that is created at `time_ms`. The generator has only 64 bits of state, so hashing in the time
@@ -59,16 +48,18 @@ pub(crate) fn for_id(time_ms: u64) -> u128 {
     u128::from_le_bytes(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
 }
 
-/// A random number that exceeds the previous one of this entry or thread if `time_ms` is the same. It fits into 74 bits
+/// A random number that exceeds the previous one of this entry or read if `time_ms` is the same. It fits into 74 bits
 /// for at least 2^33 calls. See method 2 in <https://www.rfc-editor.org/rfc/rfc9562#section-6.2>.
 pub(crate) fn ascending(time_ms: u64) -> u128 {
     let bits = for_id(time_ms);
-    let value = match ASCENDING.get() {
-        Some((time, last)) if time == time_ms => last + 1 + bits % (1 << 40),
-        _ => bits % (1 << 73),
-    };
-    ASCENDING.set(Some((time_ms, value)));
-    value
+    context::with_last_ascending(|last| {
+        let value = match last.get() {
+            Some((time, last)) if time == time_ms => last + 1 + bits % (1 << 40),
+            _ => bits % (1 << 73),
+        };
+        last.set(Some((time_ms, value)));
+        value
+    })
 }
 
 #[cfg(test)]
@@ -76,11 +67,16 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
+    use crate::context::OperationContext;
 
     const DRAW: &str = "SELECT random() || ' ' || hex(randomblob(11)) || ' ' || random()";
 
     fn draw(connection: &Connection, sql: &str) -> String {
         connection.query_row(sql, [], |row| row.get::<_, rusqlite::types::Value>(0)).map(|v| format!("{v:?}")).unwrap()
+    }
+
+    fn seeded<T>(seed: u64, work: impl FnOnce() -> T) -> T {
+        OperationContext { entry: Some(&EntrySource::new(0, seed)), ..OperationContext::default() }.run(work).0
     }
 
     fn connection() -> Connection {
@@ -91,15 +87,13 @@ mod tests {
     fn same_seed_gives_same_sequence() {
         let one = connection();
         let other = connection();
-        let drawn = [7, 7, 8].map(|seed| {
-            let _random = enter_entry(seed);
-            draw(&one, DRAW)
-        });
+        let drawn = [7, 7, 8].map(|seed| seeded(seed, || draw(&one, DRAW)));
         assert_eq!(drawn[0], drawn[1]);
         assert_ne!(drawn[0], drawn[2]);
-        let _random = enter_entry(7);
-        assert_eq!(draw(&other, DRAW), drawn[0]);
-        assert_ne!(draw(&other, DRAW), drawn[0], "the sequence advances");
+        seeded(7, || {
+            assert_eq!(draw(&other, DRAW), drawn[0]);
+            assert_ne!(draw(&other, DRAW), drawn[0], "the sequence advances");
+        });
     }
 
     #[test]
@@ -119,12 +113,11 @@ mod tests {
             )
             .unwrap();
         let run = || {
-            let _random = enter_entry(3);
             connection.execute_batch("DELETE FROM t; DELETE FROM l; INSERT INTO t(x) VALUES(1), (2), (3)").unwrap();
             let list = "SELECT group_concat(x || r) FROM (SELECT * FROM t ORDER BY random())";
             draw(&connection, list) + &draw(&connection, "SELECT group_concat(r) FROM l")
         };
-        assert_eq!(run(), run());
+        assert_eq!(seeded(3, run), seeded(3, run));
     }
 
     #[test]

@@ -5,9 +5,9 @@ use d3b::entry::WriteBudget;
 use d3b::{Code, Rejection};
 use rusqlite::{ErrorCode, ffi};
 
+use crate::context::{self, Report};
 use crate::guard::Guard;
 use crate::limits::{self, Excess, Failure, READ_VALUE_BYTES_MAX, value_bytes_max};
-use crate::vfs;
 
 /// Maximum error message length, in bytes. SQLite's messages may quote values of any size.
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
@@ -36,7 +36,12 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         _ => return Err(error),
     };
     let denial = guard.take_denial();
-    let temporary_full = vfs::take_temporary_full();
+    let report = match context::with_report(Report::clone) {
+        // Outside of a context nothing is limited, so only this machine can run out of memory or space.
+        None if matches!(cause.code, ErrorCode::OutOfMemory | ErrorCode::DiskFull) => return Err(error),
+        report => report.unwrap_or_default(),
+    };
+    let temporary_full = report.is_temporary_full;
     // SQLite reports denied functions as ordinary errors.
     let denied =
         denial.is_some() && matches!(cause.code, ErrorCode::AuthorizationForStatementDenied | ErrorCode::Unknown);
@@ -53,7 +58,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ErrorCode::AuthorizationForStatementDenied => Code::StatementDenied,
         ErrorCode::ReadOnly if guard.is_read_only() => Code::StatementDenied,
         ErrorCode::TooBig | ErrorCode::OperationInterrupted => Code::TooLarge,
-        ErrorCode::OutOfMemory => match limits::take_failure() {
+        ErrorCode::OutOfMemory => match report.allocation_failure {
             None => Code::TooLarge,
             Some(Failure::Reads) => Code::Overloaded,
             Some(Failure::System) => return Err(error),
@@ -62,9 +67,10 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         | ErrorCode::OperationAborted
         | ErrorCode::DatabaseLocked
         | ErrorCode::ParameterOutOfRange => Code::SqlError,
+        ErrorCode::DiskFull if report.is_disk_full => return Err(error),
         ErrorCode::DiskFull if temporary_full && is_limited_by_disk => Code::DiskFull,
         ErrorCode::DiskFull if temporary_full => Code::TooLarge,
-        ErrorCode::DiskFull if !vfs::take_disk_full() => Code::SqlError,
+        ErrorCode::DiskFull => Code::SqlError,
         // Inconsistent virtual table content came from an upload or from SQL, so every replica has it.
         ErrorCode::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => Code::SqlError,
         _ => return Err(error),

@@ -2,14 +2,15 @@
 //! and reports disk failures.
 //!
 //! **Time.** SQLite asks its VFS for the current time in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
-//! While a thread is applying an entry, the VFS returns the entry's log time on that thread; otherwise it returns the
+//! In an entry's [context], the VFS returns the entry's log time; otherwise it returns the
 //! wall clock. Conversions to or from local time fail, because the client's time zone is unknown.
 //!
 //! **Failed syncs.** After a failed sync the disk contents are unknown, and SQLite does not always report the failure.
+//! The file remembers it, see [`check_syncs`].
 //!
 //! **Full disks.** SQLITE_FULL has three meanings: the disk is full, a table has exhausted its AUTOINCREMENT values, or
 //! a temporary file would exceed the limit that this VFS enforces. The first is a local failure; the others are
-//! deterministic outcomes. The VFS records which one occurred.
+//! deterministic outcomes. The context's report says which one occurred.
 //!
 //! **Checksums.** Every page that is read from a database file or its WAL is verified, see [`crate::checksum`].
 //!
@@ -18,23 +19,23 @@
 //! opened it first, the default shared VFS is used instead. All connections to a database use the same VFS, because
 //! POSIX locks are per process, so one kind of connection would replace the other's lock.
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
-use std::marker::PhantomData;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use d3b::lock;
-use rusqlite::ffi;
+use rusqlite::{Connection, ffi};
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
+use crate::error::sqlite_failure;
 use crate::wal_index::{self, Connected, FileIdentity};
-use crate::{disk_space, has_low_limits, limits};
+use crate::{context, disk_space, has_low_limits, limits};
 
 /// The name of the VFS.
 pub const VFS: &CStr = c"d3b";
@@ -47,85 +48,41 @@ const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
 
 const DAY_MS: f64 = 86_400_000.0;
 
-/// Number of bytes that a thread writes to databases between free space checks.
+/// Number of bytes that are written between free space checks.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 
-thread_local! {
-    /// Bytes written to databases on this thread since the last free space check.
-    static UNCHECKED_BYTES: Cell<u64> = const { Cell::new(0) };
-    /// The log time in milliseconds since the Unix epoch, while this thread is applying an entry.
-    static ENTRY_TIME_MS: Cell<Option<u64>> = const { Cell::new(None) };
-    /// Whether SQL has read the clock.
-    static TIME_ASKED: Cell<bool> = const { Cell::new(false) };
-    /// Whether a write found the disk full.
-    static DISK_FULL: Cell<bool> = const { Cell::new(false) };
-    /// Whether a temporary file would have exceeded its limit.
-    static TEMPORARY_FULL: Cell<bool> = const { Cell::new(false) };
-    /// Whether a read has failed with an OS error.
-    static READ_FAILED: Cell<bool> = const { Cell::new(false) };
-    /// Whether a sync has failed.
-    static SYNC_FAILED: Cell<bool> = const { Cell::new(false) };
-}
+/// Bytes written since the last free space check.
+static UNCHECKED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// A guard during which SQLite sees an entry's log time on this thread.
-#[derive(Debug)]
-#[must_use]
-pub struct EntryClock {
-    previous: Option<u64>,
-    /// The guard is tied to this thread.
-    not_send: PhantomData<*const ()>,
-}
+/// The `xFileControl` opcode behind [`check_syncs`].
+const FILE_CONTROL_SYNC_STATUS: c_int = FILE_CONTROL_STATUS + 1;
 
-/// Sets this thread's SQL clock to `time_ms`, in milliseconds since the Unix epoch, until the guard is dropped.
-pub fn enter_entry(time_ms: u64) -> EntryClock {
-    EntryClock { previous: ENTRY_TIME_MS.replace(Some(time_ms)), not_send: PhantomData }
-}
-
-impl Drop for EntryClock {
-    fn drop(&mut self) {
-        ENTRY_TIME_MS.set(self.previous);
+/// Checks that no sync of a connection's database file or WAL has failed since the last check. SQLite ignores failures in
+/// the automatic checkpoint after a commit, and the next sync may succeed even though data was lost.
+///
+/// # Errors
+///
+/// Returns `SQLITE_IOERR_FSYNC` otherwise.
+pub fn check_syncs(connection: &Connection) -> rusqlite::Result<()> {
+    // SAFETY: the handle belongs to an open connection, and the opcode takes no argument.
+    let code = unsafe {
+        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), FILE_CONTROL_SYNC_STATUS, std::ptr::null_mut())
+    };
+    if code != ffi::SQLITE_IOERR_FSYNC {
+        return Ok(());
     }
+    Err(sqlite_failure(code, Some("fsync failed: written data may not have reached the disk".to_owned())))
 }
 
-/// Whether this thread is applying an entry.
-pub fn is_entry() -> bool {
-    ENTRY_TIME_MS.get().is_some()
+/// Whether the current context belongs to an entry.
+pub(crate) fn is_entry() -> bool {
+    context::is_set(|context| context.entry.is_some())
 }
 
-/// Whether a write found the disk full on this thread since the last call.
-#[must_use]
-pub fn take_disk_full() -> bool {
-    DISK_FULL.replace(false)
-}
-
-/// Whether a temporary file would have exceeded its limit on this thread since the last call.
-#[must_use]
-pub fn take_temporary_full() -> bool {
-    TEMPORARY_FULL.replace(false)
-}
-
-/// Whether a sync has failed on this thread since the last call. SQLite ignores failures in the automatic checkpoint
-/// after a commit, and the next sync may succeed even though data was lost.
-#[must_use]
-pub fn take_sync_failed() -> bool {
-    SYNC_FAILED.replace(false)
-}
-
-/// Whether a read has failed with an OS error on this thread since the last call.
-#[must_use]
-pub fn take_read_failed() -> bool {
-    READ_FAILED.replace(false)
-}
-
-/// Whether SQL has read the clock on this thread since the last call.
-pub fn take_time_asked() -> bool {
-    TIME_ASKED.replace(false)
-}
-
-/// The time that SQLite sees on this thread, in milliseconds since the Unix epoch.
+/// The time that SQLite sees in the current context, in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
-    TIME_ASKED.set(true);
-    ENTRY_TIME_MS.get().unwrap_or_else(|| {
+    context::note(|report| report.has_read_clock = true);
+    context::get(|context| Some(context.entry?.time_ms)).unwrap_or_else(|| {
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
     })
@@ -528,12 +485,11 @@ unsafe fn may_use_reserve(name: ffi::sqlite3_filename) -> bool {
 /// Whether a database may write another `length` bytes without using the reserve ([`disk_space::reserve_bytes`]).
 fn stays_above_reserve(file: &Connected, length: u64) -> bool {
     let reserve = disk_space::reserve_bytes().max(u64::from(has_low_limits()));
-    let unchecked = UNCHECKED_BYTES.get() + length;
+    let unchecked = UNCHECKED_BYTES.fetch_add(length, Ordering::Relaxed) + length;
     if !file.respects_reserve || reserve == 0 || unchecked < SPACE_CHECK_INTERVAL_BYTES && !has_low_limits() {
-        UNCHECKED_BYTES.set(unchecked);
         return true;
     }
-    UNCHECKED_BYTES.set(0);
+    UNCHECKED_BYTES.store(0, Ordering::Relaxed);
     // SAFETY: the file is open, and every file that respects the reserve has a name.
     disk_space::free(unsafe { file.path() }) >= reserve
 }
@@ -541,7 +497,7 @@ fn stays_above_reserve(file: &Connected, length: u64) -> bool {
 /// Records whether a write's result code indicates a full disk.
 fn note_full(code: c_int) -> c_int {
     if code & 0xff == ffi::SQLITE_FULL {
-        DISK_FULL.set(true);
+        context::note(|report| report.is_disk_full = true);
     }
     code
 }
@@ -549,7 +505,7 @@ fn note_full(code: c_int) -> c_int {
 /// Records whether a read's result code indicates an OS error.
 fn note_read(code: c_int) -> c_int {
     if !matches!(code, ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ | ffi::SQLITE_IOERR_DATA) {
-        READ_FAILED.set(true);
+        context::note(|report| report.has_failed_read = true);
     }
     code
 }
@@ -576,7 +532,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     // SAFETY: the file was opened by `open`.
     let temporary = unsafe { (*(*file).pMethods.cast::<Methods>()).temporary };
     if temporary && !limits::may_grow_to(offset.unsigned_abs().saturating_add(length.unsigned_abs().into())) {
-        TEMPORARY_FULL.set(true);
+        context::note(|report| report.is_temporary_full = true);
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the file was opened by `open`.
@@ -620,25 +576,23 @@ fn and_then(code: c_int, next: impl FnOnce() -> c_int) -> c_int {
 }
 
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
-    #[cfg(feature = "testing")]
-    if crate::testing::FAILS_NEXT_SYNC.replace(false) {
-        SYNC_FAILED.set(true);
-        return ffi::SQLITE_IOERR_FSYNC;
-    }
     // On macOS, fsync does not flush the drive's cache. This flag makes SQLite use F_FULLFSYNC, as `File::sync_all` does.
     let flags = if cfg!(target_os = "macos") { flags | ffi::SQLITE_SYNC_FULL } else { flags };
-    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
-    let code = unsafe {
-        let sync = || original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags));
-        match role(file) {
-            Role::Database(verifier) => and_then(sync(), || verifier.synced_database()),
-            Role::Wal(verifier) => verifier.sync_wal(sync),
-            Role::Unverified => sync(),
+    let sync = || {
+        #[cfg(feature = "testing")]
+        if crate::testing::FAILS_NEXT_SYNC.replace(false) {
+            return ffi::SQLITE_IOERR_FSYNC;
         }
+        // SAFETY: SQLite passes valid arguments for a file opened by `open`.
+        unsafe { original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags)) }
     };
-    if code != ffi::SQLITE_OK {
-        SYNC_FAILED.set(true);
-    }
+    // SAFETY: the file was opened by `open`, and stays open during this call.
+    let (verifier, code) = match unsafe { role(file) } {
+        Role::Database(verifier) => (verifier, and_then(sync(), || verifier.synced_database())),
+        Role::Wal(verifier) => (verifier, verifier.sync_wal(sync)),
+        Role::Unverified => return sync(),
+    };
+    verifier.has_failed_sync.update(|has_failed| has_failed || code != ffi::SQLITE_OK);
     code
 }
 
@@ -647,6 +601,9 @@ unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int
     unsafe {
         match (operation, role(file)) {
             (FILE_CONTROL_STATUS, Role::Database(verifier)) => verifier.status(),
+            (FILE_CONTROL_SYNC_STATUS, Role::Database(verifier)) if verifier.has_failed_sync.take() => {
+                ffi::SQLITE_IOERR_FSYNC
+            }
             // SQLite sends this at the end of a commit without a WAL, even if it does not sync.
             (ffi::SQLITE_FCNTL_SYNC, Role::Database(verifier)) => note_full(verifier.flush()),
             _ => original(file)
@@ -658,9 +615,11 @@ unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int
 
 #[cfg(test)]
 mod tests {
-    use rusqlite::{Connection, OpenFlags};
+    use rusqlite::OpenFlags;
 
     use super::*;
+    use crate::context::{OperationContext, observe};
+    use crate::random::EntrySource;
 
     fn connection(directory: &tempfile::TempDir) -> Connection {
         register();
@@ -672,18 +631,19 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let connection = connection(&directory);
         connection.execute_batch("CREATE TABLE t(x, at DEFAULT CURRENT_TIMESTAMP)").unwrap();
-        let entry = enter_entry(951_782_400_123);
+        let entry = EntrySource::new(951_782_400_123, 0);
         let mut texts: Vec<String> = Vec::new();
-        for sql in ["SELECT datetime('now')", "SELECT strftime('%Y-%m-%d %H:%M:%f')", "SELECT julianday('now')"] {
-            texts.push(
-                connection
-                    .query_row(sql, [], |row| row.get::<_, rusqlite::types::Value>(0))
-                    .map(|v| format!("{v:?}"))
-                    .unwrap(),
-            );
-        }
-        connection.execute("INSERT INTO t(x) VALUES(1)", []).unwrap();
-        drop(entry);
+        OperationContext { entry: Some(&entry), ..OperationContext::default() }.run(|| {
+            for sql in ["SELECT datetime('now')", "SELECT strftime('%Y-%m-%d %H:%M:%f')", "SELECT julianday('now')"] {
+                texts.push(
+                    connection
+                        .query_row(sql, [], |row| row.get::<_, rusqlite::types::Value>(0))
+                        .map(|v| format!("{v:?}"))
+                        .unwrap(),
+                );
+            }
+            connection.execute("INSERT INTO t(x) VALUES(1)", []).unwrap();
+        });
         assert_eq!(texts[0], "Text(\"2000-02-29 00:00:00\")");
         assert_eq!(texts[1], "Text(\"2000-02-29 00:00:00.123\")");
         assert!(texts[2].starts_with("Real(2451603.5"), "{}", texts[2]);
@@ -699,9 +659,9 @@ mod tests {
         let connection = connection(&directory);
         connection.execute_batch("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)").unwrap();
         connection.execute_batch("INSERT INTO t VALUES(9223372036854775807)").unwrap();
-        let error = connection.execute_batch("INSERT INTO t DEFAULT VALUES").unwrap_err();
+        let (error, report) = observe(|| connection.execute_batch("INSERT INTO t DEFAULT VALUES").unwrap_err());
         assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DiskFull));
-        assert!(!take_disk_full());
+        assert!(!report.is_disk_full);
     }
 
     #[test]
@@ -710,7 +670,7 @@ mod tests {
         let device = c"/dev/full";
         register();
         // SAFETY: the file struct has the size that the VFS requires, and is opened and closed by its own methods.
-        unsafe {
+        let ((), report) = observe(|| unsafe {
             let vfs = ffi::sqlite3_vfs_find(VFS.as_ptr());
             let mut memory = vec![0_u64; usize::try_from((*vfs).szOsFile).unwrap().div_ceil(8)];
             let file: *mut ffi::sqlite3_file = memory.as_mut_ptr().cast();
@@ -721,8 +681,25 @@ mod tests {
             let code = (*(*file).pMethods).xWrite.unwrap()(file, bytes.as_ptr().cast(), 16, 0);
             assert_eq!(code, ffi::SQLITE_FULL);
             (*(*file).pMethods).xClose.unwrap()(file);
-        }
-        assert!(take_disk_full());
-        assert!(!take_disk_full());
+        });
+        assert!(report.is_disk_full);
+    }
+
+    #[cfg(feature = "testing")]
+    #[test]
+    fn a_failed_sync_belongs_to_its_file() {
+        let directories = [(); 2].map(|()| tempfile::TempDir::new().unwrap());
+        let [failing, other] = directories.each_ref().map(connection);
+        let setup =
+            "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; CREATE TABLE t(x); PRAGMA wal_autocheckpoint=1";
+        failing.execute_batch(setup).unwrap();
+        crate::testing::fail_next_sync();
+        // SQLite ignores the failure of the checkpoint after this commit.
+        failing.execute_batch("INSERT INTO t VALUES(1)").unwrap();
+        other.execute_batch(setup).unwrap();
+        check_syncs(&other).unwrap();
+        failing.execute_batch("INSERT INTO t VALUES(2)").unwrap();
+        check_syncs(&failing).unwrap_err();
+        check_syncs(&failing).unwrap();
     }
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 use d3b::entry::Applied;
 use d3b::lineage::RestoreOrigin;
 use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation};
-use d3b_sqlite::disk_space;
+use d3b_sqlite::context::OperationContext;
 use rusqlite::Connection;
 
 use super::install::{self, Plan};
@@ -167,7 +167,8 @@ impl FileTask {
         let plan = Plan { directory, id, created: entry.slot, image: None, inherit: &inherit };
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
         let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
-            return disk_space::using_reserve(|| plan.install()).map(|()| TaskProgress::Finished);
+            let context = OperationContext { uses_reserve: true, ..OperationContext::default() };
+            return context.run(|| plan.install()).0.map(|()| TaskProgress::Finished);
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
         if origin.is_some() {

@@ -16,13 +16,13 @@ use d3b::{
     BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
     Statement, StatementResult, Transaction, mutant,
 };
+use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::{self, Limited, Stamped, result_bytes_max};
+use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
-use d3b_sqlite::rowids::with_chooser;
-use d3b_sqlite::txid::TxidScope;
-use d3b_sqlite::{random, vfs};
+use d3b_sqlite::rowids::NewRowid;
+use d3b_sqlite::txid::TxidSource;
 use rusqlite::ErrorCode;
 
 use crate::catalogue;
@@ -196,13 +196,15 @@ fn execute_fresh(
         Mode::OneTable
     };
     // The inner error rejects the operation without rolling it back.
-    let run = |database: &mut Database| match run(database, statements, media.as_ref(), mode, entry.slot) {
-        Err(OperationError::Rejected(rejection))
-            if autocommit && mode == Mode::Write && statement::keeps_changes(&rejection) =>
+    let run = |database: &mut Database| match context::observe(|| {
+        run(database, statements, media.as_ref(), mode, entry.slot)
+    }) {
+        (Err(OperationError::Rejected(rejection)), report)
+            if autocommit && mode == Mode::Write && statement::keeps_changes(&rejection, &report) =>
         {
             Ok(Err(rejection.with_hint(Rejection::KEPT_HINT).into()))
         }
-        results => results.map(Ok),
+        (results, _) => results.map(Ok),
     };
     let results = atomically(database, entry, *deferred_foreign_keys, run).flatten().map_err(|error| match error {
         OperationError::Rejected(rejection) => OperationError::Rejected(with_catalogue_hint(rejection, mode)),
@@ -414,42 +416,34 @@ pub(crate) fn atomically<T>(
     let indexes = entry.budget.map(|_| database.indexes()).transpose()?;
     database.recorder.begin(database.keeps_changes, indexes);
     database.begin_operation()?;
-    let slice = database.guard.slice();
-    let mut size = database.size;
-    let result = {
-        let _stamped = Stamped::enter(entry.limits);
-        let steps_max = database.guard.steps_max();
-        let limited = Limited::write(database.parts().0, slice.as_deref(), steps_max);
-        let _limited = limited.within(entry.budget);
-        let _clock =
-            crate::entry::set_clock(mutants::wall_clock_if(mutant!(WallClockInSql), entry.time_ms), entry.execution);
-        let _random = random::enter_entry(mutants::wall_clock_if(mutant!(WallClockSeedsRng), entry.seed));
-        // Clear any disk-full flag left by an earlier write, such as a checkpoint.
-        let _ = vfs::take_disk_full();
-        let txid = TxidScope::enter(entry.seed, database.id.offset());
-        let result = if database.reservations.is_empty() {
-            work(database)
-        } else {
-            let reservations = Arc::clone(&database.reservations);
-            with_chooser(&mut |new| rowids::unreserved(&reservations, new), || work(database))
-        };
-        let result = result.and_then(|value| flush_and_validate(database).map(|()| value));
-        let result = temporary::check_schema(database, result);
-        let result = result.and_then(|value| {
-            size = check_quota(database, entry)?;
-            Ok(value)
-        });
-        if let Some(txid) = txid.finish()
-            && let Some(changes) = &mut *database.recorder.changes()
-        {
-            changes.set_txid(txid);
-        }
-        database.has_long_tail |= result.is_err() && limits::has_written_much();
-        result
+    let meter = database.meter(entry.limits, entry.budget);
+    let source = crate::entry::source(
+        mutants::wall_clock_if(mutant!(WallClockInSql), entry.time_ms),
+        mutants::wall_clock_if(mutant!(WallClockSeedsRng), entry.seed),
+        entry.execution,
+    );
+    let reservations = Arc::clone(&database.reservations);
+    let unreserved = |new: NewRowid<'_>| rowids::unreserved(&reservations, new);
+    let context = OperationContext {
+        entry: Some(&source),
+        txid: Some(TxidSource { seed: entry.seed, offset: database.id.offset() }),
+        rowids: if reservations.is_empty() { None } else { Some(&unreserved) },
+        ..meter.context()
     };
+    let (result, report) = context.run(|| {
+        let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
+        let value = temporary::check_schema(database, result)?;
+        Ok((value, check_quota(database, entry)?))
+    });
+    if let Some(txid) = report.txid
+        && let Some(changes) = &mut *database.recorder.changes()
+    {
+        changes.set_txid(txid);
+    }
+    database.has_long_tail |= result.is_err() && meter.has_written_much();
     database.end_operation()?;
     let rejected = match result {
-        Ok(value) => {
+        Ok((value, size)) => {
             if deferred_foreign_keys {
                 database.defer_foreign_keys(false)?;
             }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::limits::Limited;
+use d3b_sqlite::limits;
 use d3b_sqlite::text;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_128;
@@ -60,12 +60,11 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
         }
         if !database.changed_columns.contains_key(&table) {
             // Another replica may have this cached, so the lookup must not count toward the operation's limits.
-            let _limited = Limited::apart();
             let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name), lower(type) IN ('bool', 'boolean') \
                        FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
             let described = |row: &rusqlite::Row<'_>| <(Option<String>, bool)>::try_from(row);
             let (columns, booleans) =
-                database.own(sql)?.query_map([&table], described)?.collect::<rusqlite::Result<_>>()?;
+                limits::apart(|| database.own(sql)?.query_map([&table], described)?.collect::<rusqlite::Result<_>>())?;
             database.changed_columns.insert(table.clone(), ChangedTable { name: table.clone(), columns, booleans });
         }
         if let Some(changes) = &mut *database.recorder.changes() {
@@ -94,17 +93,18 @@ impl Definitions {
         }
         database.has_virtual_tables()?;
         // Enabling the feed must not change an outcome, so this does not count toward the operation's limits.
-        let _limited = Limited::apart();
-        let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage <> 0";
-        let mut statement = database.own(sql)?;
-        let mut rows = statement.query([])?;
-        while let Some(row) = rows.next()? {
-            let name = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?);
-            if is_captured(database, &name) {
-                tables.insert(name.into_owned(), xxh3_128(row.get_ref(1)?.as_bytes()?));
+        limits::apart(|| {
+            let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage <> 0";
+            let mut statement = database.own(sql)?;
+            let mut rows = statement.query([])?;
+            while let Some(row) = rows.next()? {
+                let name = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?);
+                if is_captured(database, &name) {
+                    tables.insert(name.into_owned(), xxh3_128(row.get_ref(1)?.as_bytes()?));
+                }
             }
-        }
-        Ok(Definitions(tables))
+            Ok(Definitions(tables))
+        })
     }
 
     /// Records the schema change that `sql` has made since `self` was read. The preupdate hook reports no rows when a

@@ -16,7 +16,7 @@ use rusqlite::ErrorCode;
 
 use crate::database;
 use crate::database::watermarks::Watermarks;
-use crate::error::{Fatal, file_failed};
+use crate::error::{FailureKind, Fatal, file_failed};
 
 /// The slow part of a checkpoint, which runs between [`Engine::begin_checkpoint`](crate::Engine::begin_checkpoint) and
 /// [`Engine::end_checkpoint`](crate::Engine::end_checkpoint).
@@ -57,12 +57,12 @@ impl Checkpoint {
 /// WAL.
 fn sync_database(path: &Path, is_open: bool) -> io::Result<()> {
     sync_log(path)?;
-    if is_log_long(path, is_open)
-        && let Err(error) = checkpoint_wal(path, is_open)
-    {
-        tracing::warn!(path = %path.display(), %error, "background WAL checkpoint failed");
+    match is_log_long(path, is_open).then(|| checkpoint_wal(path, is_open)) {
+        Some(Err(error)) if FailureKind::of(&error) == FailureKind::Sync => return Err(io::Error::other(error)),
+        Some(Err(error)) => tracing::warn!(path = %path.display(), %error, "background WAL checkpoint failed"),
+        Some(Ok(_)) | None => {}
     }
-    if vfs::take_sync_failed() { Err(io::Error::other("fsync failed during a WAL checkpoint")) } else { Ok(()) }
+    Ok(())
 }
 
 /// Verifies the checksum of every page in a database and describes the first mismatch. Other errors surface when the
@@ -162,9 +162,7 @@ pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Resu
 /// are already checkpointed and synced, and it does not wait for readers. The WAL of an open database is left to its
 /// writer.
 pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<bool> {
-    let checkpoint = || -> rusqlite::Result<bool> {
-        let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
-        let connection = rusqlite::Connection::open_with_flags_and_vfs(path, flags, vfs::VFS)?;
+    let checkpoint = |connection: &rusqlite::Connection| -> rusqlite::Result<bool> {
         let is_complete = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| {
             Ok(!row.get::<_, bool>(0)? && row.get::<_, i64>(1)? == row.get::<_, i64>(2)?)
         })?;
@@ -173,11 +171,16 @@ pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<boo
             connection.busy_timeout(Duration::ZERO)?;
             connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
         }
-        // The database may have been dropped concurrently, and closing the connection must not recreate its file.
-        connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         Ok(is_complete)
     };
-    match checkpoint() {
+    let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
+    let checkpointed = rusqlite::Connection::open_with_flags_and_vfs(path, flags, vfs::VFS).and_then(|connection| {
+        // The database may have been dropped concurrently, and closing the connection must not recreate its file.
+        connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        let checkpointed = checkpoint(&connection);
+        vfs::check_syncs(&connection).and(checkpointed)
+    });
+    match checkpointed {
         // On a full disk, the data is still safe in the WAL.
         Err(error) if path.exists() && !is_corruption(&error) && !is_busy(&error) && !is_full(&error) => Err(error),
         Err(error) => {

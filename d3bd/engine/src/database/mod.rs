@@ -30,12 +30,13 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
-use d3b_sqlite::limits::{Limited, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
+use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::{Admission, OWN};
 use d3b_sqlite::text::{self, quoted_name};
 use d3b_sqlite::{commit_check, connection, vfs, wal_index};
@@ -373,7 +374,6 @@ impl Database {
         if self.guard.has_preempted() {
             return Err(sqlite_failure(ffi::SQLITE_INTERRUPT, None));
         }
-        forget_foreign_syncs(self.id);
         if self.file.is_some() && self.media_count.get().is_none() {
             let sql = "/*d3b*/SELECT count(*) FROM (SELECT 1 FROM sqlite_d3b_media LIMIT ?)";
             let count: u64 = self.own(sql)?.query_row([MEDIA_COUNTED_MAX], |row| row.get(0))?;
@@ -395,7 +395,7 @@ impl Database {
         if !slot_late {
             self.run_own("/*d3b*/COMMIT")?;
         }
-        check_syncs()?;
+        self.check_syncs()?;
         if keys_late {
             mutants::restore_keys(&self.connection)?;
         }
@@ -418,7 +418,6 @@ impl Database {
     ///
     /// Fails if `write` fails, or if the transaction cannot be started, committed or synced.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
-        forget_foreign_syncs(self.id);
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
         if let Err(error) = write().and_then(|()| self.run_own("/*d3b*/COMMIT")) {
             if !self.connection.is_autocommit() {
@@ -426,7 +425,19 @@ impl Database {
             }
             return Err(error);
         }
-        check_syncs()
+        self.check_syncs()
+    }
+
+    /// # Errors
+    ///
+    /// Fails if a sync has failed on this connection since the last check, which SQLite does not always report.
+    pub fn check_syncs(&self) -> rusqlite::Result<()> {
+        vfs::check_syncs(&self.connection)
+    }
+
+    /// A meter for one operation. `limits` replace the defaults.
+    pub fn meter(&self, limits: Option<WriteLimits>, budget: Option<WriteBudget>) -> Meter {
+        Meter::write(&self.connection, &self.guard, limits, budget)
     }
 
     pub fn in_transaction(&self) -> bool {
@@ -643,11 +654,11 @@ impl Database {
     ///
     /// Fails if the schema cannot be read.
     pub fn has_virtual_tables(&mut self) -> rusqlite::Result<bool> {
-        if let Some(known) = self.has_virtual {
-            return Ok(known);
-        }
         // Another replica may have this cached, so the lookup must not count toward the operation's limits.
-        let _limited = Limited::apart();
+        self.has_virtual.map_or_else(|| limits::apart(|| self.load_virtual_tables()), Ok)
+    }
+
+    fn load_virtual_tables(&mut self) -> rusqlite::Result<bool> {
         let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
         let text = |row: &rusqlite::Row<'_>, at| -> rusqlite::Result<String> {
             Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned())
@@ -734,7 +745,9 @@ impl Database {
     ///
     /// Fails if SQLite reports an error during the checkpoint.
     pub fn checkpoint(&self) -> rusqlite::Result<()> {
-        self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
+        let checkpointed = self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()));
+        // A failed sync belongs to this checkpoint, not to the next commit.
+        checkpointed.and(self.check_syncs())
     }
 
     /// Recovers from a failed fsync: checkpoints the whole WAL, syncs the main file and truncates the WAL. Retrying the
@@ -752,7 +765,7 @@ impl Database {
                 "a long-running read is blocking recovery from a failed fsync".to_owned(),
             ));
         }
-        check_syncs()?;
+        self.check_syncs()?;
         let path = Path::new(self.connection.path().unwrap_or_default());
         files::sync_log(path).map_err(|error| failure(ffi::SQLITE_IOERR_FSYNC, error.to_string()))
     }
@@ -796,21 +809,4 @@ impl Database {
             "PRAGMA defer_foreign_keys=OFF"
         })
     }
-}
-
-/// The catalogue's thread also closes other databases. A sync failure there leaves their WAL in place and must not fail
-/// the catalogue.
-fn forget_foreign_syncs(committing: DatabaseId) {
-    if committing == DatabaseId::catalogue() {
-        let _ = vfs::take_sync_failed();
-    }
-}
-
-/// Fails if a sync has failed on this thread, which SQLite does not always report.
-fn check_syncs() -> rusqlite::Result<()> {
-    if !vfs::take_sync_failed() {
-        return Ok(());
-    }
-    let reason = "fsync failed: written data may not have reached the disk".to_owned();
-    Err(sqlite_failure(ffi::SQLITE_IOERR_FSYNC, Some(reason)))
 }

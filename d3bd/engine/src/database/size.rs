@@ -14,7 +14,7 @@ use std::path::Path;
 use d3b::sql::{TokenKind, significant_tokens};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::has_code;
-use d3b_sqlite::limits::{self, Limited, READ_VALUE_BYTES_MAX};
+use d3b_sqlite::limits::{self, READ_VALUE_BYTES_MAX};
 use d3b_sqlite::text::{self, quoted_name};
 use rusqlite::hooks::TransactionOperation;
 use rusqlite::limits::Limit;
@@ -221,9 +221,8 @@ fn is_reserved(table: &[u8]) -> bool {
 
 /// Runs a measurement outside the operation's limits, which the values of an uploaded file may exceed.
 fn without_limits<T>(connection: &Connection, measure: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
-    let _unlimited = Limited::lifted();
     let length_max = connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX)?;
-    let measured = measure();
+    let measured = limits::lifted(measure);
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, length_max).and(measured)
 }
 

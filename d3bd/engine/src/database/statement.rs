@@ -1,17 +1,18 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::pragma::Pragma;
-use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, mutant};
-use d3b_sqlite::error::{OperationError, take_kept};
+use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
+use d3b_sqlite::context::{self, Report};
+use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
-use d3b_sqlite::guard::{Created, Mode};
+use d3b_sqlite::guard::{Created, Guard, Mode};
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::text::{self, ColumnChange, Kind};
 use d3b_sqlite::{arguments, client_functions};
 use rusqlite::types::ValueRef;
-use rusqlite::{OptionalExtension as _, StatementStatus};
+use rusqlite::{Connection, OptionalExtension as _, StatementStatus};
 
 use crate::database::Database;
 use crate::database::size::Resize;
@@ -43,7 +44,7 @@ pub(crate) fn run(
     let mut before = None;
     let mut shadows = Vec::new();
     let mut resize = None;
-    take_kept();
+    let mut has_indexed_vector = false;
     let has_virtual_tables = database.has_virtual_tables()?;
     if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables) {
         database.recorder.meter().may_add.set(true);
@@ -59,7 +60,7 @@ pub(crate) fn run(
         database.guard.set(Mode::Internal);
         d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
         database.guard.set(mode);
-        let result = step(database, statement, kind, budget);
+        let result = step(database, statement, kind, budget, &mut has_indexed_vector);
         database.guard.set_running(false);
         database.guard.set(Mode::Internal);
         result
@@ -100,9 +101,7 @@ pub(crate) fn run(
         database.note_counted()?;
     }
     // OR FAIL keeps the rows written before the failing one.
-    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint)
-        && vector_index::take_changed()
-    {
+    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint) && has_indexed_vector {
         check_vectors(database)?;
     }
     let result = StatementResult { counters: database.counters(), ..result? };
@@ -122,7 +121,7 @@ pub(crate) fn run(
             publish_statistics(database)?;
         }
     }
-    if vector_index::take_changed() || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
+    if has_indexed_vector || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
         check_vectors(database)?;
     }
     check_expectation(statement, &result)?;
@@ -147,10 +146,10 @@ fn only_removes(sql: &str, has_virtual_tables: bool) -> bool {
     is("DELETE") || text::only_reads(sql) || text::is_savepoint(sql)
 }
 
-/// Whether the statement that [`run`] has just rejected keeps the changes that it made before the error. Call it only once.
-pub(crate) fn keeps_changes(rejection: &Rejection) -> bool {
+/// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.
+pub(crate) fn keeps_changes(rejection: &Rejection, report: &Report) -> bool {
     // d3b's own checks have no SQLite code, and always undo the statement.
-    take_kept() && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
+    report.is_kept && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
 }
 
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
@@ -218,6 +217,7 @@ fn step(
     statement: &Statement,
     kind: Kind,
     budget: &mut u64,
+    has_indexed_vector: &mut bool,
 ) -> Result<StatementResult, OperationError> {
     let (connection, guard, admission) = database.parts();
     let declared = client_functions::declare(connection)?;
@@ -241,21 +241,36 @@ fn step(
         result.columns.push(name.to_owned());
         result.types.push(kind.to_owned());
     }
-    let width = result.columns.len();
-    let mut rows = prepared.raw_query();
-    vector_index::take_changed();
     guard.set_running(true);
+    // Planning may also compute an index entry, but only if the statement is not cached, so the report must exclude it.
+    let (rows, report) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
+    *has_indexed_vector |= report.has_indexed_vector;
+    result.rows = rows?;
+    drop(prepared);
+    result.rows_affected = if writes_rows { connection.changes() } else { 0 };
+    Ok(result)
+}
+
+fn collect_rows(
+    connection: &Connection,
+    guard: &Guard,
+    prepared: &mut Prepared<'_>,
+    columns: &[String],
+    budget: &mut u64,
+) -> Result<Vec<Vec<Value>>, OperationError> {
+    let mut collected = Vec::new();
+    let mut rows = prepared.raw_query();
     loop {
         match rows.next() {
-            Ok(None) => break,
+            Ok(None) => return Ok(collected),
             Ok(Some(row)) => {
-                let mut values = Vec::with_capacity(width);
-                for (column, name) in result.columns.iter().enumerate() {
+                let mut values = Vec::with_capacity(columns.len());
+                for (column, name) in columns.iter().enumerate() {
                     let value = row.get_ref(column)?;
                     *budget = budget.checked_sub(value_overhead(name) + size(value)).ok_or_else(too_large)?;
                     values.push(arguments::from_sqlite(value).to_owned());
                 }
-                result.rows.push(values);
+                collected.push(values);
             }
             Err(error) => {
                 let rejection = client_functions::with_error_code(rejection(error, guard)?);
@@ -264,10 +279,6 @@ fn step(
             }
         }
     }
-    drop(rows);
-    drop(prepared);
-    result.rows_affected = if writes_rows { connection.changes() } else { 0 };
-    Ok(result)
 }
 
 /// The size of a value after it is copied, in bytes.

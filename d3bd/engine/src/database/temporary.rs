@@ -8,7 +8,7 @@ use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, tokens};
 use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::Limited;
+use d3b_sqlite::limits;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::text::{quoted_name, starts_with};
 
@@ -43,8 +43,7 @@ pub(super) fn exists(database: &Database) -> rusqlite::Result<bool> {
 
 /// Rejects objects that would interfere with internal SQL. After a schema change, it must precede all such SQL.
 pub(super) fn check(database: &mut Database) -> Result<(), OperationError> {
-    let _limited = Limited::apart();
-    let objects = objects(database)?;
+    let objects = limits::apart(|| objects(database))?;
     if objects.is_empty() {
         return Ok(());
     }

@@ -7,19 +7,22 @@
 //! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
 //! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
 
+use std::cell::RefCell;
+
 use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY};
 use d3b::{
     Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
     TransactionStep, Value, mutant,
 };
 use d3b_sqlite::client_functions::{self, Calls};
-use d3b_sqlite::error::{OperationError, take_undone};
+use d3b_sqlite::context::{self, OperationContext, Report};
+use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
-use d3b_sqlite::rowids::with_chooser;
-use d3b_sqlite::{random, text};
+use d3b_sqlite::rowids::NewRowid;
+use d3b_sqlite::text;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
@@ -75,12 +78,18 @@ pub(crate) fn repeat(
     time_ms: u64,
     execution: u32,
 ) -> rusqlite::Result<Result<(), Rejection>> {
-    let mut rowids = RowidReplay::new(&step.rowids);
-    let outcome = with_chooser(&mut |new| rowids.next(new), || match &step.functions {
-        None => run(database, step, time_ms, execution),
-        Some(functions) => Calls::new((**functions).clone(), false).enter(|| run(database, step, time_ms, execution)),
-    })?;
-    if rowids.has_collided && !mutant!(PinnedRowidOverwrites) {
+    let rowids = RefCell::new(RowidReplay::new(&step.rowids));
+    let choose = |new: NewRowid<'_>| rowids.borrow_mut().next(new);
+    let calls = step.functions.as_ref().map(|functions| RefCell::new(Calls::new((**functions).clone(), false)));
+    let source = crate::entry::source(time_ms, step.seed, execution);
+    let context = OperationContext {
+        entry: Some(&source),
+        rowids: Some(&choose),
+        calls: calls.as_ref(),
+        ..OperationContext::default()
+    };
+    let outcome = context.run(|| run(database, step)).0?;
+    if rowids.borrow().has_collided && !mutant!(PinnedRowidOverwrites) {
         return Ok(Err(conflict(
             "serialization failure: a concurrent write took a rowid that this statement generated",
         )));
@@ -108,20 +117,13 @@ fn conflict(detail: &str) -> Rejection {
     Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..rejection }
 }
 
-/// Runs one statement of a transaction, with its own random seed and the clock set to `time_ms`. Unless `step.failed` is
+/// Runs one statement of a transaction. The caller's context must have the step's time and seed. Unless `step.failed` is
 /// set, a rejected statement may keep effects.
 ///
 /// # Errors
 ///
 /// Fails on a local error, which is not an outcome of the statement.
-pub(crate) fn run(
-    database: &mut Database,
-    step: &TransactionStep,
-    time_ms: u64,
-    execution: u32,
-) -> rusqlite::Result<StepOutcome> {
-    let _clock = crate::entry::set_clock(time_ms, execution);
-    let _random = random::enter_entry(step.seed);
+pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
     if text::is_savepoint(&step.statement.sql) {
         return run_savepoint(database, &step.statement.sql);
     }
@@ -139,19 +141,18 @@ pub(crate) fn run(
     }
     // A savepoint copies every page that the statement changes. Virtual tables need it anyway, because they flush there.
     if (step.reads || !step.failed) && !database.has_virtual_tables()? {
-        return run_unprotected(database, step);
+        return Ok(run_unprotected(database, step)?.0);
     }
     if let Err(error) = database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement") {
         return abort(database, error);
     }
     let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
     let meter_before = database.recorder.meter().rows.get();
-    take_undone();
-    let mut outcome = run_unprotected(database, step)?;
+    let (mut outcome, report) = run_unprotected(database, step)?;
     if database.has_ended() {
         return Ok(outcome);
     }
-    let is_undone = outcome.is_err() && take_undone();
+    let is_undone = outcome.is_err() && report.is_undone;
     if !is_undone && database.recorder.saw_greatest_rowid() {
         outcome = Err(greatest_rowid());
     }
@@ -176,13 +177,18 @@ pub(crate) fn run(
     }
 }
 
-fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
-    let outcome = split_error(statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()))?;
+fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<(StepOutcome, Report)> {
+    let (result, report) =
+        context::observe(|| statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()));
+    let outcome = split_error(result)?;
     let outcome = client_functions::check_complete(outcome.as_ref().err()).and(outcome);
-    Ok(outcome.map_err(|it| if statement::keeps_changes(&it) { it.with_hint(Rejection::KEPT_HINT) } else { it }))
+    let outcome = outcome
+        .map_err(|it| if statement::keeps_changes(&it, &report) { it.with_hint(Rejection::KEPT_HINT) } else { it });
+    Ok((outcome, report))
 }
 
-fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
+/// Separates a rejection, which is an outcome, from a local failure.
+pub(crate) fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),

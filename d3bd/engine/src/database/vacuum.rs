@@ -78,7 +78,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.connection.busy_timeout(connection::BUSY_MAX)?;
     match checkpointed {
         Err(error) if !is_full(&error) => return Err(error.into()),
-        Ok(()) | Err(_) => super::check_syncs()?,
+        Ok(()) | Err(_) => database.check_syncs()?,
     }
     if let Some(watermarks) = &database.watermarks {
         watermarks.raise(database.id, database.state, None);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use d3b::{Client, lock};
-use d3b_sqlite::limits::ReadingClient;
+use d3b_sqlite::limits::{Meter, ReadingClient};
 use d3b_sqlite::reservation::Reservation;
 use rusqlite::InterruptHandle;
 
@@ -37,8 +37,10 @@ impl CancelToken {
         CancelToken { client: ReadingClient::of(client), ..self }
     }
 
-    pub(super) fn client(&self) -> ReadingClient {
-        self.client
+    /// A meter that charges SQLite's memory to the read's client, and stops when the read is cancelled.
+    pub(super) fn meter(&self) -> Meter {
+        let token = self.clone();
+        Meter::read(self.client, move || token.is_cancelled())
     }
 
     /// An empty reservation that is charged to the read's client.

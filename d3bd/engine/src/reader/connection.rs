@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::limits::{self, Limited};
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
-use d3b_sqlite::{checksum, missing};
+use d3b_sqlite::{checksum, limits, missing};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
@@ -134,9 +133,7 @@ impl ReadConnection {
             handler.is_cancelled()
         };
         self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
-        let limited = Limited::read(&self.connection, token.deadline(), token.client());
-        let result = read(self);
-        drop(limited);
+        let (result, _) = token.meter().context().run(|| read(self));
         drop(running);
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
         result

@@ -4,7 +4,6 @@ use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::limits::Limited;
 use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
@@ -205,8 +204,7 @@ impl Describer<'_> {
         let id = self.0.existing(db)?;
         self.0.on_database(id, token.deadline(), |_| {
             let probe = connection::open_probe(&database::path(self.0.directory(), id))?;
-            let _limited = Limited::read(&probe, token.deadline(), token.client());
-            Ok(missing::find(&probe, || !token.is_cancelled())?)
+            Ok(token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?)
         })
     }
 

@@ -7,7 +7,7 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::{arguments, limits, missing, text};
+use d3b_sqlite::{arguments, context, limits, missing, text};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
@@ -218,12 +218,10 @@ fn send_rows(
     begin: impl FnOnce(&rusqlite::Statement<'_>, &mut dyn RowSink) -> Result<(), OperationError>,
 ) -> Result<(), OperationError> {
     prepared.reset_status(StatementStatus::VmStep);
-    // Clear the flag left by earlier comparisons on this thread.
-    let _ = missing::check_comparisons();
     let mut rows = prepared.raw_query();
     let mut begin = Some(begin);
     let mut bytes = 0_u64;
-    loop {
+    let send = || loop {
         let row = match (rows.next(), missing::check_comparisons()) {
             (Ok(Some(row)), Ok(())) => row,
             (Ok(None), Ok(())) => return Ok(()),
@@ -243,7 +241,9 @@ fn send_rows(
             return Err(too_large(bound));
         }
         sink.row(&values).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
-    }
+    };
+    // Internal queries and the planner may also use a missing collation, but that does not affect the rows.
+    context::observe(send).0
 }
 
 fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn RowSink) -> Result<(), OperationError> {

@@ -10,7 +10,7 @@ use d3b::entry::Applied;
 use d3b::{BlobReference, DatabaseId, Operation, OperationResult, Slot, mutant};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::time_slice::TimeSlice;
-use d3b_sqlite::{limits, vfs};
+use d3b_sqlite::{context, limits};
 use rusqlite::ffi;
 
 use super::record::Backlog;
@@ -137,11 +137,11 @@ impl Job {
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        // The flag is thread-local. If it is set now, it refers to another database that this thread closed.
-        let _ = vfs::take_sync_failed();
         let timer = CpuTimer::start(true);
         let done = catch_failures(|| self.try_run(blobs));
         let kind = done.as_ref().err().map(ApplyError::kind);
+        self.has_failed_sync |= kind == Some(FailureKind::Sync);
+        self.note_failed_sync();
         // A virtual table module may report an interrupt as any error.
         self.is_preempted = self.slice.has_preempted();
         if self.is_preempted {
@@ -153,7 +153,6 @@ impl Job {
             self.failure = Some(JobFailure { error, entry: self.executing });
             self.roll_back();
         }
-        self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
         let writes = self.results.iter().filter(|it| it.fingerprint.is_some() && it.database == Some(self.id)).count();
         self.readers.activity.add(self.id, 0, writes as u64, timer);
     }
@@ -211,6 +210,7 @@ impl Job {
         if self.must_flush {
             self.open()?.flush()?;
         }
+        self.note_failed_sync();
         if let Some(database) = self.backlog.database.take_if(|_| self.ending == Ending::Close) {
             database.close_quickly();
             // Its WAL may now be large enough to checkpoint.
@@ -404,8 +404,14 @@ impl Job {
         self.committed_bytes += executed.map(|entry| entry.bytes).sum::<usize>();
     }
 
+    /// Call this before the database is closed, which forgets a failed sync.
+    fn note_failed_sync(&mut self) {
+        self.has_failed_sync |= self.backlog.database.as_ref().is_some_and(|database| database.check_syncs().is_err());
+    }
+
     /// Closes the database and retracts this job's uncommitted results. Their entries are queued again.
     fn roll_back(&mut self) {
+        self.note_failed_sync();
         self.backlog.database.take().into_iter().for_each(|database| database.close_quickly());
         self.backlog.executed = 0;
         for entry in self.backlog.entries.iter_mut().rev() {
@@ -424,13 +430,13 @@ impl Job {
 /// reports `EIO` from a read as corruption. They are reclassified here, because a retry may succeed.
 fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
     let local = |code, text: &str| sqlite_failure(code, Some(text.to_owned())).into();
-    let _ = vfs::take_read_failed();
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(Err(error)) if error.kind() == FailureKind::Corruption && vfs::take_read_failed() => {
+    let (result, report) = context::observe(|| catch_unwind(AssertUnwindSafe(work)));
+    match result {
+        Ok(Err(error)) if error.kind() == FailureKind::Corruption && report.has_failed_read => {
             Err(local(ffi::SQLITE_IOERR_READ, "I/O error while reading a page"))
         }
         Ok(result) => result,
-        Err(_) if limits::take_failure() == Some(limits::Failure::System) => {
+        Err(_) if report.allocation_failure == Some(limits::Failure::System) => {
             Err(local(ffi::SQLITE_NOMEM, "out of memory"))
         }
         Err(panic) => {

@@ -88,7 +88,7 @@ fn result_code(error: &io::Error, reported: Option<&(PathBuf, FileIdentity)>, ot
             }
             ffi::SQLITE_IOERR_DATA
         }
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ffi::SQLITE_FULL,
+        _ if d3b::fs::is_disk_full(error) => ffi::SQLITE_FULL,
         _ => otherwise,
     }
 }
@@ -100,6 +100,8 @@ pub(crate) struct Verifier {
     /// The first region of the WAL index while it is mapped, or null.
     index: Cell<*mut u32>,
     has_found_corruption: Cell<bool>,
+    /// See [`crate::vfs::check_syncs`].
+    pub has_failed_sync: Cell<bool>,
     /// Whether the WAL was synced after this connection's last write, within the current write lock.
     is_wal_synced: Cell<bool>,
     /// The WAL's length at this connection's last WAL sync. A checkpoint copies no later frames.
@@ -112,6 +114,7 @@ impl Verifier {
             shared,
             index: Cell::new(std::ptr::null_mut()),
             has_found_corruption: Cell::new(false),
+            has_failed_sync: Cell::new(false),
             is_wal_synced: Cell::new(false),
             checkpoint_frames: Cell::new(0),
         }

@@ -24,7 +24,7 @@ const OPTIONS: &str = "DEFAULT_FOREIGN_KEYS ENABLE_API_ARMOR ENABLE_COLUMN_METAD
     MAX_EXPR_DEPTH=1000 MAX_FUNCTION_ARG=1000 MAX_LIKE_PATTERN_LENGTH=50000 MAX_TRIGGER_DEPTH=1000 \
     MAX_VARIABLE_NUMBER=250000 SOUNDEX THREADSAFE=1 USE_URI";
 
-/// `random()`, seeded by the entry that this thread is applying.
+/// `random()`, seeded by the current context's entry.
 ///
 /// # Safety
 ///
@@ -67,7 +67,7 @@ unsafe extern "C" fn d3b_randomblob(
     blob.finish(&call, false);
 }
 
-/// Whether this thread is applying an entry.
+/// Whether the current context belongs to an entry.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_is_entry() -> c_int {
     c_int::from(vfs::is_entry())

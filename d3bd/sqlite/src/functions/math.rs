@@ -1,22 +1,10 @@
 //! Portable implementations of the math functions that IEEE 754 does not define exactly, so that all CPUs compute the
 //! same results.
 
-use std::cell::Cell;
-
-thread_local! {
-    static ROUNDS_UP: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `work` with every non-integer result one ULP higher, to simulate a different math library.
-pub(crate) fn with_other_rounding<T>(work: impl FnOnce() -> T) -> T {
-    ROUNDS_UP.set(true);
-    let result = work();
-    ROUNDS_UP.set(false);
-    result
-}
+use crate::context;
 
 fn rounded(value: f64) -> f64 {
-    if ROUNDS_UP.get() && value.fract() != 0.0 { value.next_up() } else { value }
+    if context::is_set(|context| context.rounds_up) && value.fract() != 0.0 { value.next_up() } else { value }
 }
 
 macro_rules! functions {

@@ -6,7 +6,16 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, ffi};
 
 use super::pattern::{Wildcards, matches};
-use crate::limits::{self, Limited, steps_max};
+use crate::limits::{self, Meter, ReadingClient};
+
+/// Returns the work that is charged for `work`, in steps.
+fn steps_of(work: impl FnOnce()) -> u64 {
+    let measure = || {
+        work();
+        limits::steps()
+    };
+    Meter::read(ReadingClient::default(), || false).context().run(measure).0
+}
 
 #[track_caller]
 fn check(connection: &Connection, sql: &str, expected: Value) {
@@ -142,15 +151,13 @@ fn work_within_a_call_is_counted() {
         ("SELECT count(*) FROM t, f WHERE f MATCH words", 2_000),
         ("SELECT snippet(f, 0, '', '', '', 10) FROM f WHERE f MATCH 'a'", 10_000),
     ] {
-        let _limited = Limited::write(&connection, None, steps_max());
-        connection.query_row(sql, [], |_| Ok(())).unwrap();
-        assert!(limits::steps() >= steps_min, "{sql}: {}", limits::steps());
+        let steps = steps_of(|| connection.query_row(sql, [], |_| Ok(())).unwrap());
+        assert!(steps >= steps_min, "{sql}: {steps}");
     }
     // The running time of these does not depend on the needle's length.
     for sql in ["SELECT instr(x, substr(x, 2) || 'z') FROM t", "SELECT replace(x, substr(x, 2) || 'z', '') FROM t"] {
-        let _limited = Limited::write(&connection, None, steps_max());
-        connection.query_row(sql, [], |_| Ok(())).unwrap();
-        assert!(limits::steps() < 1_000, "{sql}: {}", limits::steps());
+        let steps = steps_of(|| connection.query_row(sql, [], |_| Ok(())).unwrap());
+        assert!(steps < 1_000, "{sql}: {steps}");
     }
 }
 
@@ -246,13 +253,14 @@ fn every_expensive_function_is_charged() {
     let functions: Vec<(String, i64)> = functions.collect::<rusqlite::Result<_>>().unwrap();
     let mut wrong = Vec::new();
     for (name, count) in functions {
-        let _limited = Limited::write(&connection, None, steps_max());
-        for count in if count < 0 { 0..=4 } else { count..=count } {
-            let arguments = vec!["'1'"; usize::try_from(count).unwrap()].join(", ");
-            // Some arguments cause errors, but the call is still charged.
-            let _ = connection.query_row(&format!("SELECT \"{name}\"({arguments})"), [], |_| Ok(()));
-        }
-        if (limits::steps() == 0) != CHEAP.contains(&name.as_str()) {
+        let steps = steps_of(|| {
+            for count in if count < 0 { 0..=4 } else { count..=count } {
+                let arguments = vec!["'1'"; usize::try_from(count).unwrap()].join(", ");
+                // Some arguments cause errors, but the call is still charged.
+                let _ = connection.query_row(&format!("SELECT \"{name}\"({arguments})"), [], |_| Ok(()));
+            }
+        });
+        if (steps == 0) != CHEAP.contains(&name.as_str()) {
             wrong.push(name);
         }
     }

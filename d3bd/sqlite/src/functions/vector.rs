@@ -3,7 +3,6 @@
 //!
 //! All arithmetic is exactly defined by IEEE 754 and has a fixed order, so every CPU produces the same bits.
 
-use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::rc::Rc;
 
@@ -11,18 +10,13 @@ use rusqlite::{Connection, ffi};
 
 use super::FunctionCall;
 use crate::error::sqlite_failure;
-use crate::limits;
+use crate::{context, limits};
 
 /// Maximum number of dimensions, as in libsql.
 const DIMENSIONS_MAX: usize = 65_536;
 
 /// Approximate cost of processing one dimension or parsing one byte, in bytes of copying.
 const BYTES_PER_DIMENSION: u64 = 16;
-
-thread_local! {
-    /// Whether SQLite has computed an entry of a vector index.
-    pub(super) static INDEXED: Cell<bool> = const { Cell::new(false) };
-}
 
 /// A vector's element type. The discriminant is stored in the last byte of an odd-length blob; even-length blobs are
 /// `F32`.
@@ -302,7 +296,7 @@ fn cached(call: &FunctionCall<'_>, index: u8) -> Result<Rc<Vector>, String> {
 
 /// A vector index entry stores only the vector's type, see [`super::vector_index`].
 fn index_entry(call: &FunctionCall<'_>) -> Result<(), String> {
-    INDEXED.set(true);
+    context::note(|report| report.has_indexed_vector = true);
     if !call.arguments.is_empty() && call.kind(0) != ffi::SQLITE_NULL {
         call.set_text(Vector::of(call, 0)?.column_type().as_bytes());
     }

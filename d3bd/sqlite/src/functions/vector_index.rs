@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, ffi, params};
 
 use super::FunctionCall;
 use super::tables::{TableFunction, TableRows};
-use super::vector::{ELEMENTS, Element, INDEXED, Vector, column_type};
+use super::vector::{ELEMENTS, Element, Vector, column_type};
 use crate::error::sql_error;
 use crate::indexes::IndexDefinition;
 use crate::limits;
@@ -108,11 +108,6 @@ impl VectorIndex {
         };
         Err(sql_error(format!("vector index on {column}: {message}")))
     }
-}
-
-/// Whether a vector index has changed on this thread since the last call.
-pub fn take_changed() -> bool {
-    INDEXED.take()
 }
 
 /// Whether a statement may define a vector index.

@@ -8,6 +8,7 @@ mod pages;
 mod pool;
 mod vfs;
 
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,21 +22,21 @@ use d3b::{
     StatementResult, Transaction, TransactionStep, command, mutant,
 };
 use d3b_sqlite::client_functions::{self, Calls};
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::{Limited, Stamped, result_bytes_max};
+use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
-use d3b_sqlite::rowids::{NewRowid, with_chooser};
+use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::text::{self, Kind};
 use d3b_sqlite::time_slice::TimeSlice;
-use d3b_sqlite::txid::TxidScope;
+use d3b_sqlite::txid::TxidSource;
 
 use crate::Readers;
 use crate::database::files::fenced_rejection;
 use crate::database::rowids::RowidRecorder;
-use crate::database::{apply, statement, temporary, transaction};
-use crate::entry::Entry;
+use crate::database::{Database, apply, statement, temporary, transaction};
+use crate::entry::{self, Entry};
 use crate::error::DatabaseError;
 use crate::reader::activity::{Activity, CpuTimer};
 use crate::reader::{Inspection, failed, timed_out};
@@ -93,6 +94,22 @@ pub struct StepStamp {
     /// Log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     pub seed: u64,
+}
+
+/// Why a transaction cannot continue on its overlay.
+enum Stop {
+    /// Its time slice has ended.
+    Preempted,
+    Rejected(Rejection),
+}
+
+impl From<Stop> for Rejection {
+    fn from(stop: Stop) -> Rejection {
+        match stop {
+            Stop::Preempted => timed_out(),
+            Stop::Rejected(rejection) => rejection,
+        }
+    }
 }
 
 impl Readers {
@@ -219,7 +236,7 @@ impl Overlay {
             return true;
         }
         self.slice.begin(Some(time_max));
-        let are_applied = self.predecessors.iter().all(|(slot, bytes)| {
+        let apply = |(slot, bytes): &(Slot, Bytes)| {
             let Ok(command) = command::decode(bytes) else { return false };
             let Operation::Transaction(transaction) = &command.keyed.operation else { return false };
             let entry = Entry {
@@ -241,10 +258,10 @@ impl Overlay {
                 && self.database.is_clean()
                 // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
                 && !self.database.guard.has_used_virtual()
-        });
+        };
+        let (are_applied, report) = context::observe(|| self.predecessors.iter().all(apply));
         self.slice.begin(None);
-        // The flag must not outlive this call, or it would abort this thread's next statement.
-        !vfs::take_full() && are_applied && self.enter().is_ok()
+        !report.is_overlay_full && are_applied && self.enter().is_ok()
     }
 
     /// Whether the transaction has seen commits that may never be chosen.
@@ -313,26 +330,34 @@ impl Overlay {
     /// Runs a PRAGMA whose result is specific to this replica, such as `integrity_check`. It sees the transaction's writes,
     /// but does not become one of its steps, so the commit does not verify its result.
     fn run_unreplicated(&mut self, pragma: &Statement, time_max: Duration) -> StepResult {
-        self.slice.begin(Some(time_max));
         self.database.guard.set_unreplicated(true);
-        let outcome = {
-            let _stamped = Stamped::enter(self.limits);
-            let steps_max = self.database.guard.steps_max();
-            let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
-            statement::run(&mut self.database, pragma, Mode::Write, &mut result_bytes_max())
-        };
+        let result = self.run_limited(OperationContext::default(), time_max, |database| {
+            transaction::split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
+        });
         self.database.guard.set_unreplicated(false);
+        match result {
+            Ok(result) => StepResult { result, open: !self.database.has_ended() },
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+        }
+    }
+
+    /// Runs `work` in `context`, under the transaction's limits and for at most `time_max`.
+    fn run_limited<T>(
+        &mut self,
+        context: OperationContext<'_>,
+        time_max: Duration,
+        work: impl FnOnce(&mut Database) -> rusqlite::Result<T>,
+    ) -> Result<T, Stop> {
+        let meter = self.database.meter(self.limits, None);
+        self.slice.begin(Some(time_max));
+        let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(|| work(&mut self.database));
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
-        if vfs::take_full() {
-            return StepResult { result: Err(too_large()), open: false };
-        }
-        let open = !self.database.has_ended();
-        match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::from).and(outcome) {
-            _ if is_preempted => StepResult { result: Err(timed_out()), open: false },
-            Ok(result) => StepResult { result: Ok(result), open },
-            Err(OperationError::Rejected(rejection)) => StepResult { result: Err(rejection), open },
-            Err(OperationError::Failed(error)) => StepResult { result: Err(self.fail(&error)), open: false },
+        match d3b_sqlite::checksum::check(self.database.parts().0).and(result) {
+            _ if report.is_overlay_full => Err(Stop::Rejected(too_large())),
+            _ if is_preempted => Err(Stop::Preempted),
+            Ok(value) => Ok(value),
+            Err(error) => Err(Stop::Rejected(self.fail(&error))),
         }
     }
 
@@ -356,12 +381,13 @@ impl Overlay {
         }
         let counters = self.database.counters();
         let steps = self.database.guard.calls();
-        let mut calls = Calls::new(functions, true);
+        let calls = RefCell::new(Calls::new(functions, true));
         loop {
-            let step = calls.enter(|| self.execute(statement.clone(), shown, stamp, time_max, true));
-            if calls.is_complete() {
+            let context = OperationContext { calls: Some(&calls), ..OperationContext::default() };
+            let (step, _) = context.run(|| self.execute(statement.clone(), shown, stamp, time_max, true));
+            if calls.borrow().is_complete() {
                 if let Some(last) = self.transaction.steps.last_mut().filter(|_| step.open) {
-                    last.functions = Some(Box::new(calls.into_used()));
+                    last.functions = Some(Box::new(calls.into_inner().into_used()));
                 }
                 return Ok(step);
             }
@@ -383,8 +409,8 @@ impl Overlay {
             if let Err(error) = self.database.set_counters(counters) {
                 return ended(self.fail(&error));
             }
-            if !calls.start_probe(round) {
-                return Err(calls.into_missing());
+            if !calls.borrow_mut().start_probe(round) {
+                return Err(calls.into_inner().into_missing());
             }
         }
     }
@@ -438,43 +464,41 @@ impl Overlay {
         let timer = CpuTimer::start(may_block);
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
-        let mut recorder = RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() };
-        let mut needs_reservation = false;
-        let mut choose = |new: NewRowid<'_>| {
-            let Some(source) = &mut self.rowids else { return recorder.next(new) };
-            let reserved = source.take(id, new.table, may_block.then(|| started_at + time_max));
-            needs_reservation |= reserved.is_none() && !may_block;
-            recorder.pin(new, reserved)
+        let recorder =
+            RefCell::new(RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() });
+        let reserved_rowids = self.rowids.take().map(RefCell::new);
+        let needs_reservation = Cell::new(false);
+        let choose = |new: NewRowid<'_>| {
+            let Some(source) = &reserved_rowids else { return recorder.borrow_mut().next(new) };
+            let reserved = source.borrow_mut().take(id, new.table, may_block.then(|| started_at + time_max));
+            needs_reservation.update(|needs| needs || reserved.is_none());
+            recorder.borrow_mut().pin(new, reserved)
         };
-        self.slice.begin(Some(time_max));
-        let outcome = with_chooser(&mut choose, || {
-            let _stamped = Stamped::enter(self.limits);
-            let steps_max = self.database.guard.steps_max();
-            let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
-            let first = self.transaction.steps.first().unwrap_or(&step);
-            let _txid = TxidScope::enter(first.seed, id.offset());
-            let outcome = transaction::run(&mut self.database, &step, step.time_ms, self.execution);
-            outcome.or_else(|error| temporary::invalid_schema(&self.database, error).map(Err))
+        let source = entry::source(step.time_ms, step.seed, self.execution);
+        let context = OperationContext {
+            entry: Some(&source),
+            txid: Some(TxidSource { seed: self.transaction.steps.first().unwrap_or(&step).seed, offset: id.offset() }),
+            rowids: Some(&choose),
+            ..OperationContext::default()
+        };
+        let outcome = self.run_limited(context, time_max, |database| {
+            transaction::run(database, &step).or_else(|error| temporary::invalid_schema(database, error).map(Err))
         });
-        let is_preempted = self.slice.has_preempted();
-        self.slice.begin(None);
+        self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
-        self.is_interrupted = !may_block && (is_preempted || needs_reservation);
+        self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
         self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
-        if vfs::take_full() {
-            return StepResult { result: Err(too_large()), open: false };
-        }
-        match d3b_sqlite::checksum::check(self.database.parts().0).and(outcome) {
-            _ if is_preempted || self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
+        match outcome {
+            _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
                 step.failed = result.is_err();
-                step.rowids = recorder.rules;
+                step.rowids = recorder.into_inner().rules;
                 step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
                 StepResult { result, open: true }
             }
-            Err(error) => StepResult { result: Err(self.fail(&error)), open: false },
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
         }
     }
 
@@ -497,26 +521,16 @@ impl Overlay {
 
     fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
         let started_at = Instant::now();
-        self.slice.begin(Some(time_max));
-        let repeated = {
-            let _stamped = Stamped::enter(self.limits);
-            let steps_max = self.database.guard.steps_max();
-            let _limited = Limited::write(self.database.parts().0, Some(&self.slice), steps_max);
-            let _txid = steps.first().map(|first| TxidScope::enter(first.seed, self.database.id.offset()));
-            let repeat =
-                |step: &TransactionStep| transaction::repeat(&mut self.database, step, step.time_ms, self.execution);
-            steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
-        };
-        let is_preempted = self.slice.has_preempted();
-        self.slice.begin(None);
+        let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
+        let execution = self.execution;
+        let repeated =
+            self.run_limited(OperationContext { txid, ..OperationContext::default() }, time_max, |database| {
+                let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
+                steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
+            });
         self.took += started_at.elapsed();
         self.transaction.steps = steps;
-        match d3b_sqlite::checksum::check(self.database.parts().0).and(repeated) {
-            _ if vfs::take_full() => Err(too_large()),
-            _ if is_preempted => Err(timed_out()),
-            Ok(compared) => compared,
-            Err(error) => Err(self.fail(&error)),
-        }
+        repeated?
     }
 
     /// Inspects a statement against the transaction's current schema. It must not be a PRAGMA, which may take effect
@@ -527,19 +541,14 @@ impl Overlay {
     /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
     pub fn inspect(&mut self, sql: &str, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
         self.restart_if_interrupted(time_max)?;
-        self.slice.begin(Some(time_max));
-        let (connection, guard, _) = self.database.parts();
-        let inspection = {
-            let _limited = Limited::write(connection, Some(&self.slice), guard.steps_max());
+        let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
+            let (connection, guard, _) = database.parts();
             guard.set(Mode::Write);
             let prepared = prepare_single(connection, guard, sql);
             guard.set(Mode::Internal);
-            let prepared =
-                prepared.map_err(|error| if self.slice.has_preempted() { timed_out() } else { failed(&error) })?;
-            prepared
-                .map(|it| Inspection::of(&it, !text::changes_schema(sql) && (it.readonly() || it.is_explain() != 0)))
-        };
-        self.slice.begin(None);
+            Ok(prepared?
+                .map(|it| Inspection::of(&it, !text::changes_schema(sql) && (it.readonly() || it.is_explain() != 0))))
+        })?;
         if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }
 

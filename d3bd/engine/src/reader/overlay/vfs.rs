@@ -1,12 +1,12 @@
 //! The SQLite VFS for overlays. Its only database is the overlay; temporary files are delegated to the `d3b` VFS.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::size_of;
 use std::sync::{Once, OnceLock};
 
 use d3b_sqlite::checksum::FILE_CONTROL_STATUS;
-use d3b_sqlite::vfs;
+use d3b_sqlite::{context, vfs};
 use rusqlite::ffi;
 
 use super::pages::{Full, Pages};
@@ -18,13 +18,6 @@ pub(crate) const VFS: &CStr = c"d3b-overlay";
 thread_local! {
     /// The pages for the overlay that this thread opens next.
     static NEXT: RefCell<Option<Box<Pages>>> = const { RefCell::new(None) };
-    /// Whether an overlay has hit its dirty page limit.
-    static FULL: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether an overlay on this thread has hit its dirty page limit since the last call.
-pub(super) fn take_full() -> bool {
-    FULL.replace(false)
 }
 
 /// Calls `open` to create a connection whose database is backed by `pages`.
@@ -173,7 +166,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     match pages.write(offset.unsigned_abs() as usize, from) {
         Ok(()) => ffi::SQLITE_OK,
         Err(Full) => {
-            FULL.set(true);
+            context::note(|report| report.is_overlay_full = true);
             ffi::SQLITE_FULL
         }
     }

@@ -6,13 +6,12 @@ use d3b::position::PositionOffset;
 use d3b::shape::{Shape, ShapeFilter};
 use d3b::sql::{quoted_blob, quoted_text};
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
-use d3b_sqlite::arguments::from_sqlite;
+use d3b_sqlite::arguments::{self, from_sqlite};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::text::{self, quoted_name};
-use d3b_sqlite::{arguments, missing, vfs};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -298,29 +297,30 @@ impl ShapePlan {
         }
         sql += &self.subset.clone().unwrap_or_else(|| format!(" ORDER BY {}", cursor_order(&self.cursor)));
 
-        let _ = (vfs::take_time_asked(), missing::check_comparisons());
         let failed = |error| query::failure(error, guard);
-        let mut statement = connection.prepare_cached(&sql).map_err(failed)?;
-        for (index, value) in after.iter().chain(last).enumerate() {
-            arguments::bind_one(&mut statement, index + 1, value, guard)?;
-        }
-        let mut rows = statement.raw_query();
-        while let Some(row) = rows.next().map_err(failed)? {
-            let value = |column| row.get_ref(column).map(|value| from_sqlite(value).to_owned());
-            let width = row.as_ref().column_count();
-            let bytes = (0..width).map(|column| row.get_ref(column).map(statement::size)).sum::<Result<u64, _>>()?;
-            memory.grow(self.row_overhead + bytes as usize)?;
-            self.check_key(row)?;
-            let mut cursor = (0..width).map(value).collect::<Result<Vec<_>, _>>()?;
-            let values = cursor.split_off(self.cursor.len());
-            let row = self.row(&cursor, values);
-            memory.grow(row.key.len())?;
-            if !take(SelectedRow { row, cursor }, memory.bytes())? {
-                break;
+        subquery::repeatable(guard, || {
+            let mut statement = connection.prepare_cached(&sql).map_err(failed)?;
+            for (index, value) in after.iter().chain(last).enumerate() {
+                arguments::bind_one(&mut statement, index + 1, value, guard)?;
             }
-        }
-        missing::check_comparisons().map_err(failed)?;
-        Ok(subquery::check_timeless()?)
+            let mut rows = statement.raw_query();
+            while let Some(row) = rows.next().map_err(failed)? {
+                let value = |column| row.get_ref(column).map(|value| from_sqlite(value).to_owned());
+                let width = row.as_ref().column_count();
+                let bytes =
+                    (0..width).map(|column| row.get_ref(column).map(statement::size)).sum::<Result<u64, _>>()?;
+                memory.grow(self.row_overhead + bytes as usize)?;
+                self.check_key(row)?;
+                let mut cursor = (0..width).map(value).collect::<Result<Vec<_>, _>>()?;
+                let values = cursor.split_off(self.cursor.len());
+                let row = self.row(&cursor, values);
+                memory.grow(row.key.len())?;
+                if !take(SelectedRow { row, cursor }, memory.bytes())? {
+                    break;
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Invalid UTF-8 is replaced when it is sent, so a client would merge rows with different keys.

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use d3b::sql::{quoted_blob, quoted_text};
 use d3b::{Code, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::{missing, vfs};
+use d3b_sqlite::guard::Guard;
+use d3b_sqlite::{context, missing};
 use rusqlite::types::ValueRef;
 
 use super::expression::PLACEHOLDER;
@@ -108,34 +109,42 @@ impl Subqueries {
 
 /// Returns a query's distinct results as sorted, comma-separated literals, which are equal on every replica.
 fn run(reader: &ReadConnection, sql: &str) -> Result<String, OperationError> {
-    let _ = (vfs::take_time_asked(), missing::check_comparisons());
     let failed = |error| query::failure(error, reader.guard());
-    let (mut statement, _) = reader.cached(sql).map_err(failed)?;
-    let mut rows = statement.raw_query();
-    let mut literals = BTreeSet::new();
-    let mut bytes = 0;
-    while let Some(row) = rows.next().map_err(failed)? {
-        let literal = literal(row.get_ref(0)?)?;
-        let length = literal.len() + 1;
-        bytes += if literals.insert(literal) { length } else { 0 };
-        if bytes > RESULT_BYTES_MAX {
-            return Err(too_large().into());
+    repeatable(reader.guard(), || {
+        let (mut statement, _) = reader.cached(sql).map_err(failed)?;
+        let mut rows = statement.raw_query();
+        let mut literals = BTreeSet::new();
+        let mut bytes = 0;
+        while let Some(row) = rows.next().map_err(failed)? {
+            let literal = literal(row.get_ref(0)?)?;
+            let length = literal.len() + 1;
+            bytes += if literals.insert(literal) { length } else { 0 };
+            if bytes > RESULT_BYTES_MAX {
+                return Err(too_large().into());
+            }
         }
-    }
-    missing::check_comparisons().map_err(failed)?;
-    check_timeless()?;
-    Ok(Vec::from_iter(literals).join(","))
+        Ok(Vec::from_iter(literals).join(","))
+    })
 }
 
+/// Runs a query whose result must depend on the rows alone.
+///
 /// # Errors
 ///
-/// Fails if SQLite has read the clock since the last call of [`vfs::take_time_asked`].
-pub(super) fn check_timeless() -> Result<(), Rejection> {
-    if vfs::take_time_asked() {
-        return Err(Rejection::new(Code::BadRequest, "a filter must not depend on the current time")
-            .with_hint("use a literal timestamp, or pass it as a parameter"));
+/// Fails if `query` fails, compares with a missing collation, or reads the clock.
+pub(super) fn repeatable<T>(
+    guard: &Guard,
+    query: impl FnOnce() -> Result<T, OperationError>,
+) -> Result<T, OperationError> {
+    let (result, report) = context::observe(|| {
+        let value = query()?;
+        missing::check_comparisons().map(|()| value).map_err(|error| query::failure(error, guard))
+    });
+    if result.is_ok() && report.has_read_clock {
+        let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the current time");
+        return Err(rejection.with_hint("use a literal timestamp, or pass it as a parameter").into());
     }
-    Ok(())
+    result
 }
 
 fn literal(value: ValueRef<'_>) -> Result<String, Rejection> {

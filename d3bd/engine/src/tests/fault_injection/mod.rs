@@ -185,8 +185,6 @@ impl Trial<'_> {
                 Fatal::Execution { .. } | Fatal::Gap { .. } => false,
             };
             assert!(is_catalogue && !self.has_hit_database, "{context}: the replica stops: {fatal:?}");
-            // A new process would not have the thread-local flag.
-            let _ = d3b_sqlite::vfs::take_sync_failed();
             self.lab.restart();
         } else {
             let last = self.stage.results.last().unwrap();
