@@ -7,6 +7,19 @@
 //! Contexts nest: a job contains operations, which contain statements. An inner context inherits whatever it does not
 //! set. Its report starts empty, and its events also count for the contexts around it. Nothing outlives
 //! [`OperationContext::run`], so there is nothing to clear, and no outcome depends on what the thread ran before.
+//!
+//! * [`random`], [`txid`] and [`rowids`] replace the sources of nondeterminism, and [`client_functions`] supplies the
+//!   results of a client's functions.
+//! * [`limits`] and [`time_slice`] bound a statement's memory, work, time and writes. [`reservation`] bounds the rows that
+//!   reads copy out of SQLite.
+
+pub mod client_functions;
+pub mod limits;
+pub mod random;
+pub mod reservation;
+pub mod rowids;
+pub mod time_slice;
+pub mod txid;
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;

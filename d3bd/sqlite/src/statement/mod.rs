@@ -1,0 +1,9 @@
+//! The steps of a user statement.
+//!
+//! [`prepare`] prepares it, [`guard`] authorizes it and counts its steps, and [`arguments`] binds its parameters.
+//! [`commit_check`] checks whether COMMIT would then succeed, without committing.
+
+pub mod arguments;
+pub mod commit_check;
+pub mod guard;
+pub mod prepare;
