@@ -168,7 +168,17 @@ impl FromStr for DatabaseId {
     }
 }
 
-/// Declares a non-empty string identifier validated by `$check`.
+/// Every string identifier appears in URLs. Clients remove dot segments even if they are percent-encoded
+/// ([RFC 3986](https://www.rfc-editor.org/rfc/rfc3986#section-5.2.4)), so a request would reach another resource.
+fn check_path_segment(text: &str) -> Result<(), String> {
+    match text {
+        "" => Err("must not be empty".to_owned()),
+        "." | ".." => Err(format!("must not be {text:?}, which cannot be part of a URL")),
+        _ => Ok(()),
+    }
+}
+
+/// Declares a string identifier validated by [`check_path_segment`] and `$check`.
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:path) => {
         $(#[$doc])*
@@ -184,8 +194,7 @@ macro_rules! text_id {
             /// Returns the rule that the string violates.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
                 let text = text.into();
-                let checked = if text.is_empty() { Err("must not be empty".to_owned()) } else { $check(&text) };
-                checked.map_err(|reason| InvalidId { what: $what, reason })?;
+                check_path_segment(&text).and_then(|()| $check(&text)).map_err(|reason| InvalidId { what: $what, reason })?;
                 Ok($name(text))
             }
 
@@ -254,7 +263,7 @@ fn check_database_name(text: &str) -> Result<(), String> {
 }
 
 text_id! {
-    /// A media file's ID within its database: 1 to 255 bytes of UTF-8 without control characters.
+    /// A media file's ID within its database: 1 to 255 bytes of UTF-8 without control characters, other than `.` and `..`.
     ///
     /// It is a table key and is never used as a path. On disk, files are named by digest.
     FileId, "file_id", check_file_id
@@ -359,6 +368,14 @@ mod tests {
         assert!(FileId::new("k\u{e4}tzchen.jpg").is_ok());
         for bad in ["", "a\nb", "a\u{7f}", &"x".repeat(256)] {
             assert!(FileId::new(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn no_identifier_is_a_dot_segment() {
+        for dots in [".", ".."] {
+            assert!(DatabaseName::new(dots).is_err() && FileId::new(dots).is_err(), "{dots}");
+            assert!(AccountName::new(dots).is_err() && IdempotencyKey::new(dots).is_err(), "{dots}");
         }
     }
 

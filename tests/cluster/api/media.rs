@@ -175,3 +175,15 @@ fn file_names_contain_no_user_input() {
         assert!(replica.database_file(&shop.id).exists());
     }
 }
+
+/// A browser resolves `/v1/db/shop/media/..` to the database, so deleting such a file would drop it.
+#[test]
+fn file_id_cannot_be_a_dot_segment() {
+    let cluster = Cluster::start();
+    cluster.create("shop");
+    for id in ["%2E", "%2E%2E", ".%2e"] {
+        let refused = cluster.replica(1).put(&format!("/v1/db/shop/media/{id}"), b"x").expect(400);
+        assert!(refused.text().contains("cannot be part of a URL"), "{id}: {}", refused.text());
+    }
+    cluster.replica(1).put("/v1/db/shop/media/...", b"x").expect(201);
+}
