@@ -224,7 +224,7 @@ mod tests {
                 operation: Operation::Sql {
                     db: DatabaseName::new("shop").unwrap(),
                     statements: vec![Statement {
-                        sql: "INSERT INTO t VALUES(?, ?)".to_owned(),
+                        sql: "INSERT INTO t VALUES(?, ?)".into(),
                         arguments: Arguments::Positional(vec![Value::Real(0.5), Value::Null]),
                         expect: None,
                     }],
@@ -308,11 +308,7 @@ mod tests {
     #[test]
     fn earliest_time_is_latest_step_time() {
         let step = |time_ms| TransactionStep {
-            statement: Statement {
-                sql: "SELECT 1".to_owned(),
-                arguments: Arguments::Positional(Vec::new()),
-                expect: None,
-            },
+            statement: Statement { sql: "SELECT 1".into(), arguments: Arguments::Positional(Vec::new()), expect: None },
             time_ms,
             seed: 1,
             reads: true,

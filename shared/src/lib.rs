@@ -25,7 +25,6 @@ pub mod json;
 pub mod lineage;
 pub mod operation;
 pub mod position;
-pub mod pragma;
 pub mod restore;
 pub mod script;
 pub mod shape;

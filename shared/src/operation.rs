@@ -10,6 +10,7 @@ use crate::api::usage::QuotaSetting;
 use crate::lineage::RestoreOrigin;
 use crate::script::ScriptText;
 use crate::sink::SinkChange;
+use crate::sql::{Sql, StatementInfo, Vacuum};
 use crate::{AccessChange, ApiError, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Slot, Value};
 
 /// The arguments of one statement.
@@ -40,7 +41,7 @@ pub enum Expectation {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Statement {
     /// The text of exactly one statement.
-    pub sql: String,
+    pub sql: Sql,
     /// Values for the statement's parameters.
     pub arguments: Arguments,
     /// An optional assertion about the result.
@@ -48,6 +49,11 @@ pub struct Statement {
 }
 
 impl Statement {
+    /// Creates a statement without arguments or an expectation.
+    pub fn new(sql: impl Into<Sql>) -> Statement {
+        Statement { sql: sql.into(), arguments: Arguments::default(), expect: None }
+    }
+
     /// Returns the combined size of the SQL text and arguments, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -381,7 +387,7 @@ impl Operation {
             Operation::Transaction(transaction) => !transaction.steps.is_empty(),
             Operation::ReserveRowids { gap, .. } => *gap == 0,
             Operation::Sql { statements, media, .. } => {
-                media.is_some() || !statements.iter().all(|it| crate::sql::only_reads(&it.sql))
+                media.is_some() || statements.iter().any(|it| it.sql.info().may_write())
             }
             Operation::Script { .. } | Operation::Large { .. } => true,
             Operation::KeepChanges { .. }
@@ -507,6 +513,13 @@ impl Operation {
             }
         };
         Some(statements.iter().chain(steps.iter().map(|step| &step.statement)))
+    }
+
+    /// Returns true if the operation is a lone `VACUUM ERASE`.
+    #[must_use]
+    pub fn is_erasure(&self) -> bool {
+        let Operation::Sql { statements, .. } = self else { return false };
+        matches!(&statements[..], [only] if *only.sql.info() == StatementInfo::Vacuum(Vacuum::Erase))
     }
 
     /// Returns the blob that a majority must store before this operation is proposed.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BlobReference, Code, Rejection, sql};
+use crate::sql::{self, StatementInfo};
+use crate::{BlobReference, Code, Rejection};
 pub use control::{Nesting, NestingChange, ScriptControl, ScriptSetting};
 pub use reader::{ScriptError, ScriptReader, ScriptStatement};
 
@@ -23,9 +24,8 @@ pub fn timeout(size: u64) -> Duration {
 }
 
 /// For a DROP TABLE statement, returns a query that lists the tables it would cascade to when foreign keys are on.
-pub fn cascade_query(statement: &str) -> Option<String> {
-    let words = sql::words(statement, "DROP", 6).filter(|words| words.first().is_some_and(|word| word.is("TABLE")))?;
-    let table = sql::quoted_text(&words.last()?.name()?);
+pub fn cascade_query(statement: &StatementInfo) -> Option<String> {
+    let table = sql::quoted_text(statement.dropped_table()?);
     Some(format!(
         "SELECT s.name FROM sqlite_schema s, temp.pragma_foreign_key_list(s.name, 'main') k \
          WHERE k.\"table\" = {table} COLLATE NOCASE AND s.name <> {table} COLLATE NOCASE \

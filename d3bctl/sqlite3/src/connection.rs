@@ -6,6 +6,7 @@ use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
+use d3b::sql::Sql;
 use d3b::{Code, Value};
 use libsqlite3_sys as ffi;
 
@@ -15,7 +16,7 @@ use crate::local::schema::{SchemaCopy, SchemaObject, called_functions};
 use crate::local::values::ValueFactory;
 use crate::remote::cluster::Cluster;
 use crate::remote::rows::{Failure, Rows};
-use crate::remote::stream::{Stmt, Stream, may_write};
+use crate::remote::stream::{Stmt, Stream};
 
 /// How often a statement starts over because the transaction between its rounds of function calls was lost.
 const RESTARTS_MAX: u32 = 3;
@@ -87,11 +88,11 @@ impl Connection {
     }
 
     /// Returns the program's functions that a statement may call, directly or through the schema.
-    pub fn functions_for(&self, sql: &str) -> Vec<Declaration> {
+    pub fn functions_for(&self, sql: &Sql) -> Vec<Declaration> {
         let functions = self.functions.borrow();
         let called = if functions.is_empty() { HashSet::new() } else { called_functions(sql) };
         // A trigger that the schema copy lacks must not quietly use the built-in function instead.
-        let is_override = |name| self.overrides.borrow().contains(name) && may_write(sql);
+        let is_override = |name| self.overrides.borrow().contains(name) && sql.info().may_write();
         let is_needed = |name| called.contains(name) || self.schema.calls(name) || is_override(name);
         functions.iter().filter(|function| is_needed(function.name.as_str())).cloned().collect()
     }
@@ -112,14 +113,14 @@ impl Connection {
 
     /// Runs one of the library's own queries on the cluster.
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
-        let mut rows = self.send(&Stmt::new(sql), &|| false)?;
+        let mut rows = self.send(&Stmt::new(&sql.into()), &|| false)?;
         Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
     }
 
     fn send(&self, stmt: &Stmt<'_>, poll: &dyn Fn() -> bool) -> Result<Rows, Failure> {
         let next_setting = || self.settings.borrow().front().cloned();
         while let Some(setting) = next_setting() {
-            self.stream.execute(&Stmt::new(&setting), poll)?;
+            self.stream.execute(&Stmt::new(&setting.into()), poll)?;
             self.settings.borrow_mut().pop_front();
         }
         self.stream.execute(stmt, poll)
@@ -138,8 +139,8 @@ impl Connection {
     }
 
     /// Runs one of the program's statements on the cluster.
-    pub fn execute(&self, sql: &str, args: &[CallValue]) -> Result<Rows> {
-        if may_write(sql) {
+    pub fn execute(&self, sql: &Sql, args: &[CallValue]) -> Result<Rows> {
+        if sql.info().may_write() {
             self.check_writable()?;
         }
         let was_in_transaction = !self.stream.is_autocommit();
@@ -154,7 +155,7 @@ impl Connection {
     }
 
     /// Repeats a statement until the cluster has the results of all its function calls, and the write lock.
-    fn execute_rounds(&self, sql: &str, args: &[CallValue]) -> Result<Rows> {
+    fn execute_rounds(&self, sql: &Sql, args: &[CallValue]) -> Result<Rows> {
         let first_round = || {
             let declared = self.functions_for(sql);
             Stmt {

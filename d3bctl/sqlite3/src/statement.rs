@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use d3b::Value;
 use d3b::functions::CallValue;
-use d3b::sql::{self, TokenKind};
+use d3b::sql::{self, Sql, TokenKind};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
@@ -51,6 +51,8 @@ pub(crate) struct Statement {
     /// A statement on the schema copy, which is never stepped.
     pub handle: *mut ffi::sqlite3_stmt,
     pub sql: CString,
+    /// The same text, as it is sent to the cluster.
+    text: Sql,
     /// Set if only the cluster could prepare the SQL. The handle is then a placeholder with the same parameters.
     pub description: Option<Description>,
     arguments: RefCell<Vec<CallValue>>,
@@ -117,7 +119,8 @@ impl Statement {
         };
         // SAFETY: the handle is not used again.
         let sql = sql.inspect_err(|_| _ = unsafe { real!(sqlite3_finalize(handle)) })?;
-        if sql::is_pragma(sql) {
+        let sql = Sql::from(sql);
+        if sql.info().involves_pragma() {
             // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
             let _ = schema.execute("PRAGMA query_only=0");
         }
@@ -128,33 +131,35 @@ impl Statement {
         let text = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         let first = sql::statements(text).next().ok_or(local)?;
         let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
-        let sql = &text[..end + sql::first_complete(&text[end..]).unwrap_or(0)];
-        let description = match connection.stream.describe(sql) {
+        let length = end + sql::first_complete(&text[end..]).unwrap_or(0);
+        let sql = Sql::from(&text[..length]);
+        let description = match connection.stream.describe(&sql) {
             Ok(description) => description,
             // A description cannot include the program's functions. Errors are reported when it runs.
             Err(Failure::Server(error))
-                if error.detail.contains("no such function") && !connection.functions_for(sql).is_empty() =>
+                if error.detail.contains("no such function") && !connection.functions_for(&sql).is_empty() =>
             {
-                Description { is_readonly: sql::only_reads(sql), ..Description::default() }
+                Description { is_readonly: !sql.info().may_write(), ..Description::default() }
             }
             Err(failure) => return Err(failure.into()),
         };
-        let parameters = sql::tokens(sql).filter(|token| token.kind == TokenKind::Parameter);
+        let parameters = sql::tokens(&sql).filter(|token| token.kind == TokenKind::Parameter);
         let list: String = parameters.map(|token| format!(",{SEPARATOR}{}{SEPARATOR}", token.text)).collect();
         let placeholder = connection.schema.prepare(&format!("SELECT 0 IN (0{list})"))?;
         let columns = ColumnOverride::new(connection, description.cols.clone())?;
         let statement = Statement::new(placeholder.into_handle(), sql, Some(description));
         statement.columns.replace(Some(columns));
-        Ok((Some(statement), sql.len()))
+        Ok((Some(statement), length))
     }
 
-    fn new(handle: *mut ffi::sqlite3_stmt, sql: &str, description: Option<Description>) -> Statement {
+    fn new(handle: *mut ffi::sqlite3_stmt, sql: Sql, description: Option<Description>) -> Statement {
         // SAFETY: the handle is valid.
         let count = unsafe { real!(sqlite3_bind_parameter_count(handle)) };
         Statement {
             handle,
-            sql: CString::new(sql).unwrap_or_default(),
-            is_unconfirmed: Cell::new(description.is_none() && expands_star(sql)),
+            sql: CString::new(sql.as_str()).unwrap_or_default(),
+            is_unconfirmed: Cell::new(description.is_none() && expands_star(&sql)),
+            text: sql,
             description,
             arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
             unbound: RefCell::default(),
@@ -163,10 +168,6 @@ impl Statement {
             started: Cell::new(None),
             error: RefCell::new(None),
         }
-    }
-
-    fn text(&self) -> &str {
-        self.sql.to_str().unwrap_or_default()
     }
 
     /// Returns the SQL with the bound values in place of its parameters.
@@ -187,7 +188,7 @@ impl Statement {
             TokenKind::Parameter => literals.next(),
             _ => Some(token.text.to_owned()),
         };
-        CString::new(sql::tokens(self.text()).map(replace).collect::<Option<String>>()?).ok()
+        CString::new(sql::tokens(&self.text).map(replace).collect::<Option<String>>()?).ok()
     }
 
     /// Records the value of a parameter. Indexes start at 1.
@@ -218,7 +219,7 @@ impl Statement {
     fn advance(&self, connection: &Connection) -> Result<bool> {
         let run = self.run.take();
         // A write has already committed when its first row arrives, so it can only be stopped before it starts.
-        if (run.is_none() || sql::only_reads(self.text())) && connection.should_stop() {
+        if (run.is_none() || self.text.info().is_query()) && connection.should_stop() {
             return Err(Error::interrupted());
         }
         let mut rows = match run {
@@ -228,7 +229,7 @@ impl Statement {
                     return Err(error.clone());
                 }
                 let arguments = self.arguments.take();
-                let rows = connection.execute(self.text(), &arguments);
+                let rows = connection.execute(&self.text, &arguments);
                 self.arguments.replace(arguments);
                 let rows = rows?;
                 self.confirm_columns(connection, &rows.columns)?;
@@ -266,7 +267,7 @@ impl Statement {
         };
         if !is_equal {
             self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec())?));
-            if self.description.is_none() && expands_star(self.text()) {
+            if self.description.is_none() && expands_star(&self.text) {
                 connection.schema.is_stale.set(true);
             }
         }
@@ -289,7 +290,7 @@ impl Statement {
         // Some drivers label all rows with the names that they read before the first step. Another client may have altered
         // the table since the schema was copied.
         if self.is_unconfirmed.replace(false)
-            && let Ok(description) = connection.stream.describe(self.text())
+            && let Ok(description) = connection.stream.describe(&self.text)
         {
             let _ = self.confirm_columns(connection, &description.cols);
         }
@@ -306,12 +307,12 @@ impl ColumnOverride {
 }
 
 /// Whether a statement's result columns may depend on the schema.
-fn expands_star(sql: &str) -> bool {
+fn expands_star(sql: &Sql) -> bool {
     let tokens = || sql::significant_tokens(sql);
     let starts_column = |token: sql::SqlToken<'_>| {
-        matches!(token.text, "," | ".") || ["SELECT", "DISTINCT", "ALL", "RETURNING"].iter().any(|word| token.is(word))
+        matches!(token.text, "," | ".") || token.is_any(&["SELECT", "DISTINCT", "ALL", "RETURNING"])
     };
     sql.contains('*')
-        && !sql::begins_with(sql, &["CREATE"])
+        && !sql.info().is_ddl()
         && tokens().zip(tokens().skip(1)).any(|(before, token)| token.text == "*" && starts_column(before))
 }

@@ -11,7 +11,7 @@ use crate::cli::TableArguments;
 use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::session::Session;
-use crate::sql::keywords::quoted_name;
+use crate::sql::keywords::quoted_if_needed;
 use crate::sql::results::{ResultReader, select};
 
 /// Maximum attempts if the schema keeps changing.
@@ -133,11 +133,12 @@ impl DumpPlan {
             vec![format!("SELECT 0, +type, +name, +tbl_name, +sql{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
             // The unary plus stops a value from taking the affinity of another table's column.
-            let columns: Vec<String> = table.columns.iter().map(|column| format!("+{}", quoted_name(column))).collect();
+            let columns: Vec<String> =
+                table.columns.iter().map(|column| format!("+{}", quoted_if_needed(column))).collect();
             let columns = columns.join(",");
             let padding = padding(table.columns.len());
             // NOT INDEXED preserves rowid order.
-            let name = quoted_name(&table.name);
+            let name = quoted_if_needed(&table.name);
             queries.push(format!("SELECT {}, {columns}{padding} FROM {name} NOT INDEXED", index + 1));
         }
         let groups = queries.chunks(UNION_MAX).map(|group| format!("SELECT * FROM ({})", group.join(" UNION ALL ")));
@@ -272,9 +273,9 @@ impl DumpWriter<'_> {
         if self.rows > 0 {
             self.insert.push_str(",\n");
         } else {
-            self.insert = format!("INSERT INTO {}", quoted_name(&table.name));
+            self.insert = format!("INSERT INTO {}", quoted_if_needed(&table.name));
             if table.lists_columns {
-                let columns: Vec<String> = table.columns.iter().map(|column| quoted_name(column)).collect();
+                let columns: Vec<String> = table.columns.iter().map(|column| quoted_if_needed(column)).collect();
                 self.insert.push_str(&format!("({})", columns.join(", ")));
             }
             self.insert.push_str(" VALUES\n");

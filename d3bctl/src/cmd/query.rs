@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
-use d3b::script::{INLINE_BYTES_MAX, ScriptControl, cascade_query};
+use d3b::script::{INLINE_BYTES_MAX, ScriptControl};
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{IdempotencyKey, sql};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -34,7 +35,11 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         Some(path) => {
             let file = InputFile::open(Path::new(path))?;
             match String::from_utf8(file.prefix(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
-                Ok(text) if file.length <= INLINE_BYTES_MAX && !is_script(&text) && cascade_query(&text).is_none() => {
+                Ok(text)
+                    if file.length <= INLINE_BYTES_MAX
+                        && !is_script(&text)
+                        && StatementInfo::of(&text).dropped_table().is_none() =>
+                {
                     text
                 }
                 _ => return run_script(query, &file, session, output),
@@ -76,7 +81,9 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
 fn is_script(text: &str) -> bool {
     let statements: Vec<&str> = sql::statements(text).collect();
     let has_state = |sql: &&str| {
-        ScriptControl::of(sql).is_some() || sql::begins_with(sql, &["VACUUM", "DROP"]) || script::writes_reserved(sql)
+        let sql = Sql::from(*sql);
+        let is_special = matches!(sql.info(), StatementInfo::Vacuum(_) | StatementInfo::Drop { .. });
+        ScriptControl::of(sql.info()).is_some() || is_special || script::writes_reserved(&sql)
     };
     let is_for_shell = statements.iter().any(|sql| sql.starts_with(['#', '.']));
     is_for_shell || statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
@@ -94,7 +101,7 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
     })?;
     let prefix = file.prefix(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
     let prefix = String::from_utf8_lossy(&prefix);
-    if response.is_some() && sql::statements(&prefix).any(|sql| sql::begins_with(sql, &["VACUUM"])) {
+    if response.is_some() && sql::statements(&prefix).any(|sql| StatementInfo::of(sql).is_vacuum()) {
         print_error("hint: VACUUM was skipped; run it as a separate statement to shrink the file");
     }
     write_results(response, session, output)
@@ -231,7 +238,9 @@ pub(super) fn send_batch(db: &str, text: &str, key: &IdempotencyKey, session: &S
 /// Returns true if every statement in a batch is read-only and has no expectation.
 fn is_read_only(text: &str) -> bool {
     let batch: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    let reads = |one: &serde_json::Value| one["expect"].is_null() && one["sql"].as_str().is_some_and(sql::only_reads);
+    let reads = |one: &serde_json::Value| {
+        one["expect"].is_null() && one["sql"].as_str().is_some_and(|sql| StatementInfo::of(sql).is_query())
+    };
     batch.get("statements").unwrap_or(&batch).as_array().is_some_and(|statements| statements.iter().all(reads))
 }
 

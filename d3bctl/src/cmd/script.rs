@@ -4,7 +4,7 @@ use std::io::BufReader;
 
 use d3b::client::{Body, ClientError, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
-use d3b::sql;
+use d3b::sql::{self, Sql, StatementInfo};
 
 use crate::error::{CliError, ErrorLocation, Result};
 use crate::session::Session;
@@ -57,7 +57,7 @@ pub(super) fn locate_in_file(
 }
 
 /// Returns true if a statement writes to one of SQLite's internal tables, as dumps do. Only scripts may do that.
-pub(super) fn writes_reserved(statement: &str) -> bool {
-    sql::begins_with(statement, &["INSERT", "DELETE", "CREATE"])
+pub(super) fn writes_reserved(statement: &Sql) -> bool {
+    matches!(statement.info(), StatementInfo::Insert | StatementInfo::Delete | StatementInfo::Create { .. })
         && sql::plain_words(statement).take(6).any(|word| word.starts_with("sqlite_s") || word == "sqlite_master")
 }

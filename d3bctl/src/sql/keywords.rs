@@ -25,10 +25,10 @@ pub fn is_keyword(word: &str) -> bool {
 }
 
 /// Quotes an identifier if necessary.
-pub fn quoted_name(name: &str) -> String {
+pub fn quoted_if_needed(name: &str) -> String {
     let mut parts = tokens(name);
     let plain = parts.next().is_some_and(|token| token.kind == TokenKind::Word) && parts.next().is_none();
-    if plain && !is_keyword(name) { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if plain && !is_keyword(name) { name.to_owned() } else { d3b::sql::quoted_name(name) }
 }
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
             ("", "\"\""),
             ("a\"", "\"a\"\"\""),
         ] {
-            assert_eq!(quoted_name(name), expected);
+            assert_eq!(quoted_if_needed(name), expected);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 
 use d3b::client::{Body, ClientError, Request, Response};
 use d3b::json::{JsonError, parse_value};
-use d3b::pragma::Pragma;
+use d3b::sql::StatementInfo;
 use d3b::{ApiError, Value};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,8 +27,7 @@ pub fn request(db: &str, sql: &str, args: &[u8], session: &Session) -> Request {
 
 /// Adds an idempotency key to a request, unless the statement is certain to be read-only.
 pub fn with_key(request: Request, db: &str, sql: &str, session: &Session) -> Request {
-    let only_reads = d3b::sql::only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| !pragma.writes());
-    if only_reads { request } else { request.write(&session.key(), db) }
+    if StatementInfo::of(sql).may_write() { request.write(&session.key(), db) } else { request }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

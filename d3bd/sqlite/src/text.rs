@@ -1,79 +1,9 @@
-//! Lexical analysis of SQL before SQLite prepares it: statement kinds and identifiers.
+//! Checks for what SQLite's authorizer does not report, and parsers for the schema changes that d3b runs itself.
 
-use d3b::sql::{self, SqlToken};
+use d3b::sql::{self, Sql, SqlToken, StatementInfo, TokenKind};
 
-/// A statement's kind, judged by its first keyword.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// It reads or writes rows, and does not change the schema.
-    Data,
-    /// It may change the schema or the statistics, or is not a valid statement.
-    Other,
-}
-
-impl Kind {
-    pub fn of(sql: &str) -> Kind {
-        let data = ["INSERT", "UPDATE", "DELETE", "REPLACE", "SELECT", "WITH", "VALUES"];
-        if starts_with_keyword(sql, &data) { Kind::Data } else { Kind::Other }
-    }
-}
-
-const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "REPLACE"];
-
-/// Whether a statement starts with a DML keyword, and so either writes rows or is invalid.
-pub fn writes_rows(sql: &str) -> bool {
-    starts_with_keyword(sql, &WRITES)
-}
-
-/// Whether a statement is guaranteed to be read-only.
-pub fn only_reads(sql: &str) -> bool {
-    let first = first_word(sql);
-    let is = |known: &&str| first.eq_ignore_ascii_case(known);
-    ["SELECT", "VALUES", "EXPLAIN"].iter().any(is)
-        || is(&"WITH")
-            && !words(sql).any(|word| ["INTO", "UPDATE", "DELETE"].iter().any(|known| word.eq_ignore_ascii_case(known)))
-}
-
-/// Whether a statement is a PRAGMA or an EXPLAIN.
-pub fn is_pragma_or_explain(sql: &str) -> bool {
-    starts_with_keyword(sql, &["PRAGMA", "EXPLAIN"])
-}
-
-/// Whether a statement is an EXPLAIN, which executes nothing.
-pub fn explains(sql: &str) -> bool {
-    starts_with_keyword(sql, &["EXPLAIN"])
-}
-
-/// Whether a statement is SAVEPOINT, RELEASE or ROLLBACK.
-pub fn is_savepoint(sql: &str) -> bool {
-    starts_with_keyword(sql, &["SAVEPOINT", "RELEASE", "ROLLBACK"])
-}
-
-/// Whether a statement may change the schema, the statistics or the indexes.
-pub fn changes_schema(sql: &str) -> bool {
-    starts_with_keyword(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX", "VACUUM"])
-}
-
-fn starts_with_keyword(sql: &str, words: &[&str]) -> bool {
-    let word = first_word(sql);
-    words.iter().any(|known| word.eq_ignore_ascii_case(known))
-}
-
-/// The first word after whitespace, comments and empty statements, as SQLite's tokenizer sees them.
-pub fn first_word(sql: &str) -> &str {
-    let mut rest = sql;
-    loop {
-        rest = rest.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r', '\u{feff}', ';']);
-        if let Some(comment) = rest.strip_prefix("--") {
-            rest = comment.find('\n').map_or("", |end| &comment[end + 1..]);
-        } else if let Some(comment) = rest.strip_prefix("/*") {
-            rest = comment.find("*/").map_or("", |end| &comment[end + 2..]);
-        } else {
-            let end = rest.bytes().position(|byte| !(byte.is_ascii_alphanumeric() || byte == b'_'));
-            return &rest[..end.unwrap_or(rest.len())];
-        }
-    }
-}
+/// Maximum number of tokens in a schema change that d3b runs itself.
+const TOKENS_MAX: usize = 100_000;
 
 /// The prefix of names that are reserved for d3b.
 const HIDDEN: &str = "sqlite_d3b_";
@@ -94,28 +24,9 @@ pub fn is_own_table(name: &[u8]) -> bool {
 /// The authorizer only sees a name when a statement uses it. A view, trigger, foreign key or virtual table definition
 /// merely stores the name, and an internal statement could later use it with internal permissions.
 pub fn mentions_hidden(sql: &str) -> bool {
-    let mut rest = sql;
-    let mut within_word = false;
-    while let Some(next) = rest.chars().next() {
-        // Check for quotes first, because comment markers have no effect inside them.
-        if let Some(quoted) = quoted(rest) {
-            if words(quoted).any(is_hidden) {
-                return true;
-            }
-            rest = &rest[quoted.len()..];
-            within_word = false;
-        } else if let Some(comment) = comment(rest) {
-            rest = &rest[comment..];
-            within_word = false;
-        } else {
-            if !within_word && is_hidden(rest) {
-                return true;
-            }
-            within_word = is_word_char(next);
-            rest = &rest[next.len_utf8()..];
-        }
-    }
-    false
+    // Virtual table modules parse their arguments by their own rules, so any word in a token may be a name.
+    let is_separator = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_' && c != '$';
+    sql::significant_tokens(sql).flat_map(|token| token.text.split(is_separator)).any(is_hidden)
 }
 
 /// Whether SQL may contain a USING or NATURAL join.
@@ -133,45 +44,9 @@ pub fn may_join_on_rootpage(sql: &str) -> bool {
         && sql::tokens(sql).any(|token| token.is("NATURAL") || token.names("rootpage"))
 }
 
-/// The quoted token at the start of `text`, including its quotes.
-fn quoted(text: &str) -> Option<&str> {
-    let open = text.chars().next()?;
-    let close = match open {
-        '\'' | '"' | '`' => open,
-        '[' => ']',
-        _ => return None,
-    };
-    let length = text[1..].find(close).map_or(text.len(), |at| at + 2);
-    Some(&text[..length])
-}
-
-/// The length of the comment at the start of `text`.
-fn comment(text: &str) -> Option<usize> {
-    let (body, end) = match text.strip_prefix("--") {
-        Some(body) => (body, "\n"),
-        None => (text.strip_prefix("/*")?, "*/"),
-    };
-    Some(body.find(end).map_or(text.len(), |at| "--".len() + at + end.len()))
-}
-
-/// Splits a quoted string into words. Virtual table modules parse such strings by their own rules, so any word may be a
-/// name.
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c| !is_word_char(c))
-}
-
-fn is_word_char(c: char) -> bool {
-    c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
-}
-
 /// ASCII case-insensitive prefix test.
 pub fn starts_with(name: &str, prefix: &str) -> bool {
     name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-}
-
-/// Quotes an identifier so that it is valid anywhere in a statement.
-pub fn quoted_name(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// libsql's statement `ALTER TABLE table ALTER COLUMN column TO definition`.
@@ -184,8 +59,8 @@ pub struct ColumnChange<'a> {
 }
 
 impl<'a> ColumnChange<'a> {
-    pub fn parse(sql: &'a str) -> Option<ColumnChange<'a>> {
-        let words = sql::words(sql, "ALTER", 100_000)?;
+    pub fn parse(sql: &'a Sql) -> Option<ColumnChange<'a>> {
+        let words = (*sql.info() == StatementInfo::Alter).then(|| after_verb(sql))??;
         let words = match words.split_first().filter(|(first, _)| first.is("TABLE"))?.1 {
             [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
             rest => rest,
@@ -211,8 +86,8 @@ impl<'a> ColumnChange<'a> {
 
 /// If a statement is `UPDATE sqlite_schema SET sql = value [WHERE condition]`, returns a query for the rowid and the new value
 /// of each matching row. It has the same parameters.
-pub fn schema_edit_query(sql: &str) -> Option<String> {
-    let words = sql::words(sql, "UPDATE", 100_000)?;
+pub fn schema_edit_query(sql: &Sql) -> Option<String> {
+    let words = (*sql.info() == StatementInfo::Update).then(|| after_verb(sql))??;
     let words = match &words[..] {
         [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
         rest => rest,
@@ -233,10 +108,12 @@ pub fn schema_edit_query(sql: &str) -> Option<String> {
     Some(format!("SELECT rowid, CAST(({value}) AS TEXT) FROM main.{} {condition}", table.text))
 }
 
-/// The name of the table that a DROP TABLE statement drops, without its schema.
-pub fn dropped_table(sql: &str) -> Option<String> {
-    let words = sql::words(sql, "DROP", 6)?;
-    words.last().filter(|_| words[0].is("TABLE"))?.name()
+/// The tokens between a statement's first keyword and its end. Returns `None` if another statement follows.
+fn after_verb(sql: &str) -> Option<Vec<SqlToken<'_>>> {
+    let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
+    let mut rest = sql::significant_tokens(sql).skip_while(is_end).skip(1);
+    let words = rest.by_ref().take_while(|token| !is_end(token)).take(TOKENS_MAX).collect();
+    rest.all(|token| is_end(&token)).then_some(words)
 }
 
 /// The tokens up to the comma or parenthesis that ends a list item.
@@ -265,29 +142,6 @@ pub fn virtual_table_module(create: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[track_caller]
-    fn check(sql: &str, expected: Kind) {
-        assert_eq!(Kind::of(sql), expected, "{sql:?}");
-    }
-
-    #[test]
-    fn classifies_statements_by_first_keyword() {
-        check("INSERT INTO t VALUES(1)", Kind::Data);
-        check(" -- a comment\n /* another */ select 1", Kind::Data);
-        check("\u{feff}with a as (select 1) delete from t", Kind::Data);
-        check("VALUES(1)", Kind::Data);
-        check("CREATE TABLE t(x)", Kind::Other);
-        check("INSERTED", Kind::Other);
-        check("EXPLAIN INSERT INTO t VALUES(1)", Kind::Other);
-        check("analyze", Kind::Other);
-        check("", Kind::Other);
-        check("/* unfinished", Kind::Other);
-        check("-- INSERT", Kind::Other);
-        check(";INSERT INTO t VALUES(1)", Kind::Data);
-        check(" ; -- c\n ;DROP TABLE t", Kind::Other);
-        check(";", Kind::Other);
-    }
 
     #[test]
     fn reserved_names_are_found_in_any_position() {

@@ -158,7 +158,7 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
 /// files of the catalogue.
 async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<DatabaseName> {
     let statement = Statement {
-        sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
+        sql: "SELECT name FROM tables WHERE fileid = ?".into(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
         expect: None,
     };

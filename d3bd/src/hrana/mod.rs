@@ -97,7 +97,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
         }
         "describe" => {
             let text = stream.text(sql, sql_id)?;
-            return stream.describe(text).await.map(HranaResponse::Description);
+            return stream.describe(text.into()).await.map(HranaResponse::Description);
         }
         "get_autocommit" => return Ok(HranaResponse::Autocommit(stream.is_autocommit())),
         "sequence" => {

@@ -5,12 +5,12 @@
 //! need to be interactive.
 
 use d3b::functions::Functions;
-use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult, sql};
+use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult};
 
 use super::control::Control;
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
-use super::stream::{Encoding, Stream, is_local, only_reads};
+use super::stream::{Encoding, Stream, is_local};
 use crate::Result;
 
 /// A statement with its condition.
@@ -26,12 +26,12 @@ pub(super) struct Step {
 
 impl Step {
     pub fn new(condition: Option<Condition>, statement: Result<Statement>, shown: ResultParts) -> Step {
-        let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
+        let control = statement.as_ref().ok().and_then(|statement| Control::of(statement.sql.info()));
         Step { condition, statement, control, shown, functions: None }
     }
 
     fn creates_temporary(&self) -> bool {
-        self.statement.as_ref().is_ok_and(|statement| sql::creates_temporary(&statement.sql))
+        self.statement.as_ref().is_ok_and(|statement| statement.sql.info().creates_temporary())
     }
 
     /// Whether the step should run, given the outcomes so far.
@@ -219,7 +219,7 @@ async fn run_as_one_operation(
     let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
         // A read needs no log entry.
-        1 if only_reads(&statements[0].sql) => {
+        1 if !statements[0].sql.info().may_write() => {
             let result = stream.run(statements.remove(0), None, None, form(first)).await;
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
@@ -265,13 +265,11 @@ async fn run_as_one_operation(
 
 #[cfg(test)]
 mod tests {
-    use d3b::Arguments;
-
     use super::*;
 
     fn step(sql: &str, condition: Option<&str>) -> Step {
         let condition = condition.map(|json| serde_json::from_str(json).unwrap());
-        let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
+        let statement = Statement::new(sql);
         Step::new(condition, Ok(statement), ResultParts::ALL)
     }
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
 use d3b::functions::{Functions, StepFunctions, row_size};
-use d3b::pragma::{PRAGMAS, Pragma, is_true};
-use d3b::sql::{SqlToken, TokenKind};
+use d3b::sql::pragma::{PRAGMAS, Pragma, is_true};
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
     OperationResult, Rejection, ResultParts, Statement, StatementResult, Value, sql,
@@ -153,11 +153,11 @@ impl Stream {
 
     /// Whether a statement must run in an interactive transaction, the only place where the stream's PRAGMAs and temporary
     /// objects exist.
-    fn needs_transaction(&self, sql: &str, has_functions: bool) -> bool {
+    fn needs_transaction(&self, sql: &Sql, has_functions: bool) -> bool {
         let has_pragmas = !self.state.foreign_keys || !self.state.switches.is_empty();
-        let has_functions = has_functions || self.state.case_sensitive_like && !sql::is_pragma(sql);
-        (has_pragmas && !only_reads(sql) || (has_functions || self.uses_temporary(sql)) && !is_local(sql))
-            && !sql::is_vacuum(sql)
+        let has_functions = has_functions || self.state.case_sensitive_like && !sql.info().involves_pragma();
+        (has_pragmas && sql.info().may_write() || (has_functions || self.uses_temporary(sql)) && !is_local(sql))
+            && !sql.info().is_vacuum()
     }
 
     /// Whether the stream has no state that a write would depend on.
@@ -168,8 +168,8 @@ impl Stream {
             && !self.state.case_sensitive_like
     }
 
-    fn uses_temporary(&self, sql: &str) -> bool {
-        !self.state.temporary.is_empty() || sql::creates_temporary(sql)
+    fn uses_temporary(&self, sql: &Sql) -> bool {
+        !self.state.temporary.is_empty() || sql.info().creates_temporary()
     }
 
     /// # Errors
@@ -217,7 +217,7 @@ impl Stream {
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
         let named = stmt.named_args.unwrap_or_default();
         let values = if named.is_empty() { positional } else { in_order(&sql, positional, named)? };
-        let statement = Statement { sql, arguments: Arguments::Positional(values), expect: None };
+        let statement = Statement { sql: sql.into(), arguments: Arguments::Positional(values), expect: None };
         check_size(&statement)?;
         Ok(statement)
     }
@@ -227,14 +227,13 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
-    pub async fn describe(&mut self, sql: String) -> Result<Inspection> {
-        let is_readonly = Control::of(&sql).is_some_and(|control| !matches!(control, Control::Tuning(_)));
+    pub async fn describe(&mut self, sql: Sql) -> Result<Inspection> {
+        let is_readonly = Control::of(sql.info()).is_some_and(|control| !matches!(control, Control::Tuning(_)));
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
-        let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
-        if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
+        if is_readonly || matches!(sql.info(), StatementInfo::Alter | StatementInfo::Vacuum(_)) {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
         }
-        if sql::creates_temporary(&sql) {
+        if sql.info().creates_temporary() {
             let parameters = sql::parameters(&sql).into_iter().map(|name| name.map(str::to_owned)).collect();
             return Ok(Inspection { parameters, columns: Vec::new(), is_explain: false, is_readonly: false });
         }
@@ -258,12 +257,12 @@ impl Stream {
 
     /// Whether a statement's rows can be streamed. It must not change the stream state, because the baton is sent
     /// before the rows.
-    pub fn can_stream(&self, sql: &str) -> bool {
+    pub fn can_stream(&self, sql: &Sql) -> bool {
         self.state.transaction.is_none()
             && self.state.temporary.is_empty()
             && !self.state.case_sensitive_like
-            && only_reads(sql)
-            && !sql::is_pragma(sql)
+            && sql.info().is_query()
+            && !sql.info().involves_pragma()
             && !self.needs_counters(sql)
     }
 
@@ -292,12 +291,12 @@ impl Stream {
         form: Form,
     ) -> Result<Vec<u8>> {
         self.check_results()?;
-        if self.state.suspended.is_some() && functions.is_none() && writes(&statement.sql) {
+        if self.state.suspended.is_some() && functions.is_none() && statement.sql.info().may_write() {
             self.close().await;
         }
         let result = match control {
             Some(control) => Box::pin(self.control(control, statement)).await?,
-            None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
+            None if self.state.switches.contains("query_only") && statement.sql.info().may_write() => {
                 const SQLITE_READONLY: i32 = 8;
                 let error = state_error("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
                 return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..error });
@@ -321,7 +320,7 @@ impl Stream {
     }
 
     /// Whether the statement reads counters set by earlier statements, such as `last_insert_rowid()`.
-    fn needs_counters(&self, sql: &str) -> bool {
+    fn needs_counters(&self, sql: &Sql) -> bool {
         self.state.counters != Counters::default() && sql::asks_for_counters(sql)
     }
 
@@ -585,7 +584,7 @@ impl Stream {
             return Err(state_error("the outcome of COMMIT is unknown").with_hint("repeat COMMIT, or send ROLLBACK"));
         }
         if self.uses_temporary(&statement.sql)
-            && !only_reads(&statement.sql)
+            && (statement.sql.info().may_write() || statement.sql.info().is_savepoint())
             && let Some(transaction) = &mut self.state.transaction
         {
             transaction.temporary = Some(Vec::new());
@@ -632,7 +631,7 @@ impl Stream {
         shown: ResultParts,
     ) -> Result<StatementResult> {
         let counters = self.state.counters;
-        let writes = writes(&statement.sql);
+        let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
         if self.is_autocommit() {
             self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }, None).await?;
@@ -697,7 +696,7 @@ impl Stream {
 /// Builds a statement that the stream runs on its client's behalf.
 fn internal(sql: String, arguments: &[String]) -> Statement {
     let arguments = Arguments::Positional(arguments.iter().cloned().map(Value::Text).collect());
-    Statement { sql, arguments, expect: None }
+    Statement { sql: sql.into(), arguments, expect: None }
 }
 
 /// Builds a SQLITE_ERROR about the connection state.
@@ -712,27 +711,13 @@ fn too_large() -> ApiError {
 }
 
 /// Returns the value that a statement assigns to [`DEFER`], if any.
-fn defers(sql: &str) -> Option<bool> {
-    Pragma::parse(sql).filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
+fn defers(sql: &Sql) -> Option<bool> {
+    sql.info().pragma().filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
 }
 
 /// Whether a statement is a PRAGMA that cannot be part of a replicated write.
-pub(super) fn is_local(sql: &str) -> bool {
-    Pragma::parse(sql).is_some_and(|pragma| pragma.is_local())
-}
-
-fn writes(sql: &str) -> bool {
-    !only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| pragma.writes())
-}
-
-/// Whether a statement is guaranteed not to change any rows.
-pub(super) fn only_reads(sql: &str) -> bool {
-    let is_one_of = |token: SqlToken<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
-    let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);
-    words.next().is_some_and(|first| {
-        is_one_of(first, &["SELECT", "VALUES", "EXPLAIN", "PRAGMA"])
-            || first.is("WITH") && !words.any(|word| is_one_of(word, &["INTO", "UPDATE", "DELETE"]))
-    })
+pub(super) fn is_local(sql: &Sql) -> bool {
+    sql.info().pragma().is_some_and(Pragma::is_local)
 }
 
 /// Resolves all arguments to positional ones. A name may omit its prefix character (`:`, `@`, `$` or `?`). Named

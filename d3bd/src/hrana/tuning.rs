@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use d3b::Value;
-use d3b::pragma::{self, NO_OPERATION, Pragma, PragmaRule};
+use d3b::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule};
 use serde::{Deserialize, Serialize};
 
 const NUMBERS: [&str; 7] = [

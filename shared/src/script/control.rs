@@ -1,8 +1,8 @@
 //! Script statements that change connection state: transactions, savepoints and settings.
 
 use crate::api::TransactionMode;
-use crate::pragma::{PRAGMAS, Pragma, PragmaRule, is_true};
-use crate::sql;
+use crate::sql::pragma::{PRAGMAS, Pragma, PragmaRule, is_true};
+use crate::sql::{StatementInfo, TransactionControl};
 
 /// Maximum number of open savepoints.
 const DEPTH_MAX: usize = 1_000;
@@ -65,33 +65,19 @@ impl ScriptSetting {
 
 impl ScriptControl {
     /// Parses a control statement. Returns `None` for other statements and for invalid syntax.
-    pub fn of(sql: &str) -> Option<ScriptControl> {
-        if !sql::begins_with(sql, &["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "PRAGMA"]) {
-            return None;
+    pub fn of(info: &StatementInfo) -> Option<ScriptControl> {
+        if let Some(Pragma { name, value }) = info.pragma() {
+            let setting = ScriptSetting::named(name)?;
+            let set = |value| ScriptControl::Set(setting, is_true(value));
+            return Some(value.as_deref().map_or(ScriptControl::Get(setting), set));
         }
-        let words: Vec<String> = sql::plain_words(sql).take(10).collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let ends = |rest: &[&str]| matches!(rest, [] | ["transaction"] | ["transaction", _]);
-        Some(match words.as_slice() {
-            ["begin", "immediate" | "exclusive", rest @ ..] if ends(rest) => {
-                ScriptControl::Begin(TransactionMode::Immediate)
-            }
-            ["begin", "concurrent", rest @ ..] if ends(rest) => ScriptControl::Begin(TransactionMode::Concurrent),
-            ["begin", "deferred", rest @ ..] | ["begin", rest @ ..] if ends(rest) => {
-                ScriptControl::Begin(TransactionMode::Deferred)
-            }
-            ["commit" | "end", rest @ ..] if ends(rest) => ScriptControl::Commit,
-            ["rollback", rest @ .., "to", "savepoint", name] | ["rollback", rest @ .., "to", name] if ends(rest) => {
-                ScriptControl::RollBackTo((*name).to_owned())
-            }
-            ["rollback", rest @ ..] if ends(rest) => ScriptControl::RollBack,
-            ["savepoint", name] => ScriptControl::Savepoint((*name).to_owned()),
-            ["release", "savepoint", name] | ["release", name] => ScriptControl::Release((*name).to_owned()),
-            _ => {
-                let Pragma { name, value } = Pragma::parse(sql)?;
-                let setting = ScriptSetting::named(&name)?;
-                value.map_or(ScriptControl::Get(setting), |value| ScriptControl::Set(setting, is_true(&value)))
-            }
+        Some(match info.control()? {
+            TransactionControl::Begin(mode) => ScriptControl::Begin(*mode),
+            TransactionControl::Commit => ScriptControl::Commit,
+            TransactionControl::Rollback => ScriptControl::RollBack,
+            TransactionControl::Savepoint(name) => ScriptControl::Savepoint(name.to_ascii_lowercase()),
+            TransactionControl::Release(name) => ScriptControl::Release(name.to_ascii_lowercase()),
+            TransactionControl::RollbackTo(name) => ScriptControl::RollBackTo(name.to_ascii_lowercase()),
         })
     }
 }
@@ -183,7 +169,7 @@ mod tests {
             ("PRAGMA foreign_key_check", None),
             ("SELECT 'BEGIN'", None),
         ] {
-            assert_eq!(ScriptControl::of(sql), expected, "{sql}");
+            assert_eq!(ScriptControl::of(&StatementInfo::of(sql)), expected, "{sql}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead};
 
-use crate::sql::{self, TokenKind};
+use crate::sql::{self, Sql, TokenKind};
 
 /// Maximum statement length in bytes. Large enough for the hex literal of the largest BLOB a write may store.
 const STATEMENT_BYTES_MAX: usize = 130 << 20;
@@ -11,7 +11,7 @@ const STATEMENT_BYTES_MAX: usize = 130 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptStatement {
     /// Starts at the first token, and can be terminated by appending a semicolon.
-    pub sql: String,
+    pub sql: Sql,
     /// The 1-based number of the first line.
     pub line: usize,
 }
@@ -69,7 +69,7 @@ impl<R: BufRead> ScriptReader<R> {
                 let next = PartialStatement::at(self.partial.line);
                 let text = String::from_utf8(std::mem::replace(&mut self.partial, next).text);
                 return Ok(Some(ScriptStatement {
-                    sql: text.or_else(|error| as_utf8(error.as_bytes())).map_err(malformed)?,
+                    sql: text.or_else(|error| as_utf8(error.as_bytes())).map_err(malformed)?.into(),
                     line,
                 }));
             }
@@ -185,7 +185,9 @@ impl PartialStatement {
     /// Returns true if a semicolon would end the statement. A trigger body ends with `; END`.
     fn is_complete(&self) -> bool {
         match self.in_trigger {
-            Some(at) => sql::begins_with(&String::from_utf8_lossy(&self.text[at..]), &["END"]),
+            Some(at) => sql::significant_tokens(&String::from_utf8_lossy(&self.text[at..]))
+                .next()
+                .is_some_and(|it| it.is("END")),
             None if matches!(self.text[0], b'C' | b'c' | b'E' | b'e') => {
                 sql::first_complete(&format!("{};", String::from_utf8_lossy(&self.text))).is_some()
             }

@@ -2,7 +2,7 @@
 //!
 //! Like SQLite, d3b ignores unknown PRAGMAs.
 
-use crate::sql::{SqlToken, words};
+use super::lexer::{SqlToken, TokenKind};
 
 /// How d3b handles a PRAGMA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,11 +145,10 @@ pub struct Pragma {
 }
 
 impl Pragma {
-    /// Parses a single PRAGMA statement. Returns `None` for other SQL, and for schemas other than `main` and `temp`.
-    pub fn parse(sql: &str) -> Option<Pragma> {
-        let words = words(sql, "PRAGMA", 8)?;
+    /// Parses the tokens after `PRAGMA`. Returns `None` if they are malformed, or name a schema other than `main` and `temp`.
+    pub(super) fn parse(words: &[SqlToken<'_>]) -> Option<Pragma> {
         let is_schema = |token: &SqlToken<'_>| token.names("main") || token.names("temp");
-        let words = match &words[..] {
+        let words = match words {
             [schema, dot, rest @ ..] if is_schema(schema) && dot.text == "." => rest,
             all => all,
         };
@@ -162,7 +161,10 @@ impl Pragma {
         let value = match value {
             None => None,
             Some([value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
-            Some([sign, number]) if matches!(sign.text, "+" | "-") => Some(format!("{}{}", sign.text, number.text)),
+            // The lexer splits a number at its signs and decimal point.
+            Some(number @ [_, _, ..]) if number.iter().all(|part| part.kind == TokenKind::Other) => {
+                Some(number.iter().map(|part| part.text).collect())
+            }
             Some(_) => return None,
         };
         Some(Pragma { name: name.name()?.to_ascii_lowercase(), value })

@@ -81,6 +81,9 @@ fn lock_blocks_only_writers_of_its_database() {
     writer.run("BEGIN; SELECT n FROM t WHERE id = 1");
     writer.fails("INSERT INTO t(n) VALUES(2)", LOCKED);
     writer.run("WITH q AS (SELECT replace('a', 'b', 'c')) SELECT 1 FROM q");
+    writer.run("WITH q AS (SELECT 'delete' AS \"into\") SELECT /* update */ 1 FROM q");
+    assert!(writer.try_run("SELEC 1").unwrap_err().contains("syntax error"));
+    writer.fails("WITH q AS (SELECT 2) REPLACE INTO t(n) SELECT * FROM q", LOCKED);
     // This outlasts an unrenewed lease.
     let insert = json!({"sql": "INSERT INTO t(n) VALUES(3)"});
     cluster.replica(2).post("/v1/db/shop/query?timeout=3500ms", &insert).expect_error(Code::Busy);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::entry::{Applied, ChosenEntry, FingerprintRead};
 use d3b::{
-    Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
+    Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
 use d3b_engine::checksum;
@@ -478,7 +478,7 @@ impl Real {
 
     /// Runs a query and formats each row as a line.
     fn rows(&self, db: &str, sql: &str) -> Result<Vec<String>, String> {
-        let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
+        let statement = Statement::new(sql);
         let wanted = CancelToken::until(Instant::now() + Duration::from_secs(60));
         let mut lines = RowLines(Vec::new());
         self.readers_of(db)

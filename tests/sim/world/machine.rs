@@ -326,7 +326,7 @@ impl BankOverlay for FakeOverlay {
         let table = String::new();
         let first = self.state.unreserved;
         let rowids = match &mut self.reserved {
-            _ if statement.sql != TRANSFERRED => Vec::new(),
+            _ if statement.sql.as_str() != TRANSFERRED => Vec::new(),
             None => vec![RowidRule::AtLeast { table, first }],
             Some(reserved) => {
                 let rowid = reserved.find(|rowid| !self.state.transferred.contains_key(rowid));
@@ -615,7 +615,9 @@ impl FakeData {
 /// The disk space an operation needs in the fake.
 fn bytes_of(operation: &Operation) -> u64 {
     match operation {
-        Operation::Sql { statements, .. } => 100 * statements.iter().filter(|it| it.sql != DELETE).count() as u64,
+        Operation::Sql { statements, .. } => {
+            100 * statements.iter().filter(|it| it.sql.as_str() != DELETE).count() as u64
+        }
         Operation::Transaction(transaction) => 100 * transaction.steps.len() as u64,
         Operation::Access(_)
         | Operation::KeepChanges { .. }

@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 use std::sync::Arc;
 
 use d3b::functions::CallValue;
+use d3b::sql::quoted_name;
 use d3b::{Value, sql};
 use libsqlite3_sys as ffi;
 
@@ -14,7 +15,6 @@ use super::handles::{Db, Handle, Locked, Shared, Stmt, Text, export, lookup, reg
 use super::statement::{finalize, prepare, store};
 use crate::error::{Error, Result};
 use crate::local::prepared::string;
-use crate::local::schema::quoted_name;
 
 type BlobHandle = *mut ffi::sqlite3_blob;
 
@@ -98,7 +98,9 @@ impl Blob {
     fn load(&self, db: &Locked, rowid: i64) -> Result<()> {
         let Blob { table, column, .. } = self;
         self.bytes.take();
-        let query = format!("SELECT typeof({column}), CAST({column} AS BLOB) FROM {table} WHERE _rowid_ = {rowid}");
+        // SQLite would take the unqualified name of a missing column for a string.
+        let query =
+            format!("SELECT typeof(t.{column}), CAST(t.{column} AS BLOB) FROM {table} t WHERE _rowid_ = {rowid}");
         let message = match db.query(&query)?.pop().as_deref_mut() {
             Some([Value::Text(kind), Value::Blob(bytes)]) if kind == "blob" || kind == "text" => {
                 self.bytes.replace(std::mem::take(bytes));
@@ -132,7 +134,7 @@ impl Blob {
         let length = Value::Integer(self.bytes.borrow().len() as i64);
         let args =
             [Value::Integer(offset as i64), Value::Blob(data.to_vec()), Value::Integer(self.rowid.get()), length];
-        db.execute(&update, &args.map(CallValue))?;
+        db.execute(&update.into(), &args.map(CallValue))?;
         if db.stream.counters().changes == 0 {
             return Err(Error::new(ffi::SQLITE_ABORT, "query aborted"));
         }

@@ -7,11 +7,12 @@ use std::ffi::{CStr, c_int};
 
 use d3b::Value;
 use d3b::functions::{Call, CallOutcome, CallResult, CallValue, Declaration};
+use d3b::sql::quoted_name;
 use libsqlite3_sys as ffi;
 
 use super::library::real;
 use super::prepared::Prepared;
-use super::schema::{SchemaCopy, create_function, quoted_name};
+use super::schema::{SchemaCopy, create_function};
 use super::values::ValueFactory;
 use crate::error::{Error, Result};
 

@@ -9,7 +9,7 @@ use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 
 use d3b::Value;
-use d3b::sql::{self, TokenKind};
+use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, quoted_name};
 use libsqlite3_sys as ffi;
 
 use super::library::real;
@@ -183,20 +183,19 @@ impl SchemaCopy {
     }
 
     /// Follows a statement that has succeeded in the cluster.
-    pub fn follow(&self, sql: &str, is_in_transaction: bool) {
-        if sql::begins_with(sql, &["CREATE", "DROP", "ALTER"]) {
-            self.has_temporary.set(self.has_temporary.get() || sql::creates_temporary(sql));
-            let can_repeat = !sql::begins_with(sql, &["CREATE"]) || is_plain_create(sql);
-            if !can_repeat || self.execute(sql).is_err() {
+    pub fn follow(&self, sql: &Sql, is_in_transaction: bool) {
+        let info = sql.info();
+        let names_schema = || sql::tokens(sql).any(|it| it.names("sqlite_master") || it.names("sqlite_schema"));
+        if info.is_ddl() {
+            self.has_temporary.set(self.has_temporary.get() || info.creates_temporary());
+            if matches!(info, StatementInfo::Create { has_query: true, .. }) || self.execute(sql).is_err() {
                 self.is_stale.set(true);
             }
             self.called.borrow_mut().extend(called_functions(sql));
             self.is_provisional.set(true);
-        } else if sql::begins_with(sql, &["UPDATE"])
-            && sql::tokens(sql).any(|it| it.names("sqlite_master") || it.names("sqlite_schema"))
-        {
+        } else if *info == StatementInfo::Update && names_schema() {
             self.is_stale.set(true);
-        } else if sql::begins_with(sql, &["ROLLBACK"]) {
+        } else if let Some(TransactionControl::Rollback | TransactionControl::RollbackTo(_)) = info.control() {
             self.follow_rollback();
         }
         if !is_in_transaction {
@@ -211,13 +210,7 @@ impl SchemaCopy {
 
 /// Whether a statement is a `CREATE` that runs no query, unlike `CREATE TABLE ... AS`.
 fn is_plain_create(sql: &str) -> bool {
-    let head = || sql::significant_tokens(sql).take_while(|token| token.text != "(");
-    let has = |keyword| head().any(|token| token.is(keyword));
-    sql::begins_with(sql, &["CREATE"]) && !(head().take(3).any(|token| token.is("TABLE")) && has("AS"))
-}
-
-pub(crate) fn quoted_name(name: &str) -> String {
-    format!("`{}`", name.replace('`', "``"))
+    matches!(StatementInfo::of(sql), StatementInfo::Create { has_query: false, .. })
 }
 
 /// Returns the lowercase names of the functions that SQL may call, including those behind operators.
@@ -228,7 +221,7 @@ pub(crate) fn called_functions(sql: &str) -> HashSet<String> {
     let mut tokens = sql::significant_tokens(sql).peekable();
     while let Some(token) = tokens.next() {
         let next = tokens.peek().filter(|next| next.kind == TokenKind::Other).map(|next| next.text);
-        if next == Some("(") || KEYWORDS.iter().any(|keyword| token.is(keyword)) {
+        if next == Some("(") || token.is_any(&KEYWORDS) {
             names.extend(token.name().map(|name| name.to_ascii_lowercase()));
         } else if token.text == "-" && next == Some(">") {
             names.extend(["->".to_owned(), "->>".to_owned()]);

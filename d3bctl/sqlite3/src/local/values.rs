@@ -1,11 +1,11 @@
 //! Turns the cluster's values into real `sqlite3_value` objects, so that type conversions are exactly SQLite's.
 
 use d3b::Value;
+use d3b::sql::quoted_name;
 use libsqlite3_sys as ffi;
 
 use super::library::real;
 use super::prepared::{Prepared, PrivateDatabase};
-use super::schema::quoted_name;
 use crate::error::{Error, Result};
 
 /// A `sqlite3_value`. Freed on drop.

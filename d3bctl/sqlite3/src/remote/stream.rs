@@ -12,8 +12,8 @@ use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
 use d3b::functions::{CallValue, Functions};
-use d3b::pragma::Pragma;
-use d3b::{ApiError, Code, Counters, Digest, IdempotencyKey, Retry, sql};
+use d3b::sql::{Sql, TransactionControl};
+use d3b::{ApiError, Code, Counters, Digest, IdempotencyKey, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -32,14 +32,14 @@ const JOURNAL_BYTES_MAX: usize = 16 << 20;
 /// A Hrana `Stmt`.
 #[derive(Serialize)]
 pub(crate) struct Stmt<'a> {
-    pub sql: &'a str,
+    pub sql: &'a Sql,
     pub args: &'a [CallValue],
     #[serde(skip_serializing_if = "Option::is_none")]
     pub functions: Option<Functions>,
 }
 
 impl<'a> Stmt<'a> {
-    pub fn new(sql: &'a str) -> Stmt<'a> {
+    pub fn new(sql: &'a Sql) -> Stmt<'a> {
         Stmt { sql, args: &[], functions: None }
     }
 }
@@ -145,12 +145,12 @@ impl Stream {
 
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
-        let is_autocommit = self.is_autocommit() && !sql::begins_with(stmt.sql, &["BEGIN", "SAVEPOINT"]);
+        let is_autocommit = self.is_autocommit() && stmt.sql.info().control().is_none();
         let outcome = self.run(stmt, poll);
         // The server leaves it to us to commit a write that needed a transaction, because only that is safe to repeat.
         if is_autocommit
             && !self.is_autocommit()
-            && let Err(failure) = self.run(&Stmt::new("COMMIT"), poll)
+            && let Err(failure) = self.run(&Stmt::new(&"COMMIT".into()), poll)
         {
             self.abandon();
             return Err(failure);
@@ -187,15 +187,13 @@ impl Stream {
         let _ = self.cluster.send(request, Delivery { may_repeat: true, is_slow: false });
     }
 
-    fn kind_of(&self, sql: &str) -> Kind {
-        match &*self.transaction.borrow() {
-            None => Kind::Autocommit,
-            Some(_) if sql::begins_with(sql, &["COMMIT", "END"]) => Kind::Commit,
-            Some(transaction) if transaction.is_savepoint && sql::begins_with(sql, &["RELEASE"]) => Kind::Commit,
-            Some(_) if sql::begins_with(sql, &["ROLLBACK"]) && !sql::tokens(sql).any(|it| it.is("TO")) => {
-                Kind::Rollback
-            }
-            Some(_) => Kind::InTransaction,
+    fn kind_of(&self, sql: &Sql) -> Kind {
+        match (&*self.transaction.borrow(), sql.info().control()) {
+            (None, _) => Kind::Autocommit,
+            (Some(_), Some(TransactionControl::Commit)) => Kind::Commit,
+            (Some(transaction), Some(TransactionControl::Release(_))) if transaction.is_savepoint => Kind::Commit,
+            (Some(_), Some(TransactionControl::Rollback)) => Kind::Rollback,
+            (Some(_), _) => Kind::InTransaction,
         }
     }
 
@@ -221,7 +219,7 @@ impl Stream {
             None => {}
         }
         let json = serde_json::to_string(stmt).expect("a statement serializes to JSON");
-        let key = (kind == Kind::Autocommit && !sql::only_reads(stmt.sql)).then(new_key);
+        let key = (kind == Kind::Autocommit && stmt.sql.info().may_write()).then(new_key);
         let started = Instant::now();
         let mut deadline = None;
         let mut backoff = BACKOFF_MIN;
@@ -245,7 +243,7 @@ impl Stream {
                 return Err(Failure::Server(Box::new(ApiError::new(Code::TransactionNotFound, detail))));
             }
             must_replay |= recovery == Recovery::Replay;
-            if must_replay && !self.has_written() && sql::begins_with(stmt.sql, &["COMMIT", "END"]) {
+            if must_replay && !self.has_written() && stmt.sql.info().control() == Some(&TransactionControl::Commit) {
                 self.abandon();
                 return Ok(Rows::default());
             }
@@ -294,7 +292,7 @@ impl Stream {
     }
 
     /// Moves to the state after a statement.
-    fn accept(&self, sql: &str, json: String, reply: Reply) -> Result<Rows, Failure> {
+    fn accept(&self, sql: &Sql, json: String, reply: Reply) -> Result<Rows, Failure> {
         let Reply { state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
         let origin = self.state.replace(state);
@@ -306,7 +304,7 @@ impl Stream {
         let transaction = transaction.get_or_insert_with(|| Transaction {
             origin,
             process: std::process::id(),
-            is_savepoint: sql::begins_with(sql, &["SAVEPOINT"]),
+            is_savepoint: sql.info().is_savepoint(),
             has_written: false,
             journal: Some(Vec::new()),
             journal_bytes: 0,
@@ -318,12 +316,13 @@ impl Stream {
             Ok(_) | Err(_) => true,
         };
         if has_run {
-            transaction.has_written |= may_write(sql);
+            transaction.has_written |= sql.info().may_write();
             transaction.journal_bytes += json.len();
             transaction.journal.take_if(|_| transaction.journal_bytes > JOURNAL_BYTES_MAX);
         }
         // Replaying a failed COMMIT could make it succeed.
-        let is_failed_commit = outcome.is_err() && sql::begins_with(sql, &["COMMIT", "END", "RELEASE"]);
+        let is_failed_commit = outcome.is_err()
+            && matches!(sql.info().control(), Some(TransactionControl::Commit | TransactionControl::Release(_)));
         if let Some(journal) = transaction.journal.as_mut().filter(|_| has_run && !is_failed_commit) {
             journal.push((json, digest));
         }
@@ -366,17 +365,6 @@ impl Stream {
                 Failure::Local(Error::new(code, format!("{message}; the transaction may or may not have committed")))
             }
             _ => failure,
-        }
-    }
-}
-
-/// Whether a statement may change the database.
-pub(crate) fn may_write(sql: &str) -> bool {
-    match Pragma::parse(sql) {
-        Some(pragma) => pragma.writes(),
-        None => {
-            let controls = ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
-            !sql::only_reads(sql) && !sql::begins_with(sql, &controls)
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::error::{CliError, ErrorLocation, Exit, Result, rejected};
 use crate::output::progress::Indicator;
 use crate::output::{self, Output, columns, fields};
 use crate::session::{Session, print_error};
-use crate::sql::keywords::quoted_name;
+use crate::sql::keywords::quoted_if_needed;
 use crate::sql::location::suggest;
 use crate::sql::results::select;
 use crate::sql::tables::Tables;
@@ -178,7 +178,7 @@ impl Sender<'_> {
     }
 
     fn count(&self) -> Result<u64> {
-        let sql = format!("SELECT count(*) FROM {}", quoted_name(&self.import.table));
+        let sql = format!("SELECT count(*) FROM {}", quoted_if_needed(&self.import.table));
         match select(self.session, &self.import.db, &sql)?.concat().as_slice() {
             [Value::Integer(count)] => Ok(count.unsigned_abs()),
             other => Err(rejected(format!("unexpected result of {sql}: {other:?}"))),

@@ -8,7 +8,7 @@ use super::rows::{Field, ReadError, Row, Type, canonical_integer, is_infinity, i
 use crate::cli::{ColumnType, Import};
 use crate::error::{Result, rejected};
 use crate::session::print_error;
-use crate::sql::keywords::quoted_name;
+use crate::sql::keywords::quoted_if_needed;
 use crate::sql::location::suggest;
 
 /// SQLite's column limit.
@@ -45,7 +45,7 @@ struct Column {
 impl Column {
     fn new(name: String) -> Column {
         Column {
-            sql: quoted_name(&name),
+            sql: quoted_if_needed(&name),
             name,
             inferred: Type::Unknown,
             with_commas: Type::Unknown,
@@ -272,7 +272,7 @@ impl<'a> Plan<'a> {
             }
             let declared = target.declared.to_ascii_uppercase();
             let has = |words: &[&str]| words.iter().any(|word| declared.contains(word));
-            column.sql = quoted_name(&target.name);
+            column.sql = quoted_if_needed(&target.name);
             if has(&["INT", "REAL", "FLOA", "DOUB", "DECIMAL", "NUMERIC"]) {
                 column.declared = Some(Type::Real);
             } else if has(&["CHAR", "CLOB", "TEXT"]) {
@@ -317,7 +317,7 @@ impl<'a> Plan<'a> {
 
     pub(super) fn create(&self) -> String {
         let columns = self.columns.iter().map(|column| format!("{}{}", column.sql, column.kind().sql()));
-        format!("CREATE TABLE {}({})", quoted_name(&self.import.table), columns.collect::<Vec<_>>().join(", "))
+        format!("CREATE TABLE {}({})", quoted_if_needed(&self.import.table), columns.collect::<Vec<_>>().join(", "))
     }
 
     /// Returns a row's arguments, or `None` if the row is not data.
@@ -340,7 +340,7 @@ impl<'a> Plan<'a> {
         let columns = self.columns.iter().enumerate();
         let present = columns.filter(|(index, column)| !column.is_skipped && absent.binary_search(index).is_err());
         let names: Vec<&str> = present.map(|(_, column)| column.sql.as_str()).collect();
-        let table = quoted_name(&self.import.table);
+        let table = quoted_if_needed(&self.import.table);
         if names.is_empty() {
             return format!("INSERT INTO {table} DEFAULT VALUES");
         }

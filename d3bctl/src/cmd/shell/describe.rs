@@ -29,10 +29,11 @@ pub(super) fn tables(shell: &mut Shell, types: &str, pattern: Option<&str>) -> R
 
 pub(super) fn indexes(shell: &mut Shell, pattern: Option<&str>) -> Result<()> {
     let like = like(pattern);
-    shell.query(&format!(
+    let sql = format!(
         "SELECT name, tbl_name AS \"table\" FROM sqlite_schema WHERE type = 'index' AND (tbl_name {like} OR name {like}) \
          ORDER BY tbl_name, name"
-    ))
+    );
+    shell.query(&sql.into())
 }
 
 /// Prints the SQL of the objects whose name or table matches a pattern.

@@ -12,7 +12,7 @@ use rustyline::validate::Validator;
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 
 use super::names::{self, is_command};
-use crate::sql::keywords::{KEYWORDS, is_keyword, quoted_name};
+use crate::sql::keywords::{KEYWORDS, is_keyword, quoted_if_needed};
 use crate::sql::tables::Tables;
 
 /// Maximum number of history entries.
@@ -182,7 +182,7 @@ impl EditorHelper {
             .map_or(0, |at| at + before[at..].chars().next().map_or(0, char::len_utf8));
         let word = before[start..].to_lowercase();
         let is_match = |name: &&str| name.to_lowercase().starts_with(&word);
-        let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(is_match).map(quoted_name).collect();
+        let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(is_match).map(quoted_if_needed).collect();
         if is_command(before) {
             let Some((command, _)) = before.split_once(' ') else {
                 return (0, names::all().filter(|name| name.starts_with(before)).map(str::to_owned).collect());

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use d3b::client::Body;
 use d3b::script::{ScriptControl, ScriptError, ScriptReader, ScriptSetting};
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{Code, sql};
 
 use super::Shell;
@@ -75,7 +76,7 @@ impl Shell {
                     done.map_err(|error| script::locate(error, &command, source.as_deref(), &self.session, ""))?;
                 }
                 Ok(statement) => {
-                    let control = ScriptControl::of(&statement.sql);
+                    let control = ScriptControl::of(statement.sql.info());
                     self.take(InputStatement { statement, source: source.clone(), control, is_committed: true })?;
                 }
                 Err(ScriptError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => self.catch_up()?,
@@ -96,7 +97,7 @@ impl Shell {
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
         // The server rejects a temporary object on its own. In a script, its lifetime would depend on the batching.
-        let is_single = input.is_query() || sql::creates_temporary(&input.statement.sql);
+        let is_single = input.is_query() || input.statement.sql.info().creates_temporary();
         if !was_open && (!takes_scripts || input.source.is_none() || is_single) {
             self.send_committed()?;
             return self.run_single(input);
@@ -161,7 +162,7 @@ impl Shell {
     /// Sends complete transactions and standalone statements.
     fn send_group(&mut self, mut inputs: &[InputStatement]) -> Result<()> {
         while !inputs.is_empty() {
-            let text: String = inputs.iter().flat_map(|input| [&input.statement.sql, ";\n"]).collect();
+            let text: String = inputs.iter().flat_map(|input| [input.statement.sql.as_str(), ";\n"]).collect();
             let Err(error) = self.send_script(Body::bytes(text)) else {
                 inputs.iter().for_each(|input| self.settings.follow(input));
                 break;
@@ -215,7 +216,7 @@ impl Shell {
 
     /// Runs a statement on its own, or in the interactive transaction.
     fn run_single(&mut self, mut input: InputStatement) -> Result<()> {
-        let sql = input.statement.sql.trim_end();
+        let sql = &Sql::from(input.statement.sql.trim_end());
         let is_alone = self.transaction.is_none();
         let has_state = !self.settings.statements().is_empty() || needs_script(&input);
         let result = self.timed(|shell| match &input.control {
@@ -226,7 +227,7 @@ impl Shell {
             Some(ScriptControl::Set(..)) if is_alone => Ok(()),
             Some(ScriptControl::Set(setting, on)) => shell.set_in_transaction(*setting, *on, sql),
             None | Some(ScriptControl::Get(_)) if is_alone && has_state && !input.is_query() => {
-                shell.send_script(Body::bytes(sql))
+                shell.send_script(Body::bytes(sql.as_str()))
             }
             _ if is_alone && sql::asks_for_counters(sql) => shell.query_with_counters(sql),
             _ if input.source.is_some() => shell.check_drop(sql).and_then(|()| shell.query(sql)),
@@ -258,7 +259,7 @@ impl Shell {
 fn needs_script(input: &InputStatement) -> bool {
     let is_ignored =
         !input.is_committed && input.control == Some(ScriptControl::Set(ScriptSetting::ForeignKeys, false));
-    let drops = input.source.is_some() && sql::begins_with(&input.statement.sql, &["DROP"]);
+    let drops = input.source.is_some() && matches!(input.statement.sql.info(), StatementInfo::Drop { .. });
     is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
 }
 

@@ -16,7 +16,7 @@ mod words;
 use std::io::{self, BufReader, IsTerminal as _};
 
 use d3b::client::Response;
-use d3b::sql;
+use d3b::sql::Sql;
 
 use super::query;
 use crate::cli;
@@ -101,7 +101,7 @@ impl Shell {
     }
 
     /// Runs a statement in its own transaction, because only a transaction carries the connection's counters.
-    fn query_with_counters(&mut self, sql: &str) -> Result<()> {
+    fn query_with_counters(&mut self, sql: &Sql) -> Result<()> {
         self.begin(d3b::api::TransactionMode::Immediate)?;
         let result = self.query(sql);
         let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
@@ -125,16 +125,16 @@ impl Shell {
     }
 
     /// Sends a statement and prints its result.
-    fn query(&mut self, sql: &str) -> Result<()> {
+    fn query(&mut self, sql: &Sql) -> Result<()> {
         let Some(response) = self.send_query(sql)? else { return Ok(()) };
         self.follow(&response);
-        self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);
+        self.is_stale |= sql.info().is_ddl();
         let (summary, end) = query::show(response, &self.session, &mut self.screen.output())?;
         // Outside a transaction, 0 means that this statement inserted nothing.
         if end.last_insert_rowid != 0 {
             self.last_insert_rowid = end.last_insert_rowid;
         }
-        if end.rows_affected > 0 || sql::begins_with(sql, &["INSERT", "UPDATE", "DELETE", "REPLACE"]) {
+        if end.rows_affected > 0 || sql.info().is_dml() {
             self.changes = end.rows_affected;
         }
         self.session.note(&summary);

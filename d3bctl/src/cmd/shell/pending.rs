@@ -6,9 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use std::rc::Rc;
 
 use d3b::client::Body;
-use d3b::pragma::Pragma;
 use d3b::script::{INLINE_BYTES_MAX, Nesting, ScriptControl, ScriptSetting, ScriptStatement};
-use d3b::sql;
+use d3b::sql::{self, StatementInfo};
 
 /// Pending statements are sent at this size, so that most requests fit inline in a log entry.
 pub(super) const GROUP_BYTES: usize = INLINE_BYTES_MAX as usize * 3 / 4;
@@ -27,23 +26,18 @@ impl InputStatement {
     /// Returns true if the statement appears to return rows, judging by its keywords.
     pub fn has_rows(&self) -> bool {
         let sql = &self.statement.sql;
-        let returns =
-            || sql.to_ascii_uppercase().contains("RETURNING") && sql::tokens(sql).any(|it| it.is("RETURNING"));
-        match self.control {
-            Some(ScriptControl::Get(_)) => true,
-            Some(_) => false,
-            None => sql::begins_with(sql, &["PRAGMA"]) && !sql.contains('=') || self.only_reads() || returns(),
+        match sql.info() {
+            StatementInfo::Pragma(_) => !matches!(self.control, Some(ScriptControl::Set(..))) && !sql.contains('='),
+            info => info.is_query() || info.is_dml() && sql::tokens(sql).any(|token| token.is("RETURNING")),
         }
-    }
-
-    pub fn only_reads(&self) -> bool {
-        sql::only_reads(&self.statement.sql)
     }
 
     /// Returns true if the statement should be sent as a query and not in a script. Queries stream their rows and need
     /// no write access.
     pub fn is_query(&self) -> bool {
-        self.control.is_none() && (self.only_reads() || sql::begins_with(&self.statement.sql, &["PRAGMA", "VACUUM"]))
+        let info = self.statement.sql.info();
+        self.control.is_none()
+            && (info.is_query() || matches!(info, StatementInfo::Pragma(_) | StatementInfo::Vacuum(_)))
     }
 }
 
@@ -75,8 +69,7 @@ impl ShellSettings {
 
     /// Returns true if `PRAGMA query_only` forbids the statement.
     pub fn forbid(&self, input: &InputStatement) -> bool {
-        let writes = || Pragma::parse(&input.statement.sql).map_or(!input.only_reads(), |pragma| pragma.writes());
-        self.0.contains(&(ScriptSetting::QueryOnly, true)) && input.control.is_none() && writes()
+        self.0.contains(&(ScriptSetting::QueryOnly, true)) && input.statement.sql.info().may_write()
     }
 
     pub fn statements(&self) -> Vec<String> {
@@ -154,6 +147,9 @@ impl Spool {
         let [at, length, line, source] = location.splitn(4, ' ').collect::<Vec<_>>()[..] else { return None };
         let mut sql = vec![0; length.parse().ok()?];
         self.text.get_ref().read_exact_at(&mut sql, at.parse().ok()?).ok()?;
-        Some((ScriptStatement { sql: String::from_utf8(sql).ok()?, line: line.parse().ok()? }, source.to_owned()))
+        Some((
+            ScriptStatement { sql: String::from_utf8(sql).ok()?.into(), line: line.parse().ok()? },
+            source.to_owned(),
+        ))
     }
 }

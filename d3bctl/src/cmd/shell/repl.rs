@@ -161,7 +161,7 @@ impl Repl {
             return Ok(());
         }
         self.editor.remember(format!("{sql} {command}").trim_end());
-        self.only_reads = sql::statements(&sql).all(sql::only_reads);
+        self.only_reads = sql::statements(&sql).all(|sql| sql::StatementInfo::of(sql).is_query());
         self.last = sql;
         self.shell.run_input(self.last.as_bytes(), None)
     }

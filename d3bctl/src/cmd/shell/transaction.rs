@@ -3,6 +3,7 @@
 use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::script::{ScriptSetting, cascade_query, cascade_rejection};
+use d3b::sql::Sql;
 use d3b::{Code, Rejection};
 
 use super::Shell;
@@ -40,10 +41,13 @@ impl Shell {
             Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder, has_unwanted_keys });
         // The shell enforces `query_only` itself.
         let pragmas = self.settings.statements();
-        pragmas.iter().filter(|it| !it.contains(ScriptSetting::QueryOnly.name())).try_for_each(|it| self.query(it))
+        pragmas
+            .iter()
+            .filter(|it| !it.contains(ScriptSetting::QueryOnly.name()))
+            .try_for_each(|it| self.query(&it.as_str().into()))
     }
 
-    pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &str) -> Result<()> {
+    pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &Sql) -> Result<()> {
         match setting {
             ScriptSetting::ForeignKeys if on != self.settings.has_foreign_keys() => {
                 print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
@@ -56,9 +60,9 @@ impl Shell {
     }
 
     /// Rejects a cascading DROP TABLE from a file in an interactive transaction, as a script would.
-    pub(super) fn check_drop(&mut self, sql: &str) -> Result<()> {
+    pub(super) fn check_drop(&mut self, sql: &Sql) -> Result<()> {
         let is_unwanted = self.transaction.as_ref().is_some_and(|transaction| transaction.has_unwanted_keys);
-        let Some(query) = cascade_query(sql).filter(|_| is_unwanted) else { return Ok(()) };
+        let Some(query) = cascade_query(sql.info()).filter(|_| is_unwanted) else { return Ok(()) };
         let Some(response) = self.send_query(&query)? else { return Ok(()) };
         if ResultReader::new(response)?.next()?.is_none() {
             return Ok(());

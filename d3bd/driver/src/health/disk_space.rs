@@ -11,6 +11,7 @@
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
 use d3b::entry::{WriteBudget, WriteLimits};
+use d3b::sql::StatementInfo;
 use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
@@ -90,7 +91,6 @@ pub enum Need {
 /// The disk space requirement of an operation.
 #[must_use]
 pub fn need(operation: &Operation) -> Need {
-    let removes = |sql: &str| d3b::sql::removes(sql);
     match operation {
         Operation::Sql { media: Some(MediaChange::Delete { .. }), .. }
         | Operation::Access(_)
@@ -102,7 +102,9 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } => {
             Need::Blob { here: 0, elsewhere: blob.size }
         }
-        Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| removes(&it.sql)) => Need::Removal,
+        Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| it.sql.info().frees_space()) => {
+            Need::Removal
+        }
         Operation::KeepChanges { keep: false, .. } => Need::Removal,
         Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { keep: true, .. } => Need::Write,
         // The rows in a blob are written to the WAL, and then to the database file.
@@ -169,7 +171,7 @@ impl Disks {
     pub(crate) fn budget_of(&self, command: &[u8], in_flight: u64) -> Option<WriteBudget> {
         let (_, disk) = self.limiting_disk?;
         // Most commands do not have to be decoded.
-        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !d3b::sql::removes(sql));
+        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !StatementInfo::of(sql).frees_space());
         // A script's default limits grow with its length, so it always needs a budget.
         if !is_usual
             && d3b::command::is_script(command)

@@ -1,9 +1,8 @@
 //! Notices for the client that uploads a file: what will not work in d3b as it did in the file's application.
 
-use d3b::sql::tokens;
+use d3b::sql::{quoted_name, tokens};
 use d3b_sqlite::error::{has_code, message};
 use d3b_sqlite::missing;
-use d3b_sqlite::text::quoted_name;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
 
 use crate::database::integrity::{self, Cause, shorten};

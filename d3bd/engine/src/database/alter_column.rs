@@ -5,12 +5,13 @@
 //! libsql and SQLite only edit the schema text, so existing rows may contradict it. d3b validates the definition and
 //! rewrites the rows: they keep their values, are converted to the new types, and must satisfy the new constraints.
 
+use d3b::sql::quoted_name;
 use d3b::{Arguments, Code, Counters, Rejection, Statement, StatementResult, Value, sql};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::text::{ColumnChange, quoted_name};
+use d3b_sqlite::text::ColumnChange;
 use d3b_sqlite::{connection, limits, missing};
 use rusqlite::config::DbConfig;
 use rusqlite::{OptionalExtension as _, ffi};
@@ -93,7 +94,7 @@ pub(super) fn edit_schema(
     as_user: &mut AsUser<'_>,
 ) -> Result<StatementResult, OperationError> {
     check_no_temporary(database, "UPDATE sqlite_schema")?;
-    let query = Statement { sql: query, arguments: arguments.clone(), expect: None };
+    let query = Statement { sql: query.into(), arguments: arguments.clone(), expect: None };
     let rows = as_user(database, &query).map_err(undoing)?.rows;
     for row in &rows {
         edit_row(database, row, as_user).map_err(undoing)?;
@@ -166,7 +167,7 @@ fn redefine(
     as_user: &mut AsUser<'_>,
 ) -> Result<(), OperationError> {
     let mut run = |database: &mut Database, sql| -> Result<i64, OperationError> {
-        let result = as_user(database, &Statement { sql, arguments: Arguments::default(), expect: None })?;
+        let result = as_user(database, &Statement::new(sql))?;
         Ok(if let [Value::Integer(count)] = result.rows.concat()[..] { count } else { 0 })
     };
     let table = quoted_name(name);
@@ -232,7 +233,7 @@ fn parse_compatible(table: &Table, new: &str) -> Result<Option<(Definition, Defi
     let (scratch, guard) = connection::open_unfinished(":memory:".as_ref())?;
     guard.set(Mode::Write);
     let mut create =
-        prepare_single(&scratch, &guard, new)?.map_err(|rejected| Rejection { offset: None, ..rejected })?;
+        prepare_single(&scratch, &guard, &new.into())?.map_err(|rejected| Rejection { offset: None, ..rejected })?;
     let parsed = create.raw_execute().and_then(|_| read(&scratch)).and_then(|new| {
         // The old definition may need a function that only the file's application has.
         let (scratch, _) = connection::open_unfinished(":memory:".as_ref())?;

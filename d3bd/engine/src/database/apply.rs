@@ -357,7 +357,7 @@ fn run(
     if statements.is_empty() && media.is_none() {
         return Err(Rejection::new(Code::BadRequest, "the operation contains no statements").into());
     }
-    if statements.last().is_some_and(|last| d3b::sql::creates_temporary(&last.sql)) {
+    if statements.last().is_some_and(|last| last.sql.info().creates_temporary()) {
         let statement = u32::try_from(statements.len() - 1).ok();
         return Err(Rejection { statement, ..Rejection::vanishing_temporary() }.into());
     }

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::limits;
-use d3b_sqlite::text;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -107,21 +106,21 @@ impl Definitions {
         })
     }
 
-    /// Records the schema change that `sql` has made since `self` was read. The preupdate hook reports no rows when a
-    /// table is dropped, renamed, altered or created from a query, so those tables are invalidated.
+    /// Records the schema change since `self` was read. The preupdate hook reports no rows when a
+    /// table is dropped, renamed, altered or created from a query (`has_query`), so those tables are invalidated.
     ///
     /// # Errors
     ///
     /// Fails if the schema cannot be read.
-    pub fn note_change(self, database: &mut Database, sql: &str) -> rusqlite::Result<()> {
+    pub fn note_change(self, database: &mut Database, has_query: bool) -> rusqlite::Result<()> {
         let Definitions(before) = self;
         let Definitions(after) = Definitions::read(database)?;
         let Some(changes) = &mut *database.recorder.changes() else { return Ok(()) };
         changes.schema_changed();
-        let creates_empty = text::first_word(sql).eq_ignore_ascii_case("CREATE")
-            && !d3b::sql::tokens(sql).any(|token| token.is("SELECT") || token.is("VALUES"));
         let changed = before.keys().filter(|name| after.get(*name) != before.get(*name));
-        let filled = after.keys().filter(|name| !creates_empty && !before.contains_key(*name));
+        // A table that appears while another one changes was renamed.
+        let has_changed = changed.clone().next().is_some();
+        let filled = after.keys().filter(|name| (has_query || has_changed) && !before.contains_key(*name));
         changed.chain(filled).for_each(|table| changes.invalidate(table));
         Ok(())
     }

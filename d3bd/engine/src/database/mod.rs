@@ -31,14 +31,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::entry::{WriteBudget, WriteLimits};
-use d3b::pragma::{PRAGMAS, PragmaRule};
+use d3b::sql::pragma::{PRAGMAS, PragmaRule};
+use d3b::sql::quoted_name;
 use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::{Admission, OWN};
-use d3b_sqlite::text::{self, quoted_name};
+use d3b_sqlite::text;
 use d3b_sqlite::{commit_check, connection, vfs, wal_index};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::rowids::NewRowid;
-use d3b_sqlite::text::quoted_name;
 use rusqlite::OptionalExtension;
 
 use crate::database::Database;

@@ -11,11 +11,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::path::Path;
 
-use d3b::sql::{TokenKind, significant_tokens};
+use d3b::sql::{TokenKind, quoted_name, significant_tokens};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::has_code;
 use d3b_sqlite::limits::{self, READ_VALUE_BYTES_MAX};
-use d3b_sqlite::text::{self, quoted_name};
+use d3b_sqlite::text;
 use rusqlite::hooks::TransactionOperation;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;

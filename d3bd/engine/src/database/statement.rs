@@ -1,7 +1,7 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
-use d3b::pragma::Pragma;
-use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
+use d3b::sql::{Sql, SqlToken, StatementInfo, quoted_name, significant_tokens};
+use d3b::{Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
@@ -9,7 +9,7 @@ use d3b_sqlite::guard::{Created, Guard, Mode};
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
-use d3b_sqlite::text::{self, ColumnChange, Kind};
+use d3b_sqlite::text::{self, ColumnChange};
 use d3b_sqlite::{arguments, client_functions};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _, StatementStatus};
@@ -40,7 +40,8 @@ pub(crate) fn run(
 ) -> Result<StatementResult, OperationError> {
     let may_edit = mode == Mode::Write && database.guard.is_schema_writable();
     let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
-    let kind = if edit.is_some() { Kind::Other } else { Kind::of(&statement.sql) };
+    let info = statement.sql.info();
+    let is_data = edit.is_none() && info.is_data();
     let mut before = None;
     let mut shadows = Vec::new();
     let mut resize = None;
@@ -49,23 +50,23 @@ pub(crate) fn run(
     if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables) {
         database.recorder.meter().may_add.set(true);
     }
-    if kind == Kind::Other {
+    if !is_data {
         database.touched_schema = true;
-        database.has_temporary |= d3b::sql::creates_temporary(&statement.sql);
+        database.has_temporary |= info.creates_temporary();
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
-        shadows = shadows_of_dropped(database, &statement.sql)?;
+        shadows = shadows_of_dropped(database, info)?;
         resize = Resize::begin(&database.connection, database.recorder.meter(), &statement.sql)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.guard.set(Mode::Internal);
         d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
         database.guard.set(mode);
-        let result = step(database, statement, kind, budget, &mut has_indexed_vector);
+        let result = step(database, statement, is_data, budget, &mut has_indexed_vector);
         database.guard.set_running(false);
         database.guard.set(Mode::Internal);
         result
     };
-    let may_alter = kind == Kind::Other && mode == Mode::Write;
+    let may_alter = !is_data && mode == Mode::Write;
     let result = if let Some(query) = edit {
         let edited = alter_column::edit_schema(database, query, &statement.arguments, &mut as_user);
         edited.and_then(|result| check_vectors(database).map(|()| result))
@@ -75,7 +76,7 @@ pub(crate) fn run(
     } else if may_alter {
         as_user(database, statement).and_then(|result| {
             drop_orphans(database, &shadows, &mut as_user)?;
-            raise_schema_version(database, &statement.sql).map(|()| result)
+            raise_schema_version(database, info).map(|()| result)
         })
     } else {
         as_user(database, statement)
@@ -90,14 +91,14 @@ pub(crate) fn run(
         database.guard.set(Mode::Internal);
         resize.end(&database.connection, database.recorder.meter(), may_have_changed)?;
     }
-    if kind == Kind::Other {
+    if !is_data {
         database.schema_changed();
         if result.is_ok() {
             temporary::check(database)?;
         }
     }
     changes::note_columns(database)?;
-    if kind == Kind::Data && !text::only_reads(&statement.sql) {
+    if is_data && info.is_dml() {
         database.note_counted()?;
     }
     // OR FAIL keeps the rows written before the failing one.
@@ -114,14 +115,14 @@ pub(crate) fn run(
         check_created(database, temporary, &statement.sql)?;
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
-            definitions.note_change(database, &statement.sql)?;
+            definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
             check_created(database, main, &statement.sql)?;
             check_full_text(database)?;
-        } else if text::first_word(&statement.sql).eq_ignore_ascii_case("ANALYZE") {
+        } else if *info == StatementInfo::Analyze {
             publish_statistics(database)?;
         }
     }
-    if has_indexed_vector || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
+    if has_indexed_vector || !is_data && vector_index::is_mentioned(&statement.sql) {
         check_vectors(database)?;
     }
     check_expectation(statement, &result)?;
@@ -129,21 +130,18 @@ pub(crate) fn run(
 }
 
 /// Whether a statement only reads or deletes, apart from its triggers. See [`super::size::Size::may_follow`].
-fn only_removes(sql: &str, has_virtual_tables: bool) -> bool {
-    let first = text::first_word(sql);
-    let is = |word| first.eq_ignore_ascii_case(word);
-    if is("INSERT") {
-        // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
-        let is_command = || {
-            let head: Vec<_> = d3b::sql::significant_tokens(sql).take(7).collect();
-            head.windows(3).any(|it| it[1].text == "(" && it[0].name().is_some_and(|table| it[2].names(&table)))
-        };
-        return has_virtual_tables && sql.contains("'delete'") && is_command();
+fn only_removes(sql: &Sql, has_virtual_tables: bool) -> bool {
+    // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
+    let is_delete_command = || {
+        let head: Vec<_> = significant_tokens(sql).skip_while(|token| token.text == ";").take(7).collect();
+        let names_table = |it: &[SqlToken<'_>]| it[0].name().is_some_and(|table| it[2].names(&table));
+        let has_command = head.windows(3).any(|it| it[1].text == "(" && names_table(it));
+        head[0].is("INSERT") && has_command && sql.contains("'delete'")
+    };
+    match sql.info() {
+        StatementInfo::Insert => has_virtual_tables && is_delete_command(),
+        info => *info == StatementInfo::Delete || !info.may_write(),
     }
-    if is("WITH") {
-        return !d3b::sql::tokens(sql).any(|token| token.is("INTO") || token.is("UPDATE"));
-    }
-    is("DELETE") || text::only_reads(sql) || text::is_savepoint(sql)
 }
 
 /// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.
@@ -161,8 +159,8 @@ pub(super) fn publish_statistics(database: &mut Database) -> Result<(), Operatio
 
 /// Applies `PRAGMA schema_version = N`, which SQLite ignores on a defensive connection. The version never decreases: a
 /// pooled connection that has seen the number before would keep its old schema.
-fn raise_schema_version(database: &Database, sql: &str) -> Result<(), OperationError> {
-    let value = Pragma::parse(sql).filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value);
+fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(), OperationError> {
+    let value = info.pragma().filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value.as_ref());
     let Some(version) = value.and_then(|value| value.parse::<i32>().ok()) else { return Ok(()) };
     let is_higher = (0..i64::from(version)).contains(&database.schema_version()?);
     if is_higher { set_schema_version(database, version) } else { Ok(()) }
@@ -177,13 +175,13 @@ fn set_schema_version(database: &Database, version: i32) -> Result<(), Operation
 }
 
 /// If a statement drops a virtual table, returns the shadow tables that its module would drop with it.
-fn shadows_of_dropped(database: &Database, sql: &str) -> rusqlite::Result<Vec<String>> {
-    let Some(table) = text::dropped_table(sql).filter(|_| !database.shadow_tables.is_empty()) else {
+fn shadows_of_dropped(database: &Database, info: &StatementInfo) -> rusqlite::Result<Vec<String>> {
+    let Some(table) = info.dropped_table().filter(|_| !database.shadow_tables.is_empty()) else {
         return Ok(Vec::new());
     };
     let sql = "/*d3b*/SELECT sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 AND name = ? COLLATE NOCASE";
-    let create: Option<String> = database.own(sql)?.query_row([&table], |row| row.get(0)).optional()?;
-    Ok(create.map_or_else(Vec::new, |create| shadow_tables::owned(&table, &create)))
+    let create: Option<String> = database.own(sql)?.query_row([table], |row| row.get(0)).optional()?;
+    Ok(create.map_or_else(Vec::new, |create| shadow_tables::owned(table, &create)))
 }
 
 /// Drops the shadow tables of a virtual table that was dropped without its module, because it could not be opened.
@@ -205,9 +203,8 @@ fn drop_orphans(
         return Ok(());
     }
     for table in shadows {
-        let sql = format!("DROP TABLE IF EXISTS main.{}", text::quoted_name(table));
-        let statement = Statement { sql, arguments: Arguments::default(), expect: None };
-        as_user(database, &statement).map_err(alter_column::undoing)?;
+        let sql = format!("DROP TABLE IF EXISTS main.{}", quoted_name(table));
+        as_user(database, &Statement::new(sql)).map_err(alter_column::undoing)?;
     }
     Ok(())
 }
@@ -215,7 +212,7 @@ fn drop_orphans(
 fn step(
     database: &mut Database,
     statement: &Statement,
-    kind: Kind,
+    is_data: bool,
     budget: &mut u64,
     has_indexed_vector: &mut bool,
 ) -> Result<StatementResult, OperationError> {
@@ -226,13 +223,18 @@ fn step(
         None => admission.prepare(connection, guard, &statement.sql)?,
     };
     check_deterministic_result(&prepared, &statement.sql)?;
+    // A statement that was routed as a read has no lock, and its changes might never be committed.
+    let writes = !prepared.readonly() && prepared.is_explain() == 0;
+    if writes && !statement.sql.info().may_write() {
+        return Err(Rejection::new(Code::StatementDenied, "this form of write statement is not supported").into());
+    }
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     // SQLite calls the progress handler at multiples of this counter, so it must start at 0 even for a cached
     // statement.
     if !mutant!(StepCounterNotReset) {
         prepared.reset_status(StatementStatus::VmStep);
     }
-    let writes_rows = kind == Kind::Data && !prepared.readonly() && prepared.is_explain() == 0;
+    let writes_rows = is_data && writes;
     let mut result = StatementResult::default();
     for column in prepared.columns() {
         let name = column.name();

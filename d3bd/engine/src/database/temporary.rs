@@ -4,13 +4,13 @@
 //! therefore as deterministic as the operation, and no other client can see them. A Hrana stream keeps them for longer: it
 //! [saves](save) them as SQL before each commit, and runs that SQL at the start of its next transaction.
 
-use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, tokens};
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, quoted_name, tokens};
 use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::text::{quoted_name, starts_with};
+use d3b_sqlite::text::starts_with;
 
 use crate::database::Database;
 

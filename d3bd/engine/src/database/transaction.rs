@@ -9,7 +9,7 @@
 
 use std::cell::RefCell;
 
-use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY};
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, Sql, StatementInfo};
 use d3b::{
     Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
     TransactionStep, Value, mutant,
@@ -22,7 +22,6 @@ use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
-use d3b_sqlite::text;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
@@ -124,13 +123,13 @@ fn conflict(detail: &str) -> Rejection {
 ///
 /// Fails on a local error, which is not an outcome of the statement.
 pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
-    if text::is_savepoint(&step.statement.sql) {
+    if step.statement.sql.info().is_savepoint() {
         return run_savepoint(database, &step.statement.sql);
     }
-    if step.statement.sql == RESTORE_TEMPORARY {
+    if step.statement.sql.as_str() == RESTORE_TEMPORARY {
         return restore_temporary(database, &step.statement.arguments);
     }
-    if step.statement.sql == SAVE_TEMPORARY {
+    if step.statement.sql.as_str() == SAVE_TEMPORARY {
         let saved = split_error(temporary::save(database))?;
         let rows = saved.map(|statements| statements.into_iter().map(|sql| vec![Value::Text(sql)]).collect());
         return Ok(rows.map(|rows| StatementResult {
@@ -210,13 +209,15 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
     database.schema_changed();
     database.guard.set_temporary_only(true);
     let mut budget = result_bytes_max();
-    let restored = statements.iter().try_for_each(|sql| match sql {
-        Value::Text(sql) if ["CREATE", "INSERT", "DELETE"].contains(&text::first_word(sql)) => {
-            script::charge(database, script::STATEMENT_STEPS.1)?;
-            let statement = Statement { sql: sql.clone(), arguments: Arguments::default(), expect: None };
-            statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
+    let restored = statements.iter().try_for_each(|value| {
+        let Value::Text(sql) = value else { return Err(unexpected()) };
+        let statement = Statement::new(sql.as_str());
+        if !matches!(statement.sql.info(), StatementInfo::Create { .. } | StatementInfo::Insert | StatementInfo::Delete)
+        {
+            return Err(unexpected());
         }
-        _ => Err(unexpected()),
+        script::charge(database, script::STATEMENT_STEPS.1)?;
+        statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
     });
     database.guard.set_temporary_only(false);
     database.set_foreign_keys(has_keys)?;
@@ -257,7 +258,7 @@ fn note_savepoint(database: &Database) {
     }
 }
 
-fn run_savepoint(database: &mut Database, sql: &str) -> rusqlite::Result<StepOutcome> {
+fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOutcome> {
     database.guard.set(Mode::Write);
     let (connection, guard, _) = database.parts();
     let outcome = match prepare_single(connection, guard, sql)? {

@@ -32,7 +32,7 @@ const ROW_BYTES_MAX: u64 = 4 << 30;
 /// Whether an operation is a lone VACUUM on a user database.
 pub(crate) fn is_requested(id: DatabaseId, operation: &Operation) -> bool {
     let Operation::Sql { statements, media: None, .. } = operation else { return false };
-    matches!(&statements[..], [only] if d3b::sql::is_vacuum(&only.sql)) && id != DatabaseId::catalogue()
+    matches!(&statements[..], [only] if only.sql.info().is_vacuum()) && id != DatabaseId::catalogue()
 }
 
 /// Applies a VACUUM, which must be the first entry of the open transaction. If it succeeds, it is committed.
@@ -52,7 +52,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
             return Ok(apply::conclude(database, entry, Err(rejected), "")?);
         }
     }
-    if entry.keyed.operation.only_statements().is_some_and(|mut all| all.any(|it| d3b::sql::is_erasure(&it.sql))) {
+    if entry.keyed.operation.is_erasure() {
         file = erase(&file, CompactFile::new(path.with_extension("erase.tmp"))?, database.id, entry)?;
     }
     let (connection, guard) = connection::open_unfinished(&file.0)?;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use d3b::sql::Sql;
 use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
@@ -105,7 +106,7 @@ impl ReadConnection {
     /// Returns the outer error on a local failure, and the inner error if the SQL is rejected.
     pub fn prepare<T>(
         &mut self,
-        sql: &str,
+        sql: &Sql,
         mode: Mode,
         inspect: impl FnOnce(&Statement<'_>) -> T,
     ) -> rusqlite::Result<Result<T, Rejection>> {

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use d3b::sql::quoted_name;
 use d3b::{Code, Rejection};
 use d3b_sqlite::checksum::VerifiedFile;
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::{functions, indexes, vfs};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};

@@ -1,5 +1,6 @@
 //! Describes a statement without running it.
 
+use d3b::sql::Sql;
 use d3b::{DatabaseName, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -42,7 +43,7 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the statement is invalid or not allowed, or the database does not exist.
-    pub fn inspect(&self, db: &DatabaseName, sql: &str, token: &CancelToken) -> Result<Inspection, Rejection> {
+    pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
         let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
             connection.run_cancellable(token, |connection| inspect(connection, sql))
@@ -50,7 +51,7 @@ impl Readers {
     }
 }
 
-fn inspect(connection: &mut ReadConnection, sql: &str) -> Result<Inspection, OperationError> {
+fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
     // Preparing a statement does not notice a schema change, but running one does.
     connection.state()?;
     let (kind, mode) = match query::classify(connection, sql)? {

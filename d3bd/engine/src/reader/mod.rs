@@ -47,9 +47,9 @@ use std::time::{Duration, Instant};
 
 use d3b::api::IntegrityWarning;
 use d3b::entry::Applied;
+use d3b::sql::Sql;
 use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult, lock};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::text;
 use d3b_sqlite::wal_index::log_path;
 
 use crate::catalogue::not_found;
@@ -288,9 +288,9 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the statement is invalid or not allowed, or the database does not exist.
-    pub fn classify(&self, db: &DatabaseName, sql: &str, token: &CancelToken) -> Result<Kind, Rejection> {
+    pub fn classify(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Kind, Rejection> {
         let id = self.existing(db)?;
-        if text::writes_rows(sql) {
+        if sql.info().is_dml() {
             return Ok(Kind::Write);
         }
         if let Some(kind) = self.shared.cache.kind(id, sql) {
@@ -306,9 +306,9 @@ impl Readers {
 
     /// Like [`Readers::classify`], if no connection is needed. Does not block.
     #[must_use]
-    pub fn known_kind(&self, db: &DatabaseName, sql: &str) -> Option<Kind> {
+    pub fn known_kind(&self, db: &DatabaseName, sql: &Sql) -> Option<Kind> {
         let id = self.known_id(db)?;
-        if text::writes_rows(sql) { Some(Kind::Write) } else { self.shared.cache.kind(id, sql) }
+        if sql.info().is_dml() { Some(Kind::Write) } else { self.shared.cache.kind(id, sql) }
     }
 
     /// Runs a read and streams its rows to `sink`. Returns a slot up to which the read saw all of the database's

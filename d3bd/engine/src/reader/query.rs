@@ -1,13 +1,14 @@
 //! Runs user statements on a read-only connection.
 
-use d3b::pragma::{self, Pragma, PragmaRule};
+use d3b::sql::pragma::{self, Pragma, PragmaRule};
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::{arguments, context, limits, missing, text};
+use d3b_sqlite::{arguments, context, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
@@ -20,7 +21,7 @@ use crate::database::statement::{VALUE_OVERHEAD, value_overhead};
 const QUICK_TRIES: usize = 3;
 
 /// Whether a statement reads or writes, according to the current schema.
-pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {
+pub(super) fn classify(connection: &mut ReadConnection, sql: &Sql) -> Result<Kind, OperationError> {
     match classify_by_cached_schema(connection, sql) {
         Err(OperationError::Rejected(_)) => {
             // Another connection may have changed the schema. SQLite always detects that when it runs a statement, but
@@ -32,9 +33,9 @@ pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kin
     }
 }
 
-fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {
+fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &Sql) -> Result<Kind, OperationError> {
     // SQLite reports DROP TRIGGER IF EXISTS as read-only if the trigger does not exist.
-    let changes_schema = text::changes_schema(sql);
+    let changes_schema = sql.info().changes_schema();
     let reads =
         |statement: &rusqlite::Statement<'_>| !changes_schema && (statement.readonly() || statement.is_explain() != 0);
     match connection.prepare(sql, mode(sql), reads)? {
@@ -60,12 +61,12 @@ pub(super) fn query(
 ) -> Result<Slot, OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
-        let pragma = Pragma::parse(&statement.sql);
-        pragma.as_ref().map_or(Ok(()), check_lone_pragma)?;
+        let pragma = statement.sql.info().pragma();
+        pragma.map_or(Ok(()), check_lone_pragma)?;
         // SQLite's own value is per connection. The slot changes with every write and is comparable across replicas.
         let version = pragma.filter(|pragma| pragma.name == "data_version");
-        let version =
-            version.map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0), ..statement.clone() });
+        let version = version
+            .map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0).into(), ..statement.clone() });
         run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
         Ok(slot.max(applied))
     })
@@ -149,8 +150,8 @@ impl RowSink for BatchSink {
 }
 
 /// The authorizer mode for a statement on a read-only connection. EXPLAIN of a write is still a read.
-pub(super) fn mode(sql: &str) -> Mode {
-    if text::first_word(sql).eq_ignore_ascii_case("EXPLAIN") { Mode::Write } else { Mode::Read }
+pub(super) fn mode(sql: &Sql) -> Mode {
+    if matches!(sql.info(), StatementInfo::Explain { .. }) { Mode::Write } else { Mode::Read }
 }
 
 /// Runs a statement that is known to be quick, without re-preparing it. Returns the last slot applied to its snapshot.

@@ -9,9 +9,9 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use d3b::sql::quoted_name;
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::error::{describe, has_code, is_corruption};
-use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::{checksum, missing};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};

@@ -107,7 +107,7 @@ fn classify_sees_schema_change_from_another_connection() {
         // The idle connection loads the schema before the change.
         query(&readers, "SELECT count(*) FROM t").unwrap();
         results(&lab.one(sql("shop", &[change])));
-        assert_eq!(readers.classify(&name("shop"), next, &soon()), Ok(Kind::Write), "{next} after {change}");
+        assert_eq!(readers.classify(&name("shop"), &next.into(), &soon()), Ok(Kind::Write), "{next} after {change}");
     }
 }
 
@@ -116,17 +116,17 @@ fn no_op_ddl_is_classified_as_write() {
     let (mut lab, readers) = shop();
     let create = "CREATE TRIGGER IF NOT EXISTS keeps AFTER INSERT ON t BEGIN SELECT 1; END";
     let drop = "DROP TRIGGER IF EXISTS keeps";
-    assert_eq!(readers.classify(&name("shop"), drop, &soon()), Ok(Kind::Write));
+    assert_eq!(readers.classify(&name("shop"), &drop.into(), &soon()), Ok(Kind::Write));
     results(&lab.one(sql("shop", &[create])));
     for text in [create, drop, "REINDEX", "ANALYZE t", "CREATE TABLE IF NOT EXISTS t(x)", "DROP VIEW IF EXISTS v"] {
-        assert_eq!(readers.classify(&name("shop"), text, &soon()), Ok(Kind::Write), "{text}");
+        assert_eq!(readers.classify(&name("shop"), &text.into(), &soon()), Ok(Kind::Write), "{text}");
     }
 }
 
 #[test]
 fn statements_are_classified() {
     let (_lab, readers) = shop();
-    let classify = |text: &str| readers.classify(&name("shop"), text, &soon());
+    let classify = |text: &str| readers.classify(&name("shop"), &text.into(), &soon());
     for text in [
         "SELECT 1",
         "-- c\nSELECT * FROM t;",
@@ -140,6 +140,7 @@ fn statements_are_classified() {
         "INSERT INTO t(x) VALUES(1)",
         "INSERT INTO nowhere VALUES(1)",
         "WITH a AS (SELECT 1) DELETE FROM t",
+        "WITH a AS (SELECT 1) DELETE FROM nowhere",
         "UPDATE t SET x = 1 RETURNING x",
         "CREATE TABLE u(x)",
         "DROP TABLE t",
@@ -151,7 +152,7 @@ fn statements_are_classified() {
     for (text, code) in [
         ("BEGIN", Code::StatementDenied),
         ("ATTACH 'x' AS y", Code::StatementDenied),
-        ("WITH a AS (SELECT 1) DELETE FROM sqlite_d3b_state", Code::StatementDenied),
+        ("DROP TABLE sqlite_d3b_state", Code::StatementDenied),
         ("SELEC", Code::SqlError),
         ("SELECT * FROM nowhere", Code::SqlError),
         ("", Code::BadRequest),
@@ -162,7 +163,10 @@ fn statements_are_classified() {
     assert!(!query(&readers, "EXPLAIN QUERY PLAN DELETE FROM t WHERE id = 1").unwrap().1.rows.is_empty());
     let rejection = classify("BEGIN").unwrap_err();
     assert!(rejection.hint.unwrap().contains("batch"));
-    assert_eq!(readers.classify(&name("nowhere"), "SELECT 1", &soon()).unwrap_err().code, Code::DatabaseNotFound);
+    assert_eq!(
+        readers.classify(&name("nowhere"), &"SELECT 1".into(), &soon()).unwrap_err().code,
+        Code::DatabaseNotFound
+    );
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
 use d3b::{BlobReference, CatalogueChange, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
-use d3b_sqlite::text::Kind;
 use d3b_sqlite::time_slice::TimeSlice;
 
 use crate::catalogue::access::AuthFailure;
@@ -230,8 +229,7 @@ impl QueuedEntry {
     pub fn new(chosen: &ChosenEntry<'_>, command: Command) -> Box<QueuedEntry> {
         let ChosenEntry { slot, time_ms, seed, execution, budget, voided, .. } = *chosen;
         let length = chosen.command.map_or(0, <[u8]>::len);
-        let is_data =
-            command.keyed.operation.only_statements().map(|mut all| all.all(|it| Kind::of(&it.sql) == Kind::Data));
+        let is_data = command.keyed.operation.only_statements().map(|mut all| all.all(|it| it.sql.info().is_data()));
         Box::new(QueuedEntry {
             slot,
             time_ms,

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use d3b_sqlite::text::quoted_name;
+use d3b::sql::quoted_name;
 use rusqlite::{Connection, OpenFlags};
 
 use super::generated::{Generator, LogBuilder};

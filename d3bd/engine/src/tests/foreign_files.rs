@@ -120,7 +120,7 @@ fn missing_collation_does_not_make_outcomes_history_dependent() {
 fn tables_may_shadow_table_valued_functions() {
     let mut lab = Lab::new();
     let path = lab.directory.path().join("theirs");
-    let names = d3b::pragma::PRAGMAS.iter().map(|(name, _)| format!("pragma_{name}"));
+    let names = d3b::sql::pragma::PRAGMAS.iter().map(|(name, _)| format!("pragma_{name}"));
     let tables: String = names.chain(["dbstat".to_owned()]).map(|name| format!("CREATE TABLE {name}(x);")).collect();
     let schema =
         "CREATE TABLE p(id INTEGER PRIMARY KEY, e F32_BLOB(1)); CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)";

@@ -22,7 +22,7 @@ fn run(connection: &Connection, guard: &Guard, mode: Mode, sql: &str) -> Result<
     }
     guard.set(mode);
     guard.begin_operation();
-    let mut statement = prepare_single(connection, guard, sql).unwrap()?;
+    let mut statement = prepare_single(connection, guard, &sql.into()).unwrap()?;
     let mut rows = statement.raw_query();
     loop {
         match rows.next() {

@@ -467,7 +467,7 @@ pub(crate) fn file_id(text: &str) -> FileId {
 }
 
 pub(crate) fn statement(sql: &str, arguments: Vec<Value>) -> Statement {
-    Statement { sql: sql.to_owned(), arguments: Arguments::Positional(arguments), expect: None }
+    Statement { sql: sql.into(), arguments: Arguments::Positional(arguments), expect: None }
 }
 
 pub(crate) fn sql(database: &str, texts: &[&str]) -> Operation {
@@ -597,7 +597,7 @@ fn play(lab: &mut Lab, script: &str) {
         let readers = lab.engine().readers().clone();
         let db = name("shop");
         let mut lines = Lines(Vec::new());
-        let kind = if texts.len() > 1 { Ok(Kind::Write) } else { readers.classify(&db, texts[0], &soon()) };
+        let kind = if texts.len() > 1 { Ok(Kind::Write) } else { readers.classify(&db, &texts[0].into(), &soon()) };
         let done = kind.and_then(|kind| {
             if kind == Kind::Read {
                 return readers.query(&db, &statement(texts[0], vec![]), &soon(), None, &mut lines).map(drop);

@@ -1,6 +1,6 @@
 //! Checks the PRAGMA table against the bundled SQLite.
 
-use d3b::pragma::{PRAGMAS, Pragma, PragmaRule};
+use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn substitutes_have_same_columns_as_sqlite() {
     let columns =
         |sql: &str| plain.prepare(sql).unwrap().columns().map(|column| column.name().to_owned()).collect::<Vec<_>>();
     for sql in PRAGMAS.iter().flat_map(|(name, _)| [format!("PRAGMA {name}"), format!("PRAGMA main.{name} = 0")]) {
-        if let Some(substitute) = Pragma::parse(&sql).unwrap().substitute() {
+        if let Some(substitute) = d3b::sql::StatementInfo::of(&sql).pragma().unwrap().substitute() {
             assert_eq!(columns(&substitute), columns(&sql), "{sql}");
         }
     }

@@ -343,9 +343,7 @@ impl Handle {
         let author = Some(options.author.map_err(|error| *error)?);
         let db = operation.subject();
         self.check_served(&operation.database(), options.deadline).await?;
-        if let (Operation::Sql { statements, .. }, Some(author)) = (&operation, &author)
-            && matches!(&statements[..], [only] if d3b::sql::is_erasure(&only.sql))
-        {
+        if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.databases().check_may_erase(&db, author, options.deadline)).await?;
         }
         if let Operation::Catalogue(change) = &operation {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
@@ -151,7 +152,7 @@ impl Handle {
     /// # Errors
     ///
     /// Fails if the statement is invalid or not allowed, or if the cluster is unavailable.
-    pub async fn inspect(&self, db: DatabaseName, sql: String, options: ReadOptions) -> Result<Inspection, ApiError> {
+    pub async fn inspect(&self, db: DatabaseName, sql: Sql, options: ReadOptions) -> Result<Inspection, ApiError> {
         self.on_database(db, options, move |readers, db, token| {
             readers.inspect(db, &sql, token).map_err(|rejection| about(db, rejection))
         })

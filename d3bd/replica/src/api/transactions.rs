@@ -5,6 +5,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use d3b::sql::Sql;
 use d3b::{
     ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId, Slot,
     Transaction, Value,
@@ -242,10 +243,10 @@ impl TransactionApi<'_> {
         self,
         db: DatabaseName,
         id: &TransactionId,
-        sql: String,
+        sql: Sql,
         options: ReadOptions,
     ) -> Result<Inspection, ApiError> {
-        if !d3b::sql::is_pragma(&sql) {
+        if !sql.info().involves_pragma() {
             let reply = self.act(&db, id, TransactionAction::Inspect { sql: sql.clone() }, options.deadline).await;
             if let TransactionReply::Inspected(Some(found)) = reply.map_err(|rejection| about(&db, rejection))? {
                 return Ok(found);

@@ -3,7 +3,7 @@
 //! The search is exact: it scans all rows and breaks ties by key. The index only names the column and the metric. Its
 //! entries are the vectors' types, so checking its first and last entry verifies that all vectors match the column.
 
-use d3b::sql::{significant_tokens, tokens};
+use d3b::sql::{quoted_name, significant_tokens, tokens};
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension as _, ffi, params};
 
@@ -13,7 +13,6 @@ use super::vector::{ELEMENTS, Element, Vector, column_type};
 use crate::error::sql_error;
 use crate::indexes::IndexDefinition;
 use crate::limits;
-use crate::text::quoted_name;
 
 const MARKER: &str = "libsql_vector_idx";
 

@@ -11,13 +11,12 @@
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 
-use d3b::sql::{TokenKind, tokens};
+use d3b::sql::{TokenKind, quoted_name, tokens};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::context::OperationContext;
 use crate::error::has_code;
 use crate::missing::{self, ask};
-use crate::text::quoted_name;
 
 /// The condition of a suspended index.
 const SUSPENDED: &str = "0 /* d3b: the entries depend on the build of SQLite; create the index again without this 0 */";

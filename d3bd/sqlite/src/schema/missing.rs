@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use d3b::sql::quoted_name;
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{FromSql, Null};
 
 use crate::context;
 use crate::error::{message, sql_error, sqlite_error};
-use crate::text::quoted_name;
 
 /// Maximum number of stub functions registered for one statement.
 const STUBS_MAX: usize = 256;

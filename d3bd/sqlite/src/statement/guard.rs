@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use d3b::lock;
-use d3b::pragma::{self, PragmaRule};
+use d3b::sql::StatementInfo;
+use d3b::sql::pragma::{self, PragmaRule};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
@@ -329,12 +330,12 @@ impl Guard {
     }
 
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
-    pub fn announce(&self, sql: &str) {
-        let word = text::first_word(sql);
-        let may_write_statistics = ["ANALYZE", "ALTER", "DROP"].iter().any(|known| word.eq_ignore_ascii_case(known));
+    pub fn announce(&self, statement: &StatementInfo) {
+        let alters = *statement == StatementInfo::Alter;
+        let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
         self.shared.may_write_statistics.store(may_write_statistics, Ordering::Relaxed);
-        self.shared.pragma.store(word.eq_ignore_ascii_case("PRAGMA"), Ordering::Relaxed);
-        self.shared.alters.store(word.eq_ignore_ascii_case("ALTER"), Ordering::Relaxed);
+        self.shared.pragma.store(matches!(statement, StatementInfo::Pragma(_)), Ordering::Relaxed);
+        self.shared.alters.store(alters, Ordering::Relaxed);
         self.shared.calls_of_preparation.store(0, Ordering::Relaxed);
         *lock(&self.shared.denial) = None;
         lock(&self.shared.created).clear();

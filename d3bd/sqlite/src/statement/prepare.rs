@@ -3,7 +3,8 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use d3b::pragma::{NO_OPERATION, Pragma};
+use d3b::sql::pragma::{NO_OPERATION, Pragma};
+use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Rejection};
 use foldhash::HashSet;
 use rusqlite::{CachedStatement, Connection, Statement};
@@ -11,7 +12,7 @@ use rusqlite::{CachedStatement, Connection, Statement};
 use crate::error::OperationError;
 use crate::guard::{Denial, Guard, HIDDEN};
 use crate::rejection::rejection;
-use crate::text::{self, ColumnChange, Kind};
+use crate::text::{self, ColumnChange};
 use crate::{context, limits};
 
 /// The prefix of every internal statement. A user statement with this prefix is never cached: the cache is keyed by SQL
@@ -53,12 +54,11 @@ impl Admission {
         &mut self,
         connection: &'c Connection,
         guard: &Guard,
-        sql: &str,
+        sql: &Sql,
     ) -> Result<Prepared<'c>, OperationError> {
-        let cacheable =
-            Kind::of(sql) == Kind::Data && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
-        if cacheable && self.seen.contains(sql) {
-            guard.announce(sql);
+        let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
+        if cacheable && self.seen.contains(sql.as_str()) {
+            guard.announce(sql.info());
             return limits::apart(|| match connection.prepare_cached(sql) {
                 Ok(statement) => Ok(Prepared::Cached(statement)),
                 Err(error) => Err(rejection(error, guard)?.into()),
@@ -72,7 +72,7 @@ impl Admission {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
-            self.seen.insert(sql.into());
+            self.seen.insert(sql.as_str().into());
         }
         Ok(Prepared::Once(statement))
     }
@@ -149,7 +149,7 @@ fn excess_names(sql: &str) -> Option<Rejection> {
 pub fn prepare_single<'c>(
     connection: &'c Connection,
     guard: &Guard,
-    sql: &str,
+    sql: &Sql,
 ) -> rusqlite::Result<Result<Statement<'c>, Rejection>> {
     if let Some(at) = sql.find('\0') {
         let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
@@ -158,34 +158,35 @@ pub fn prepare_single<'c>(
     if let Some(excess) = excess_names(sql) {
         return Ok(Err(excess));
     }
-    let pragma = Pragma::parse(sql);
-    match pragma.as_ref().map_or(Ok(None), |pragma| limits::apart(|| unmet_pragma(connection, pragma))) {
+    let pragma = sql.info().pragma();
+    match pragma.map_or(Ok(None), |pragma| limits::apart(|| unmet_pragma(connection, pragma))) {
         Ok(None) => {}
         Ok(Some(unmet)) => return Ok(Err(unmet)),
         Err(error) => return rejection(error, guard).map(Err),
     }
-    let substitute = pragma.and_then(|pragma| pragma.substitute());
     // The engine executes these itself. A reader only describes them.
-    let is_engine_command = guard.is_read_only() && (d3b::sql::is_vacuum(sql) || ColumnChange::parse(sql).is_some());
-    let sql = substitute.as_deref().unwrap_or(if is_engine_command { NO_OPERATION } else { sql });
-    let word = text::first_word(sql);
-    if word.eq_ignore_ascii_case("VACUUM") {
-        let (detail, hint) = if d3b::sql::is_vacuum(sql) {
-            ("cannot VACUUM from within a transaction or a batch", "send it as a separate request")
-        } else {
+    let is_engine_command = guard.is_read_only() && (sql.info().is_vacuum() || ColumnChange::parse(sql).is_some());
+    let substitute =
+        if is_engine_command { Some(NO_OPERATION.to_owned()) } else { pragma.and_then(Pragma::substitute) };
+    let substitute = substitute.map(Sql::from);
+    let sql = substitute.as_ref().unwrap_or(sql);
+    if let StatementInfo::Vacuum(vacuum) = sql.info() {
+        let (detail, hint) = if *vacuum == Vacuum::Unsupported {
             ("VACUUM cannot write to another file", "use d3bctl download to make a copy")
+        } else {
+            ("cannot VACUUM from within a transaction or a batch", "send it as a separate request")
         };
         return Ok(Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint)));
     }
     // Only a statement that is sent on its own, or as a read, is prepared on such a connection.
-    if guard.is_read_only() && d3b::sql::creates_temporary(sql) {
+    if guard.is_read_only() && sql.info().creates_temporary() {
         return Ok(Err(Rejection::vanishing_temporary()));
     }
     // DML and queries use every name they mention, so the authorizer sees those. Other statements need a textual check.
-    if Kind::of(sql) == Kind::Other && !guard.is_internal() && text::mentions_hidden(sql) {
+    if !sql.info().is_data() && !guard.is_internal() && text::mentions_hidden(sql) {
         return Ok(Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name")));
     }
-    guard.announce(sql);
+    guard.announce(sql.info());
     limits::apart(|| match connection.prepare(sql) {
         Err(rusqlite::Error::Empty) => Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement"))),
         Ok(statement) => Ok(match guard.check_prepared(sql) {

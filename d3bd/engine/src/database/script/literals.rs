@@ -1,19 +1,18 @@
 //! Converts the large literals of an oversized statement into bound parameters. SQLite's parser needs many times the
 //! size of its input in memory, so SQL text is limited to [`SQL_BYTES_MAX`].
 
-use d3b::sql::{self, SqlToken};
+use d3b::sql::{self, Sql, SqlToken};
 use d3b::{Arguments, Code, Rejection, Statement, Value};
 use d3b_sqlite::limits::SQL_BYTES_MAX;
-use d3b_sqlite::text::Kind;
 
 /// Maximum number of literals to extract.
 const ARGUMENTS_MAX: usize = 32_000;
 
 /// Builds a statement from SQL text, extracting large literals if it is too long.
-pub(super) fn statement(mut sql: String) -> Result<Statement, Rejection> {
+pub(super) fn statement(mut sql: Sql) -> Result<Statement, Rejection> {
     let bytes_max = SQL_BYTES_MAX.unsigned_abs() as usize;
     let mut values = Vec::new();
-    if sql.len() > bytes_max && Kind::of(&sql) == Kind::Data {
+    if sql.len() > bytes_max && sql.info().is_data() {
         let is_long =
             |token: &SqlToken<'_>| token.text.starts_with('\'') && token.text.len() > sql.len() / ARGUMENTS_MAX;
         let mut short = String::new();
@@ -29,7 +28,7 @@ pub(super) fn statement(mut sql: String) -> Result<Statement, Rejection> {
             }
             after_x = token.is("x");
         }
-        sql = short;
+        sql = short.into();
     }
     if sql.len() > bytes_max {
         let detail = format!("the statement exceeds {} MiB, not counting its large literals", bytes_max >> 20);

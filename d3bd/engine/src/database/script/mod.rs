@@ -13,12 +13,12 @@ use std::io::BufRead;
 use d3b::script::{
     Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_rejection,
 };
+use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{BlobReference, Code, Rejection, StatementResult, sql};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
-use d3b_sqlite::text::Kind;
 use rusqlite::ffi;
 use rusqlite::hooks::TransactionOperation;
 
@@ -66,7 +66,7 @@ pub(crate) fn run(
         if !run.nesting.is_open() {
             outermost = (index, line);
         }
-        vanishing = sql::creates_temporary(&statement.sql).then_some((index, line));
+        vanishing = statement.sql.info().creates_temporary().then_some((index, line));
         run.step(database, statement.sql).map_err(|error| with_location(error, index, line))?;
     }
     if let Some((index, line)) = vanishing {
@@ -120,9 +120,9 @@ struct ScriptRun {
 }
 
 impl ScriptRun {
-    fn step(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
+    fn step(&mut self, database: &mut Database, sql: Sql) -> Result<(), OperationError> {
         charge(database, STATEMENT_STEPS.0)?;
-        match ScriptControl::of(&sql) {
+        match ScriptControl::of(sql.info()) {
             Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) if self.nesting.is_open() => {
                 self.expects_no_keys = !on
             }
@@ -140,7 +140,7 @@ impl ScriptRun {
                 self.only_reads = on;
             }
             Some(ScriptControl::Get(ScriptSetting::QueryOnly)) => {
-                self.execute(database, format!("SELECT {} AS query_only", self.only_reads))?
+                self.execute(database, format!("SELECT {} AS query_only", self.only_reads).into())?
             }
             // User SQL never writes to the schema table itself, see `reserved` and `alter_column`.
             Some(ScriptControl::Set(ScriptSetting::WritableSchema, on)) => {
@@ -157,7 +157,7 @@ impl ScriptRun {
                 None => self.execute(database, sql)?,
             },
             // VACUUM cannot run inside an operation, and would not change any row.
-            None if !self.nesting.is_open() && sql::is_vacuum(&sql) && !sql::is_erasure(&sql) => {}
+            None if !self.nesting.is_open() && *sql.info() == StatementInfo::Vacuum(Vacuum::Compact) => {}
             None => {
                 self.execute(database, sql)?;
                 self.autocommit(database)?;
@@ -166,25 +166,28 @@ impl ScriptRun {
         Ok(check_written()?)
     }
 
-    fn execute(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
+    fn execute(&mut self, database: &mut Database, sql: Sql) -> Result<(), OperationError> {
         if sql.starts_with('.') {
             let rejection = Rejection::new(Code::SqlError, "shell dot-commands are not valid SQL");
             return Err(rejection.with_hint("run files that contain dot-commands with d3bctl shell DB < FILE").into());
         }
         let statement = literals::statement(sql)?;
         let reserved = ReservedWrite::of(&statement.sql).filter(|_| !self.only_reads);
-        if reserved.is_some() || Kind::of(&statement.sql) == Kind::Other {
+        if reserved.is_some() || !statement.sql.info().is_data() {
             charge(database, STATEMENT_STEPS.1)?;
         }
         if let Some(reserved) = reserved {
             return reserved.run(database, &statement, &mut self.virtual_tables);
         }
         let before = database.counters().total_changes;
-        let only_reads = self.only_reads && ScriptControl::of(&statement.sql).is_none();
+        let only_reads = self.only_reads && ScriptControl::of(statement.sql.info()).is_none();
         let mode = if only_reads { Mode::ReplicatedRead } else { Mode::Write };
         let result = statement::run(database, &statement, mode, &mut self.budget)?;
         let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
-        if (self.expects_no_keys || !self.has_chosen_keys) && has_cascaded && drops_parent(database, &statement.sql)? {
+        if (self.expects_no_keys || !self.has_chosen_keys)
+            && has_cascaded
+            && drops_parent(database, statement.sql.info())?
+        {
             return Err(cascade_rejection().into());
         }
         if result.columns.is_empty() {
@@ -254,7 +257,7 @@ impl ScriptRun {
 }
 
 /// Whether a statement dropped a table that another table references with an ON DELETE action.
-fn drops_parent(database: &Database, statement: &str) -> Result<bool, OperationError> {
+fn drops_parent(database: &Database, statement: &StatementInfo) -> Result<bool, OperationError> {
     let found = cascade_query(statement).map_or(Ok(false), |query| database.connection.prepare(&query)?.exists([]));
     found.or_else(|error| Err(rejection(error, &database.guard)?.into()))
 }

@@ -6,12 +6,13 @@
 //! row and inserts it when the transaction ends. From then on SQLite protects the shadow tables.
 
 use d3b::sql;
-use d3b::{Arguments, Code, Rejection, Statement, Value};
+use d3b::sql::quoted_name;
+use d3b::{Code, Rejection, Statement, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::text::{quoted_name, starts_with};
+use d3b_sqlite::text::starts_with;
 
 use crate::database::changes::Definitions;
 use crate::database::shadow_tables;
@@ -157,7 +158,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     // Validates the syntax, name and module, with user permissions.
     let (connection, guard, _) = database.parts();
     guard.set(Mode::Write);
-    let checked = prepare_single(connection, guard, create).map(|prepared| prepared.map(|_| ()));
+    let checked = prepare_single(connection, guard, &create.into()).map(|prepared| prepared.map(|_| ()));
     guard.set(Mode::Internal);
     checked??;
     if let Err(error) = database.flush_virtual_tables() {
@@ -171,7 +172,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     let row = format!("'table', {quoted}, {quoted}, 0, {create}");
     write_schema(database, &format!("INSERT INTO sqlite_schema VALUES({row}); PRAGMA schema_version={version};"))?;
     database.reload_schema()?;
-    definitions.note_change(database, "CREATE")?;
+    definitions.note_change(database, false)?;
     let objects =
         format!("SELECT name, sql FROM sqlite_schema WHERE tbl_name COLLATE NOCASE IN ({})", shadows.join(", "));
     for row in query(database, objects)? {
@@ -201,6 +202,5 @@ fn write_schema(database: &mut Database, statements: &str) -> Result<(), Operati
 
 /// Runs a query with user permissions.
 fn query(database: &mut Database, sql: String) -> Result<Vec<Vec<Value>>, OperationError> {
-    let statement = Statement { sql, arguments: Arguments::default(), expect: None };
-    Ok(statement::run(database, &statement, Mode::Write, &mut { ROW_BYTES_MAX })?.rows)
+    Ok(statement::run(database, &Statement::new(sql), Mode::Write, &mut { ROW_BYTES_MAX })?.rows)
 }

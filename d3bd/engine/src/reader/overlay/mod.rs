@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
-use d3b::pragma::Pragma;
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
     StatementResult, Transaction, TransactionStep, command, mutant,
@@ -28,7 +28,6 @@ use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::rowids::NewRowid;
-use d3b_sqlite::text::{self, Kind};
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::txid::TxidSource;
 
@@ -252,8 +251,7 @@ impl Overlay {
                 counters: transaction.counters,
                 keyed: &command.keyed,
             };
-            let is_data = |sql: &str| Kind::of(sql) == Kind::Data || text::is_savepoint(sql);
-            transaction.steps.iter().all(|step| is_data(&step.statement.sql))
+            transaction.steps.iter().all(|step| keeps_schema(step.statement.sql.info()))
                 && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
                 && self.database.is_clean()
                 // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
@@ -295,7 +293,7 @@ impl Overlay {
     /// Like [`Overlay::run`], for a thread that must not block. Returns `None`, with no effect, if the statement needs more
     /// than [`INLINE_TIME_MAX`] or a rowid reservation.
     pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StepResult> {
-        let is_data = Kind::of(&statement.sql) == Kind::Data || text::is_savepoint(&statement.sql);
+        let is_data = keeps_schema(statement.sql.info());
         if !self.is_short() || !is_data || temporary::is_command(&statement.sql) || statement.size() > INLINE_BYTES_MAX
         {
             return None;
@@ -316,12 +314,12 @@ impl Overlay {
         if let Err(rejection) = self.restart_if_interrupted(time_max) {
             return StepResult { result: Err(rejection), open: false };
         }
-        match Pragma::parse(&statement.sql).filter(Pragma::is_local) {
+        match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
             None => self.execute(statement, shown, stamp, time_max, true),
             // As in a read outside a transaction.
             Some(pragma) if pragma.name == "data_version" => {
                 let sql = format!("SELECT {} AS data_version", self.began().0);
-                self.run_unreplicated(&Statement { sql, ..statement }, time_max)
+                self.run_unreplicated(&Statement { sql: sql.into(), ..statement }, time_max)
             }
             Some(_) => self.run_unreplicated(&statement, time_max),
         }
@@ -442,17 +440,16 @@ impl Overlay {
         time_max: Duration,
         may_block: bool,
     ) -> StepResult {
+        let info = statement.sql.info();
         let mut step = TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
-            reads: text::only_reads(&statement.sql)
-                || text::is_pragma_or_explain(&statement.sql)
-                    && Pragma::parse(&statement.sql).is_some_and(|pragma| !pragma.writes()),
+            reads: !info.may_write() && !info.is_savepoint(),
             // It may fail, so it needs its own savepoint.
             failed: true,
             rowids: Vec::new(),
             // Query plans are not compared at commit: client logic does not depend on them.
-            shown: if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown },
+            shown: if matches!(info, StatementInfo::Explain { .. }) { ResultParts::NOTHING } else { shown },
             result_digest: ResultDigest([0; 16]),
             functions: None,
             statement,
@@ -539,7 +536,7 @@ impl Overlay {
     /// # Errors
     ///
     /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
-    pub fn inspect(&mut self, sql: &str, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
+    pub fn inspect(&mut self, sql: &Sql, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
         self.restart_if_interrupted(time_max)?;
         let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
             let (connection, guard, _) = database.parts();
@@ -547,7 +544,7 @@ impl Overlay {
             let prepared = prepare_single(connection, guard, sql);
             guard.set(Mode::Internal);
             Ok(prepared?
-                .map(|it| Inspection::of(&it, !text::changes_schema(sql) && (it.readonly() || it.is_explain() != 0))))
+                .map(|it| Inspection::of(&it, !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0))))
         })?;
         if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }
@@ -563,7 +560,7 @@ impl Overlay {
     pub fn needs_commit(&self) -> bool {
         let is_confirmed =
             |step: &TransactionStep| step.reads && (!self.is_speculative() || mutant!(SpeculativeReadsTrusted));
-        !self.transaction.steps.iter().all(|step| is_confirmed(step) || text::is_savepoint(&step.statement.sql))
+        !self.transaction.steps.iter().all(|step| is_confirmed(step) || step.statement.sql.info().is_savepoint())
     }
 
     /// The transaction so far, as it would be proposed for commit.
@@ -595,13 +592,8 @@ impl Overlay {
     }
 }
 
-/// Whether a statement may write rows or change the schema.
-#[must_use]
-pub fn may_write(sql: &str) -> bool {
-    if text::is_pragma_or_explain(sql) {
-        return Pragma::parse(sql).is_some_and(|pragma| pragma.writes());
-    }
-    !text::only_reads(sql) && !text::is_savepoint(sql)
+fn keeps_schema(statement: &StatementInfo) -> bool {
+    statement.is_data() || statement.is_savepoint()
 }
 
 fn too_large() -> Rejection {

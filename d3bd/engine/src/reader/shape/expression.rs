@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::sql::{SqlToken, TokenKind, tokens};
+use d3b::sql::{SqlToken, TokenKind, quoted_name, tokens};
 use d3b::{Code, Rejection};
-use d3b_sqlite::text::quoted_name;
 
 use super::term::{Affinity, Coercion, Relation, Term, Type, invalid};
 

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use d3b::position::PositionOffset;
 use d3b::shape::{Shape, ShapeFilter};
-use d3b::sql::{quoted_blob, quoted_text};
+use d3b::sql::{quoted_blob, quoted_name, quoted_text};
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
 use d3b_sqlite::arguments::{self, from_sqlite};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::text::{self, quoted_name};
+use d3b_sqlite::text;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -227,7 +227,7 @@ impl ShapePlan {
         let condition = guarded(&granted, wanted);
         let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
         let delete = format!("DELETE FROM {name}");
-        reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
+        reader.prepare(&select.as_str().into(), Mode::Read, |_| ())?.map_err(without_offset)?;
         memory.grow(condition.len() + subqueries.size() + columns.len() * size_of::<ShapeColumn>())?;
         let row_overhead = ROW_OVERHEAD + columns.iter().map(|it| it.name.len().max(size_of::<Value>())).sum::<usize>();
         Ok(ShapePlan {
@@ -558,7 +558,7 @@ impl FilterChecker {
     fn check(&self, sql: &str) -> Result<(), OperationError> {
         let (connection, guard) = &self.scratch;
         guard.set(Mode::Write);
-        let Err(rejection) = prepare_single(connection, guard, sql)? else { return Ok(()) };
+        let Err(rejection) = prepare_single(connection, guard, &sql.into())? else { return Ok(()) };
         let detail = rejection.detail.replace("partial index WHERE clauses", "filters");
         Err(without_offset(Rejection { detail, ..rejection }).into())
     }

@@ -268,7 +268,7 @@ impl Generator {
             1 => Some(Expectation::RowsReturned(self.rng.below(2))),
             _ => None,
         };
-        Statement { sql, arguments: Arguments::Positional(std::mem::take(&mut self.arguments)), expect }
+        Statement { sql: sql.into(), arguments: Arguments::Positional(std::mem::take(&mut self.arguments)), expect }
     }
 
     fn upload_file(&mut self, builder: &mut LogBuilder<'_>, database: &str) {

@@ -8,7 +8,6 @@ use d3b::{
     Arguments, CatalogueChange, Code, Counters, Expectation, Operation, OperationResult, Rejection, Statement,
     StatementResult, Value,
 };
-use d3b_sqlite::text::Kind;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
@@ -238,7 +237,7 @@ fn run(connection: &Connection, statement: &Statement) -> Result<StatementResult
     let failed = |error: rusqlite::Error| code(&error);
     let mut prepared = connection.prepare(&statement.sql).map_err(failed)?;
     bind(&mut prepared, &statement.arguments);
-    let writes = Kind::of(&statement.sql) == Kind::Data && !prepared.readonly();
+    let writes = statement.sql.info().is_data() && !prepared.readonly();
     let mut result = StatementResult::default();
     for column in prepared.columns() {
         result.columns.push(column.name().to_owned());

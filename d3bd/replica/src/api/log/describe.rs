@@ -69,7 +69,7 @@ impl EntryForm {
         if self.is_full || statements.len() <= SHORT_STATEMENTS_MAX {
             for statement in statements {
                 if self.is_full {
-                    entry.sql.push(statement.sql.clone());
+                    entry.sql.push(statement.sql.to_string());
                 } else {
                     entry.add_short(&statement.sql);
                 }
@@ -142,7 +142,7 @@ fn encoded(value: &Value) -> Vec<u8> {
 pub fn command_text(bytes: &[u8]) -> String {
     let mut entry = LogEntryInfo::default();
     let statements = command::decode(bytes).map(|command| describe_command(command, &mut entry)).unwrap_or_default();
-    let texts: Vec<String> = statements.into_iter().map(|statement| statement.sql).chain(entry.change).collect();
+    let texts: Vec<String> = statements.into_iter().map(|statement| statement.sql.into()).chain(entry.change).collect();
     texts.join("; ")
 }
 
@@ -218,11 +218,7 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
         }
         Operation::Script { text: ScriptText::Inline(bytes), .. } => {
             let texts = ScriptReader::new(&bytes[..]).map_while(|it| Some(it.ok()?.sql));
-            (
-                "script",
-                None,
-                texts.map(|sql| Statement { sql, arguments: Arguments::default(), expect: None }).collect(),
-            )
+            ("script", None, texts.map(Statement::new).collect())
         }
         Operation::Script { text: ScriptText::Blob(blob), .. } => {
             ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)), Vec::new())

@@ -21,12 +21,13 @@ use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::WriteLimits;
 use d3b::functions::{MissingResults, StepFunctions};
+use d3b::sql::Sql;
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, IdempotencyKey, Operation, Rejection, ReplicaId,
     ResultParts, Slot, Statement, Transaction, lock,
 };
 use d3b_driver::{Event, LOCK_LEASE, LockGrant, LockOwner, LockUpdate};
-use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, may_write, recently_locked_by_default};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, StepStamp, recently_locked_by_default};
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
 use rusqlite::ffi::SQLITE_BUSY_SNAPSHOT;
@@ -438,7 +439,7 @@ impl Transactions {
         if !is_writer {
             drop(lock(&open.lock).take());
         }
-        let writes = is_writer && open.options.author.is_some() && may_write(&statement.sql);
+        let writes = is_writer && open.options.author.is_some() && statement.sql.info().may_write();
         if state.needs_lock(writes) || !matches!(state.stage, Stage::Attached(_)) {
             let prepared = tokio::select! {
                 biased;
@@ -682,7 +683,7 @@ impl Transactions {
         &self,
         id: &TransactionId,
         db: &DatabaseName,
-        sql: String,
+        sql: Sql,
         time_max: Duration,
     ) -> Result<Option<Inspection>, Rejection> {
         let mut state = self.find(id, db)?.lock_state(Instant::now() + time_max).await?;

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use d3b::sql::Sql;
 use d3b::{Code, DatabaseName, Operation, Rejection, ReplicaId, StatementResult};
 use d3b_engine::overlay::StepResult;
 use d3b_engine::reader::Inspection;
@@ -38,7 +39,7 @@ pub(crate) enum TransactionAction {
     Fail(Rejection),
     RollBack,
     Inspect {
-        sql: String,
+        sql: Sql,
     },
 }
 

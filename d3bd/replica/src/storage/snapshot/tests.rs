@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use d3b::command::{self, Command, Origin};
 use d3b::{
-    Arguments, BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey,
-    InsertMode, KeyedOperation, Operation, ReplicaId, Slot, Statement, Ticket,
+    BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey, InsertMode,
+    KeyedOperation, Operation, ReplicaId, Slot, Statement, Ticket,
 };
 use d3b_engine::{EXECUTION, Engine, Options};
 use d3b_paxos::Storage as _;
@@ -43,7 +43,7 @@ fn operations() -> Vec<Operation> {
     };
     let sql = |db: &str, text: &str| Operation::Sql {
         db: name(db),
-        statements: vec![Statement { sql: text.to_owned(), arguments: Arguments::default(), expect: None }],
+        statements: vec![Statement::new(text)],
         deferred_foreign_keys: false,
         media: None,
         autocommit: false,

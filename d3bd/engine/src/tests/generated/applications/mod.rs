@@ -34,13 +34,13 @@ pub(crate) fn complete(sql: &str, pure: bool) -> String {
 
 /// A statement with positional arguments.
 fn positional(sql: &str, arguments: Vec<Value>) -> Statement {
-    Statement { sql: sql.to_owned(), arguments: Arguments::Positional(arguments), expect: None }
+    Statement { sql: sql.into(), arguments: Arguments::Positional(arguments), expect: None }
 }
 
 /// A statement with named arguments.
 fn named(sql: &str, arguments: Vec<(&str, Value)>) -> Statement {
     let arguments = arguments.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    Statement { sql: sql.to_owned(), arguments: Arguments::Named(arguments), expect: None }
+    Statement { sql: sql.into(), arguments: Arguments::Named(arguments), expect: None }
 }
 
 /// Adds the expectation that the statement changes `rows` rows.

@@ -1,0 +1,176 @@
+//! An SQL lexer that follows [SQLite's tokenizer](https://sqlite.org/draft/tokenreq.html). It does not validate syntax.
+
+/// The kind of a [`SqlToken`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenKind {
+    /// Whitespace or a comment.
+    Space,
+    /// A keyword or unquoted identifier.
+    Word,
+    /// A string literal or quoted identifier, including the quotes.
+    Quoted,
+    /// A parameter, such as `?`, `?1` or `:name`.
+    Parameter,
+    /// `;`
+    Semicolon,
+    /// A number, an operator, or an invalid token.
+    Other,
+}
+
+/// An SQL token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SqlToken<'a> {
+    /// The kind of the token.
+    pub kind: TokenKind,
+    /// The text of the token.
+    pub text: &'a str,
+}
+
+impl<'a> SqlToken<'a> {
+    /// Returns true if the token is `keyword`, ignoring case.
+    pub fn is(&self, keyword: &str) -> bool {
+        self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(keyword)
+    }
+
+    /// Returns true if the token is one of `keywords`, ignoring case.
+    pub fn is_any(&self, keywords: &[&str]) -> bool {
+        keywords.iter().any(|keyword| self.is(keyword))
+    }
+
+    /// Returns true if the token is the identifier `name`, quoted or not.
+    pub fn names(&self, name: &str) -> bool {
+        self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns the unquoted identifier.
+    pub fn name(&self) -> Option<String> {
+        match self.kind {
+            TokenKind::Word => Some(self.text.to_owned()),
+            TokenKind::Quoted => {
+                let mut inner = self.text.chars();
+                let open = inner.next()?;
+                let close = inner.next_back()?;
+                let inner = inner.as_str();
+                if open == '[' {
+                    Some(inner.to_owned())
+                } else {
+                    Some(inner.replace(&format!("{close}{close}"), &close.to_string()))
+                }
+            }
+            _ => None,
+        }
+    }
+
+    /// Decodes the quoted part of an `x'...'` literal.
+    pub fn blob(&self) -> Option<Vec<u8>> {
+        let digits = self.text.strip_prefix('\'')?.strip_suffix('\'')?;
+        data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
+    }
+
+    /// Returns the first token of a non-empty string.
+    fn first(text: &'a str) -> SqlToken<'a> {
+        let bytes = text.as_bytes();
+        let (kind, length) = match bytes[0] {
+            byte if is_space(byte) => (TokenKind::Space, count(bytes, is_space)),
+            0xef if text.starts_with('\u{feff}') => (TokenKind::Space, '\u{feff}'.len_utf8()),
+            b'-' if text.starts_with("--") => (TokenKind::Space, text.find('\n').map_or(text.len(), |at| at + 1)),
+            b'/' if text.starts_with("/*") => {
+                (TokenKind::Space, text[2..].find("*/").map_or(text.len(), |at| "/*".len() + at + "*/".len()))
+            }
+            quote @ (b'\'' | b'"' | b'`') => (TokenKind::Quoted, quoted(bytes, quote)),
+            b'[' => (TokenKind::Quoted, text.find(']').map_or(text.len(), |at| at + 1)),
+            b';' => (TokenKind::Semicolon, 1),
+            b'?' => (TokenKind::Parameter, 1 + count(&bytes[1..], |byte| byte.is_ascii_digit())),
+            b'$' | b'@' | b':' | b'#' => match named_parameter(bytes) {
+                1 => (TokenKind::Other, 1),
+                length => (TokenKind::Parameter, length),
+            },
+            byte if byte.is_ascii_digit() => (TokenKind::Other, count(bytes, is_identifier_byte)),
+            byte if is_identifier_byte(byte) => (TokenKind::Word, count(bytes, is_identifier_byte)),
+            _ => (TokenKind::Other, 1),
+        };
+        SqlToken { kind, text: &text[..length] }
+    }
+}
+
+fn count(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
+    bytes.iter().take_while(|byte| belongs(**byte)).count()
+}
+
+/// Like `sqlite3Isspace`. SQLite rejects whitespace that starts with a vertical tab, so accepting it is harmless.
+fn is_space(byte: u8) -> bool {
+    byte.is_ascii_whitespace() || byte == b'\x0b'
+}
+
+fn is_identifier_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || !byte.is_ascii()
+}
+
+/// Returns the length of a quoted token. A doubled quote is an escape.
+fn quoted(bytes: &[u8], quote: u8) -> usize {
+    let mut at = 1;
+    while at < bytes.len() {
+        if bytes[at] == quote {
+            if bytes.get(at + 1) != Some(&quote) {
+                return at + 1;
+            }
+            at += 1;
+        }
+        at += 1;
+    }
+    bytes.len()
+}
+
+/// Returns the length of a named parameter. As in Tcl, it may contain `::` and end with a parenthesized suffix.
+fn named_parameter(bytes: &[u8]) -> usize {
+    let mut at = 1;
+    while let Some(byte) = bytes.get(at) {
+        match byte {
+            byte if is_identifier_byte(*byte) => at += 1,
+            b':' if bytes.get(at + 1) == Some(&b':') => at += 2,
+            b'(' if at > 1 => {
+                let inner = count(&bytes[at..], |byte| byte != b')' && !is_space(byte));
+                return if bytes.get(at + inner) == Some(&b')') { at + inner + 1 } else { at };
+            }
+            _ => break,
+        }
+    }
+    at
+}
+
+/// Tokenizes SQL, including whitespace and comments.
+pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
+    let mut rest = sql;
+    std::iter::from_fn(move || {
+        let token = (!rest.is_empty()).then(|| SqlToken::first(rest))?;
+        rest = &rest[token.text.len()..];
+        Some(token)
+    })
+}
+
+/// Like [`tokens`], without whitespace and comments.
+pub fn significant_tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
+    tokens(sql).filter(|token| token.kind != TokenKind::Space)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unquotes_identifiers() {
+        let name = |sql| tokens(sql).next().and_then(|token| token.name());
+        assert_eq!(name("\"a\"\"b\" x").as_deref(), Some("a\"b"));
+        assert_eq!(name("[a b]").as_deref(), Some("a b"));
+        assert_eq!(name("ab-c").as_deref(), Some("ab"));
+        assert_eq!(name("'"), None);
+        assert_eq!(name("1"), None);
+    }
+
+    #[test]
+    fn tokenizes_any_input() {
+        for sql in ["\u{e4}\u{feff}\u{1f600}", "$", ":(", "$a(b", "[", "/*", "--", "'\u{e4}", "#\0"] {
+            assert_eq!(tokens(sql).map(|token| token.text).collect::<String>(), sql);
+        }
+    }
+}

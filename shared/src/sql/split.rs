@@ -1,0 +1,148 @@
+//! Finds where statements end.
+
+use super::lexer::{SqlToken, TokenKind, tokens};
+
+/// Splits SQL into statements, without the separating semicolons. Semicolons inside a trigger do not end the statement.
+/// Empty statements are skipped.
+pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
+    let mut rest = sql;
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            let (length, has_content) = statement(rest);
+            let found = &rest[..length];
+            rest = rest[length..].strip_prefix(';').unwrap_or_default();
+            if has_content {
+                return Some(found.trim_ascii());
+            }
+        }
+        None
+    })
+}
+
+/// Returns true if the SQL contains only whitespace and complete comments.
+pub fn is_blank(sql: &str) -> bool {
+    let is_open = |text: &str| text.starts_with("/*") && (text.len() < "/**/".len() || !text.ends_with("*/"));
+    tokens(sql).all(|token| token.kind == TokenKind::Space && !is_open(token.text))
+}
+
+/// Returns the length of the first statement including its semicolon, or `None` if it is unterminated.
+pub fn first_complete(sql: &str) -> Option<usize> {
+    let (length, _) = statement(sql);
+    sql[length..].starts_with(';').then_some(length + 1)
+}
+
+/// Returns the length of the first statement, and whether it is non-empty.
+fn statement(sql: &str) -> (usize, bool) {
+    let mut length = 0;
+    let mut head = StatementHead::Start;
+    // A trigger body ends with `; END`.
+    let mut after_semicolon = false;
+    let mut after_end = false;
+    for token in tokens(sql) {
+        match token.kind {
+            TokenKind::Space => {}
+            TokenKind::Semicolon if head != StatementHead::Trigger || after_end => {
+                return (length, head != StatementHead::Start);
+            }
+            TokenKind::Semicolon => {
+                after_semicolon = true;
+                after_end = false;
+            }
+            _ => {
+                head = head.next(&token);
+                after_end = after_semicolon && token.is("END");
+                after_semicolon = false;
+            }
+        }
+        length += token.text.len();
+    }
+    (length, head != StatementHead::Start)
+}
+
+/// Classification of a statement by its leading keywords.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StatementHead {
+    Start,
+    Explain,
+    Create,
+    Trigger,
+    Other,
+}
+
+impl StatementHead {
+    fn next(self, token: &SqlToken<'_>) -> StatementHead {
+        let is = |keywords: &[&str]| token.is_any(keywords);
+        match self {
+            StatementHead::Start if is(&["EXPLAIN"]) => StatementHead::Explain,
+            StatementHead::Explain if is(&["QUERY", "PLAN"]) => StatementHead::Explain,
+            StatementHead::Start | StatementHead::Explain if is(&["CREATE"]) => StatementHead::Create,
+            StatementHead::Create if is(&["TEMP", "TEMPORARY"]) => StatementHead::Create,
+            StatementHead::Create if is(&["TRIGGER"]) => StatementHead::Trigger,
+            StatementHead::Trigger => StatementHead::Trigger,
+            _ => StatementHead::Other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check_statements(sql: &str, expected: &[&str]) {
+        assert_eq!(statements(sql).collect::<Vec<_>>(), expected, "{sql}");
+    }
+
+    #[test]
+    fn splits_statements_at_semicolons() {
+        check_statements("", &[]);
+        check_statements(" ;; -- nothing\n;", &[]);
+        check_statements("SELECT 1", &["SELECT 1"]);
+        check_statements("SELECT 1; SELECT 2;\n", &["SELECT 1", "SELECT 2"]);
+        check_statements(
+            "SELECT ';', \";\", [;], `;` /* ; */ -- ;\n, 'it''s;'; x",
+            &["SELECT ';', \";\", [;], `;` /* ; */ -- ;\n, 'it''s;'", "x"],
+        );
+        check_statements("SELECT 'open; x", &["SELECT 'open; x"]);
+        check_statements("BEGIN; INSERT INTO t VALUES(1); END; x", &["BEGIN", "INSERT INTO t VALUES(1)", "END", "x"]);
+    }
+
+    #[test]
+    fn does_not_split_triggers() {
+        let trigger = "CREATE TEMP TRIGGER a AFTER INSERT ON t BEGIN\n\
+                       UPDATE t SET x = CASE x WHEN 1 THEN 2 END; DELETE FROM u;\nEND";
+        check_statements(&format!("{trigger}; SELECT 1"), &[trigger, "SELECT 1"]);
+        check_statements(
+            &format!("explain query plan {trigger} ; x"),
+            &[&format!("explain query plan {trigger}"), "x"],
+        );
+        check_statements("CREATE TABLE trigger_t(x); END", &["CREATE TABLE trigger_t(x)", "END"]);
+    }
+
+    #[test]
+    fn statement_is_complete_after_semicolon() {
+        for (sql, expected) in [
+            ("SELECT 1; SELECT 2", Some(9)),
+            (";", Some(1)),
+            ("", None),
+            ("SELECT 1", None),
+            ("SELECT ';", None),
+            ("SELECT 1 /* ;", None),
+            ("SELECT 1 -- ;", None),
+            ("CREATE TRIGGER a AFTER INSERT ON t BEGIN DELETE FROM u;", None),
+            ("CREATE TRIGGER a AFTER INSERT ON t BEGIN DELETE FROM u; END;", Some(60)),
+        ] {
+            assert_eq!(first_complete(sql), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn only_complete_comments_are_blank() {
+        for blank in ["", " \n", "-- a", "/* a */ /**/"] {
+            assert!(is_blank(blank), "{blank}");
+        }
+        for text in ["a", ";", "/* a", "/*/", "/* a */ b"] {
+            assert!(!is_blank(text), "{text}");
+        }
+    }
+}
