@@ -4,16 +4,13 @@ use std::io;
 use std::path::PathBuf;
 
 use d3b::client::ClientError;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Reason};
 
 /// The result of a command, unless another error type is given.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Exit code for a closed output pipe: 128 plus SIGPIPE, as a shell reports it.
 pub const EXIT_PIPE: u8 = 141;
-
-/// The hint for a database that already exists.
-pub const REPLACE: &str = "use d3bctl upload --replace to replace it";
 
 /// The kind of an error detected by d3bctl itself. The discriminant is the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,17 +146,17 @@ impl CliError {
         }
     }
 
+    /// Returns the server's reason for the error.
+    pub fn reason(&self) -> Option<Reason> {
+        self.api_error()?.reason
+    }
+
     /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
         let no_quorum = "d3bctl cluster status shows which replicas are down; --level stale reads without a majority";
         match self {
             // The server's hints refer to HTTP, so substitute d3bctl equivalents.
             _ if self.is(Code::NoQuorum) => Some(no_quorum.to_owned()),
-            CliError::Client(error)
-                if self.is(Code::Exists) && error.hint().is_some_and(|it| it.contains("replace it")) =>
-            {
-                Some(REPLACE.to_owned())
-            }
             CliError::Client(error) => error.hint(),
             CliError::Failed { hint, .. } => hint.clone(),
             CliError::At { error, .. } => error.hint(),

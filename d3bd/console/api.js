@@ -19,6 +19,8 @@ export class ApiError extends Error {
     this.code = (body.type ?? "").replace("urn:d3b:problem:", "");
     this.title = body.title;
     this.detail = body.detail;
+    this.reason = body.reason;
+    this.objectName = body.name;
     this.hint = body.hint;
     this.offset = body.offset;
     this.statement = body.statement;

@@ -2,13 +2,8 @@
 
 import { folded, isCode, tokens, unquoted } from "./syntax.js";
 
-// Extracts the name from a SQLite error message.
-const NAMED =
-  /(?:no such (?:table|view|index|trigger|column|function|collation sequence):|no column named) "?(.+?)(?:" - .*)?$/s;
-const TAKEN = /^(?:table|index|view|trigger) "?(.+?)"? already exists$/s;
-
 // Returns the error's [from, to] range in the statement. For many errors, SQLite reports a name but no offset.
-export function errorRange({ offset, detail = "" }, sql) {
+export function errorRange({ offset, reason, objectName: name = "" }, sql) {
   const code = [...tokens(sql)].filter(isCode);
   const span = (first, last = first) => [first.start, last.end];
   if (offset !== undefined) {
@@ -16,8 +11,7 @@ export function errorRange({ offset, detail = "" }, sql) {
     const index = code.findIndex(({ end }) => end > at);
     return span(code.at(index), code.at(code[index + 1]?.text === "." && index + 2 < code.length ? index + 2 : index));
   }
-  if (detail === "incomplete input") return span(code.at(-1));
-  const name = (NAMED.exec(detail) ?? TAKEN.exec(detail))?.[1] ?? "";
+  if (reason === "incomplete-input") return span(code.at(-1));
   const found = [name, lastPart(name)].map((name) => code.find((token) => folded(unquoted(token)) === folded(name)));
   const token = found.find(Boolean);
   return token ? span(token) : [0, sql.length];
@@ -26,13 +20,12 @@ export function errorRange({ offset, detail = "" }, sql) {
 const lastPart = (name) => name.split(".").at(-1);
 
 // Returns the known name closest to the unknown one in an error. `names` is a Names from completion.js.
-export async function suggestName({ detail = "" }, sql, names) {
-  const unknown = NAMED.exec(detail)?.[1];
+export async function suggestName({ reason, objectName: unknown }, sql, names) {
   if (!unknown) return undefined;
   let known = [];
-  if (detail.includes("no such table")) known = await names.tables();
-  else if (detail.includes("no such function")) known = await names.functions();
-  else if (detail.includes("column")) known = await names.columns([...tokens(sql)].filter(isCode));
+  if (reason === "no-such-table") known = await names.tables();
+  else if (reason === "no-such-function") known = await names.functions();
+  else if (reason === "no-such-column") known = await names.columns([...tokens(sql)].filter(isCode));
   const word = lastPart(unknown).toLowerCase();
   const near = known.map(({ name }) => ({ name, steps: distance(word, name.toLowerCase()) }));
   const [best] = near.filter(({ steps }) => steps > 0).sort((one, other) => one.steps - other.steps);

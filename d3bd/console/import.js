@@ -207,7 +207,7 @@ async function importFile(db, tables, file, shown, intended) {
       key = undefined;
       const [first, last] = ranges[error.statement] ?? [];
       const lines = first === last ? `Line ${first}: ` : `Lines ${first} to ${last}: `;
-      throw userError(error.title, error.detail?.replace(/^line \d+: /, first ? lines : ""), "Nothing was imported.");
+      throw userError(error.title, `${first ? lines : ""}${error.detail}`, "Nothing was imported.");
     }
     return state.table?.name ?? name.value;
   }

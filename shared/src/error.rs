@@ -1,9 +1,11 @@
 //! API errors, and the table that maps each error code to an HTTP status and a `d3bctl` exit code.
 //!
-//! Programs should match on the [`Code`]. Titles and details are for humans.
+//! Programs should match on the [`Code`], [`Reason`] and [`Effect`]. Titles and details are for humans.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::{Effect, Reason};
 
 /// Declares [`Code`] from the table below.
 macro_rules! codes {
@@ -19,7 +21,7 @@ macro_rules! codes {
             /// All codes.
             pub const ALL: &'static [Code] = &[$(Code::$variant),*];
 
-            /// Returns the `NAME` in `urn:d3b:reason:NAME`.
+            /// Returns the `NAME` in `urn:d3b:problem:NAME`.
             pub fn name(self) -> &'static str {
                 match self { $(Code::$variant => $name),* }
             }
@@ -130,6 +132,13 @@ codes! {
     QuotaExceeded = "quota-exceeded", 413, 1, Never, "Storage quota exceeded";
 }
 
+impl Code {
+    /// The effect of an error with this code, unless the error says otherwise.
+    pub fn effect(self) -> Effect {
+        if matches!(self, Code::OutcomeUnknown | Code::Internal) { Effect::Unknown } else { Effect::None }
+    }
+}
+
 /// Whether a client should retry after an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
@@ -141,13 +150,20 @@ pub enum Retry {
     Later,
 }
 
-/// A user-facing error, sent as `application/reason+json` ([RFC 9457](https://www.rfc-editor.org/rfc/rfc9457)).
+/// A user-facing error, sent as `application/problem+json` ([RFC 9457](https://www.rfc-editor.org/rfc/rfc9457)).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema, thiserror::Error)]
 #[error("{detail}")]
 pub struct ApiError {
     /// The kind of error.
     #[serde(skip)]
     pub code: Code,
+    /// The specific cause.
+    pub reason: Option<Reason>,
+    /// The name of the SQL object that the reason refers to.
+    pub name: Option<String>,
+    /// What has happened despite the error.
+    #[serde(default)]
+    pub effect: Effect,
     /// A human-readable description.
     pub detail: String,
     /// A suggested fix.
@@ -160,6 +176,8 @@ pub struct ApiError {
     pub offset: Option<u32>,
     /// The 0-based index of the statement in its batch.
     pub statement: Option<u32>,
+    /// The 1-based line at which the statement starts in its script.
+    pub line: Option<u32>,
     /// The request ID, as shown in the server log.
     pub request_id: Option<String>,
     /// The key for looking up the outcome later.
@@ -176,7 +194,7 @@ impl ApiError {
     /// Creates an error. For status 429 and 503, `retry_after` defaults to one second.
     pub fn new(code: Code, detail: impl Into<String>) -> ApiError {
         let retry_after = matches!(code.status(), 429 | 503).then_some(1);
-        ApiError { code, detail: detail.into(), retry_after, ..ApiError::default() }
+        ApiError { code, effect: code.effect(), detail: detail.into(), retry_after, ..ApiError::default() }
     }
 
     /// Sets the hint.
@@ -184,6 +202,12 @@ impl ApiError {
     pub fn with_hint(mut self, hint: impl Into<String>) -> ApiError {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// Sets the reason.
+    #[must_use]
+    pub fn with_reason(self, reason: Reason) -> ApiError {
+        ApiError { reason: Some(reason), ..self }
     }
 
     /// Sets the name of the affected database.
@@ -256,8 +280,12 @@ mod tests {
             ApiError::new(Code::SqlError, "near \"SELEC\": syntax error").with_hint("check it").with_db("shop");
         error.sqlite_code = Some(1);
         error.statement = Some(2);
+        error.reason = Some(Reason::Syntax);
+        error.effect = Effect::RolledBack;
         let bytes = serde_json::to_vec(&error.to_json()).unwrap();
         assert_eq!(ApiError::from_json(&bytes), Some(error));
         assert_eq!(ApiError::from_json(b"<html>"), None);
+        let newer = String::from_utf8(bytes).unwrap().replace("\"syntax\"", "\"from-a-newer-version\"");
+        assert_eq!(ApiError::from_json(newer.as_bytes()).unwrap().reason, Some(Reason::Other));
     }
 }

@@ -37,6 +37,7 @@ mod digest;
 mod error;
 mod hex;
 mod ids;
+mod rejection;
 mod rows;
 mod splitmix;
 mod test_override;
@@ -52,9 +53,10 @@ pub use ids::{
 };
 pub use operation::{
     Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation, MediaChange,
-    Operation, OperationResult, Outcome, Rejection, ResultDigest, ResultParts, RowidRule, Statement, StatementResult,
-    Transaction, TransactionStep,
+    Operation, OperationResult, Outcome, ResultDigest, ResultParts, RowidRule, Statement, StatementResult, Transaction,
+    TransactionStep,
 };
+pub use rejection::{Effect, Reason, Rejection};
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
 pub use splitmix::splitmix64;
 pub use sync::lock;

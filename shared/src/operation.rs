@@ -11,7 +11,7 @@ use crate::lineage::RestoreOrigin;
 use crate::script::ScriptText;
 use crate::sink::SinkChange;
 use crate::sql::{Sql, StatementInfo, Vacuum};
-use crate::{AccessChange, ApiError, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Slot, Value};
+use crate::{AccessChange, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot, Value};
 
 /// The arguments of one statement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -293,7 +293,7 @@ pub enum Operation {
         /// A file to store or delete in the same step.
         media: Option<MediaChange>,
         /// Whether this is a single statement in SQLite's autocommit mode, and not an atomic batch. If it is rejected
-        /// with [`Rejection::KEPT_HINT`], its changes are committed.
+        /// with [`Effect::Kept`](crate::Effect::Kept), its changes are committed.
         autocommit: bool,
     },
     /// A change to the catalogue.
@@ -590,76 +590,6 @@ pub enum OperationResult {
         /// Whether an older database was replaced or dropped.
         replaced: bool,
     },
-}
-
-/// Why an operation was rejected. Rejections are identical on every replica. The operation has no effect, unless
-/// the hint is [`Rejection::KEPT_HINT`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Rejection {
-    /// The kind of error.
-    pub code: Code,
-    /// A human-readable description.
-    pub detail: String,
-    /// A suggested fix.
-    pub hint: Option<String>,
-    /// SQLite's extended result code, if the error came from SQLite.
-    pub sqlite_code: Option<i32>,
-    /// The byte offset of the error in the statement.
-    pub offset: Option<u32>,
-    /// The 0-based index of the statement in its batch.
-    pub statement: Option<u32>,
-}
-
-impl Rejection {
-    /// The hint of a statement that failed but keeps its changes. See <https://sqlite.org/lang_conflict.html>.
-    pub const KEPT_HINT: &str = "the conflict resolution is FAIL, so rows changed before the error were kept";
-
-    /// The hint of a statement whose constraint violation has ended its transaction.
-    pub const ROLLED_BACK_HINT: &str = "the conflict resolution is ROLLBACK, so the transaction was rolled back";
-
-    /// Creates a rejection with only a code and a description.
-    #[must_use]
-    pub fn new(code: Code, detail: impl Into<String>) -> Rejection {
-        Rejection { code, detail: detail.into(), hint: None, sqlite_code: None, offset: None, statement: None }
-    }
-
-    /// Rejects the creation of a temporary object that no later statement could use.
-    #[must_use]
-    pub fn vanishing_temporary() -> Rejection {
-        Rejection::new(Code::StatementDenied, "this temporary object would be dropped before any statement can use it")
-            .with_hint("create and use it in one transaction, batch, script or libsql stream")
-    }
-
-    /// Sets the hint.
-    #[must_use]
-    pub fn with_hint(mut self, hint: impl Into<String>) -> Rejection {
-        self.hint = Some(hint.into());
-        self
-    }
-}
-
-impl From<ApiError> for Rejection {
-    fn from(error: ApiError) -> Rejection {
-        Rejection {
-            hint: error.hint,
-            sqlite_code: error.sqlite_code,
-            offset: error.offset,
-            statement: error.statement,
-            ..Rejection::new(error.code, error.detail)
-        }
-    }
-}
-
-impl From<Rejection> for ApiError {
-    fn from(rejection: Rejection) -> ApiError {
-        ApiError {
-            hint: rejection.hint,
-            sqlite_code: rejection.sqlite_code,
-            offset: rejection.offset,
-            statement: rejection.statement,
-            ..ApiError::new(rejection.code, rejection.detail)
-        }
-    }
 }
 
 /// The outcome of an operation: the same on every replica, and stored with its idempotency key.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
 use d3b::sql::Sql;
-use d3b::{Code, Value};
+use d3b::{ApiError, Code, Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
@@ -190,7 +190,7 @@ impl Connection {
                     restarts += 1
                 }
                 // Another client may have added a trigger or view that calls one of the program's functions.
-                (Code::SqlError, _) if !is_refreshed && self.names_own_function(&error.detail) => {
+                (Code::SqlError, _) if !is_refreshed && self.misses_own_function(&error) => {
                     self.refresh_schema()?;
                     is_refreshed = true;
                 }
@@ -200,8 +200,8 @@ impl Connection {
         }
     }
 
-    fn names_own_function(&self, message: &str) -> bool {
-        let name = message.rsplit_once(" function: ").map(|(_, name)| name.trim_end_matches("()"));
+    fn misses_own_function(&self, error: &ApiError) -> bool {
+        let name = error.name.as_deref().filter(|_| error.reason == Some(Reason::NoSuchFunction));
         name.is_some_and(|name| self.functions.borrow().iter().any(|it| it.name.eq_ignore_ascii_case(name)))
     }
 }

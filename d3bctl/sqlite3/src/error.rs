@@ -4,7 +4,7 @@ use std::ffi::c_int;
 use std::fmt::Display;
 
 use d3b::client::ClientError;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Reason};
 use libsqlite3_sys as ffi;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -35,6 +35,11 @@ impl Error {
         Error::d3b(ffi::SQLITE_ERROR, format_args!("{feature} is not supported on a linked database"))
     }
 
+    /// The cause of an error from the local SQLite.
+    pub fn reason(&self) -> Option<Reason> {
+        d3b::sql::message::reason(&self.message)
+    }
+
     pub fn interrupted() -> Error {
         Error::new(ffi::SQLITE_INTERRUPT, "interrupted")
     }
@@ -55,7 +60,7 @@ impl From<ApiError> for Error {
             _ => ffi::SQLITE_IOERR,
         });
         match (error.code, error.hint) {
-            (Code::SqlError, _) if error.detail.starts_with("no such collation sequence") => {
+            (Code::SqlError, _) if error.reason == Some(Reason::NoSuchCollation) => {
                 Error::d3b(code, format_args!("{} (a linked database cannot use custom collations)", error.detail))
             }
             // Programs match on these messages.

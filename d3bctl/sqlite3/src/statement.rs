@@ -6,9 +6,9 @@ use std::ffi::{CString, c_int, c_uint};
 use std::ptr::null_mut;
 use std::time::Instant;
 
-use d3b::Value;
 use d3b::functions::CallValue;
 use d3b::sql::{self, Sql, TokenKind};
+use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
@@ -19,16 +19,15 @@ use crate::local::values::OwnedValue;
 use crate::remote::rows::{Column, Failure, Rows};
 use crate::remote::stream::Description;
 
-/// Messages with which the local SQLite rejects SQL that the cluster may have, because of its version or extensions.
-const NOT_LOCAL: [&str; 8] = [
-    "no such function",
-    "no such table",
-    "no such module",
-    "no such tokenizer",
-    "wrong number of arguments",
-    "syntax error",
-    "unrecognized token",
-    "already exists",
+/// Why the local SQLite may reject SQL that the cluster accepts, because of its version or extensions.
+const NOT_LOCAL: [Reason; 7] = [
+    Reason::NoSuchFunction,
+    Reason::NoSuchTable,
+    Reason::NoSuchModule,
+    Reason::NoSuchTokenizer,
+    Reason::FunctionArity,
+    Reason::Syntax,
+    Reason::ObjectExists,
 ];
 
 /// Separates the parameters of a placeholder statement.
@@ -78,9 +77,7 @@ impl Statement {
         }
         let mut prepared = Self::prepare_locally(connection, text, flags);
         let is_about_schema = |error: &Error| {
-            error.code == ffi::SQLITE_ERROR
-                && !error.message.starts_with("no such function")
-                && !error.message.contains("syntax")
+            error.code == ffi::SQLITE_ERROR && !matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::Syntax))
         };
         if !was_stale && prepared.as_ref().is_err_and(is_about_schema) {
             connection.refresh_schema()?;
@@ -88,7 +85,7 @@ impl Statement {
         }
         match prepared {
             // The authorizer sees only what is prepared locally.
-            Err(error) if NOT_LOCAL.iter().any(|part| error.message.contains(part)) && !schema.has_authorizer() => {
+            Err(error) if error.reason().is_some_and(|it| NOT_LOCAL.contains(&it)) && !schema.has_authorizer() => {
                 Self::prepare_remotely(connection, text, error)
             }
             prepared => prepared,
@@ -137,7 +134,7 @@ impl Statement {
             Ok(description) => description,
             // A description cannot include the program's functions. Errors are reported when it runs.
             Err(Failure::Server(error))
-                if error.detail.contains("no such function") && !connection.functions_for(&sql).is_empty() =>
+                if error.reason == Some(Reason::NoSuchFunction) && !connection.functions_for(&sql).is_empty() =>
             {
                 Description { is_readonly: !sql.info().may_write(), ..Description::default() }
             }

@@ -12,7 +12,7 @@ use d3b::marker::Marker;
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
-use crate::error::{CliError, Exit, REPLACE, Result, at};
+use crate::error::{CliError, Exit, Result, at};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, text};
 use crate::session::Session;
@@ -69,11 +69,25 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
     let request = session.change(request.optional("owner", owner.as_ref()), db);
     let curl = ["-T".to_owned(), file.display().to_string()];
-    report(session.upload(request, format!("uploading {}", file.display()), wait, &curl)?, "replaced", output)
+    let sent = session.upload(request, format!("uploading {}", file.display()), wait, &curl);
+    report(sent.map_err(suggest_replace)?, "replaced", output)
 }
 
 pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<()> {
-    report(session.write(&session.change(put_file(db, Body::default(), false), db))?, "replaced", output)
+    let sent = session.write(&session.change(put_file(db, Body::default(), false), db));
+    report(sent.map_err(suggest_replace)?, "replaced", output)
+}
+
+const REPLACE: &str = "use d3bctl upload --replace to replace it";
+
+/// The server's hint for an existing database refers to HTTP.
+fn suggest_replace(mut error: CliError) -> CliError {
+    if let CliError::Client(ClientError::ApiError { error, .. }) = &mut error
+        && error.code == Code::Exists
+    {
+        error.hint = Some(REPLACE.to_owned());
+    }
+    error
 }
 
 /// Builds the request that creates a database from a file.

@@ -2,7 +2,7 @@
 
 use std::io::BufReader;
 
-use d3b::client::{Body, ClientError, Request, Response};
+use d3b::client::{Body, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::sql::{self, Sql, StatementInfo};
 
@@ -17,14 +17,7 @@ pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
 
 pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>> {
     let wait = timeout(request.body.length());
-    let mut sent = session.upload(request, "running SQL".to_owned(), wait, &[]);
-    // Strip the server's line number, which refers to the request and not to the user's file.
-    if let Err(CliError::Client(ClientError::ApiError { error, .. })) = &mut sent
-        && let Some((_, detail)) = error.detail.strip_prefix("line ").and_then(|rest| rest.split_once(": "))
-    {
-        error.detail = detail.to_owned();
-    }
-    sent
+    session.upload(request, "running SQL".to_owned(), wait, &[])
 }
 
 /// Adds a statement's location to its error. `name` precedes the line number.

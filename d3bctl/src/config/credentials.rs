@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use d3b::Code;
 use d3b::client::{ClientError, Endpoint};
+use d3b::{Code, Reason};
 
 use crate::cli::{Globals, given};
 use crate::config::logins::{Logins, SavedLogin};
@@ -102,7 +102,7 @@ pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints
         _ if api_error.code != Code::Unauthorized => {}
         Some(Credentials::Token(_) | Credentials::Password { .. }) => {}
         // Some commands send the password instead of the login.
-        Some(Credentials::Login(_)) if api_error.detail == "wrong account name or password" => {}
+        Some(Credentials::Login(_)) if api_error.reason == Some(Reason::WrongPassword) => {}
         Some(Credentials::Login(login)) => {
             let account = &login.account;
             api_error.detail = match login.last_day().filter(|_| login.has_expired()) {

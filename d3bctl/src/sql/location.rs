@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use d3b::sql::tokens;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Reason};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, ErrorLocation};
@@ -79,10 +79,10 @@ fn span(api_error: &ApiError, statement: &str) -> Option<Range<usize>> {
     {
         return Some(offset..offset + tokens(rest).next().map_or(0, |token| token.text.len()));
     }
-    if api_error.detail == "incomplete input" {
+    if api_error.reason == Some(Reason::IncompleteInput) {
         return Some(statement.len()..statement.len());
     }
-    let (_, name) = missing(&api_error.detail)?;
+    let name = missing(api_error)?;
     let mut at = 0;
     tokens(statement).find_map(|token| {
         at += token.text.len();
@@ -91,30 +91,20 @@ fn span(api_error: &ApiError, statement: &str) -> Option<Range<usize>> {
     })
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Missing {
-    Table,
-    Column,
-}
-
-/// Extracts the missing table or column from an SQLite error message.
-fn missing(detail: &str) -> Option<(Missing, &str)> {
-    let found = [("no such table: ", Missing::Table), ("no such column: ", Missing::Column)];
-    let (kind, name) = found
-        .into_iter()
-        .find_map(|(prefix, kind)| Some((kind, detail.strip_prefix(prefix)?)))
-        .or_else(|| Some((Missing::Column, detail.split_once(" has no column named ")?.1)))?;
-    let name = name.split(" - ").next().unwrap_or(name);
-    Some((kind, name.rsplit('.').next().unwrap_or(name)))
+/// Returns the unqualified name of the table or column that an error reports as missing.
+fn missing(api_error: &ApiError) -> Option<&str> {
+    let is_missing = matches!(api_error.reason, Some(Reason::NoSuchTable | Reason::NoSuchColumn));
+    api_error.name.as_deref().filter(|_| is_missing)?.rsplit('.').next()
 }
 
 /// Suggests a similar table or column name. Returns `None` if the schema cannot be fetched.
 fn missing_name(api_error: &ApiError, session: &Session, db: &str) -> Option<String> {
-    let (kind, name) = missing(&api_error.detail)?;
+    let name = missing(api_error)?;
     let tables = Tables::fetch(session, db).ok()?;
-    match kind {
-        Missing::Table => near(name, tables.names()),
-        Missing::Column => near(name, tables.columns()),
+    if api_error.reason == Some(Reason::NoSuchTable) {
+        near(name, tables.names())
+    } else {
+        near(name, tables.columns())
     }
 }
 
@@ -144,7 +134,12 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, statement: &str, detail: &str, offset: Option<u32>, expected: &str) {
-        let api_error = ApiError { offset, ..ApiError::new(Code::SqlError, detail) };
+        let (reason, name) = d3b::sql::message::translate(detail).unwrap();
+        let api_error = ApiError {
+            offset,
+            name: name.map(str::to_owned),
+            ..ApiError::new(Code::SqlError, detail).with_reason(reason)
+        };
         let begin = text.find(statement).unwrap();
         let span = span(&api_error, statement).unwrap();
         assert_eq!(Text::new(text).excerpt(begin + span.start..begin + span.end), expected);

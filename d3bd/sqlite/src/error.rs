@@ -1,6 +1,6 @@
 //! SQLite errors: rejections, which are identical on every replica, and local failures.
 
-use d3b::Rejection;
+use d3b::{Reason, Rejection};
 use rusqlite::{ErrorCode, ffi};
 
 use crate::context;
@@ -68,6 +68,11 @@ pub fn message(error: &rusqlite::Error) -> Option<&str> {
         rusqlite::Error::SqliteFailure(_, message) => message.as_deref(),
         _ => None,
     }
+}
+
+/// Returns the cause of the underlying SQLite error, if only its message tells it.
+pub fn reason(error: &rusqlite::Error) -> Option<Reason> {
+    message(error).and_then(d3b::sql::message::reason)
 }
 
 /// Creates an error from an SQLite result code.

@@ -2,7 +2,8 @@
 
 use d3b::api::ByteSize;
 use d3b::entry::WriteBudget;
-use d3b::{Code, Rejection};
+use d3b::sql::message::translate;
+use d3b::{Code, Reason, Rejection};
 use rusqlite::{ErrorCode, ffi};
 
 use crate::context::{self, Report};
@@ -75,6 +76,9 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ErrorCode::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => Code::SqlError,
         _ => return Err(error),
     };
+    let translated = message.as_deref().filter(|_| code == Code::SqlError).and_then(translate);
+    let reason = translated.map(|(reason, _)| reason);
+    let name = translated.and_then(|(_, name)| name).map(str::to_owned);
     let (detail, hint) = match (denial, cause.code) {
         (Some(denial), _) if denied => (denial.detail, denial.hint),
         (_, ErrorCode::OperationInterrupted) => (
@@ -102,11 +106,11 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
             Some("add an index that matches its sort order, or raise limits.write_max".to_owned()),
         ),
         (_, ErrorCode::DiskFull) => ("the table has exhausted its AUTOINCREMENT values".to_owned(), None),
-        _ if message.as_deref() == Some("local time unavailable") => (
+        _ if reason == Some(Reason::LocalTime) => (
             "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone".to_owned(),
             Some("use an explicit offset, such as '+02:00', or convert times in the application".to_owned()),
         ),
-        _ if message.as_deref() == Some("no query solution") => (
+        _ if reason == Some(Reason::NoQueryPlan) => (
             "no query solution".to_owned(),
             Some(
                 "INDEXED BY names an unusable index, or the table needs a collation that d3bctl info lists as missing"
@@ -115,7 +119,8 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ),
         _ => (message.unwrap_or_else(|| cause.to_string()), None),
     };
-    Ok(Rejection { code, detail, hint, sqlite_code: Some(cause.extended_code.get()), offset, statement: None })
+    let sqlite_code = Some(cause.extended_code.get());
+    Ok(Rejection { reason, name, hint, sqlite_code, offset, ..Rejection::new(code, detail) })
 }
 
 /// Checks the current operation's write limits, even if SQLite has not interrupted it.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use d3b::operation::StatementResult;
 use d3b::position::{History, Position};
-use d3b::{ApiError, Code, DatabaseName, RowSink, Statement};
+use d3b::{ApiError, Code, DatabaseName, Reason, RowSink, Statement};
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use warp::reply::Response;
@@ -194,5 +194,6 @@ pub(crate) fn with_write_headers(mut response: Response, write_result: &WriteRes
 
 fn too_large() -> ApiError {
     ApiError::new(Code::TooLarge, format!("the result exceeds {} MiB", RESULT_BYTES_MAX >> 20))
+        .with_reason(Reason::ResultTooLarge)
         .with_hint("add a LIMIT clause, or stream the result with Accept: application/x-ndjson or text/csv")
 }

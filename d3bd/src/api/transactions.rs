@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::time::{milliseconds, rfc3339};
-use d3b::{ApiError, Code, Counters, DatabaseName, Statement};
+use d3b::{ApiError, Code, Counters, DatabaseName, Effect, Statement};
 use d3b_replica::{BeginOptions, StatementRequest, StepResult, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;
@@ -114,11 +114,11 @@ pub(crate) async fn query(
         ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
-        if open {
+        if open || error.effect == Effect::RolledBack {
             return error;
         }
         let remedy = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-        error.with_hint(format!("the transaction was rolled back{remedy}"))
+        ApiError { effect: Effect::RolledBack, ..error }.with_hint(format!("the transaction was rolled back{remedy}"))
     })?;
     let mut out = Vec::new();
     encode::write_result(&mut out, &result, form, None);

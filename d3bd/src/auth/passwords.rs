@@ -10,7 +10,7 @@ use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, Sa
 use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
 use d3b::fair_share::network;
-use d3b::{AccountName, ApiError, Client, Code, Digest, Identity, lock};
+use d3b::{AccountName, ApiError, Client, Code, Digest, Identity, Reason, lock};
 use d3b_replica::{PermitPool, blocking};
 
 use crate::Result;
@@ -77,7 +77,9 @@ impl Passwords {
         let password = password.to_owned();
         let is_correct = blocking(move || is_correct(hash.as_ref(), &password)).await?;
         let Some(proof) = proof.filter(|_| is_correct) else {
-            return Err(ApiError::new(Code::Unauthorized, "wrong account name or password"));
+            return Err(
+                ApiError::new(Code::Unauthorized, "wrong account name or password").with_reason(Reason::WrongPassword)
+            );
         };
         // Refund only this attempt. Earlier failures may have been guesses for another account.
         if let Some(expiry) = lock(&self.attempts).get_mut(&network) {

@@ -1,6 +1,6 @@
 //! Hrana error encoding. Codes and message prefixes match libsql-server 0.24, because clients match on them.
 
-use d3b::{ApiError, Code, Rejection};
+use d3b::{ApiError, Code, Effect, Reason};
 use serde::Serialize;
 
 use super::dialect::Dialect;
@@ -39,7 +39,8 @@ impl From<&ApiError> for Error {
         };
         let message = match source.hint.as_deref() {
             // Applications compare the message of a constraint or a RAISE.
-            None | Some(Rejection::KEPT_HINT | Rejection::ROLLED_BACK_HINT) => message,
+            Some(_) if source.code == Code::Constraint && source.effect != Effect::None => message,
+            None => message,
             Some(hint) => format!("{message} ({hint})"),
         };
         Error {
@@ -78,20 +79,6 @@ pub(crate) fn step_error(step: usize, source: &ApiError, dialect: Dialect) -> Ve
     out
 }
 
-/// Errors that libsql-server distinguishes but that share a code in SQLite or d3b's log. Each row has the d3b code, a
-/// substring of the message, and the libsql-server code.
-const CODES_BY_MESSAGE: &[(Code, &str, &str)] = &[
-    (Code::SqlError, "\": syntax error", "SQL_PARSE_ERROR"),
-    (Code::SqlError, "unrecognized token: ", "SQL_PARSE_ERROR"),
-    (Code::SqlError, "incomplete input", "SQL_PARSE_ERROR"),
-    (Code::BadRequest, "contains no statement", "SQL_NO_STATEMENT"),
-    (Code::BadRequest, "more than one statement", "SQL_MANY_STATEMENTS"),
-    (Code::BadRequest, " parameters, but ", "ARGS_INVALID"),
-    (Code::BadRequest, "the statement has no parameter", "ARGS_INVALID"),
-    (Code::BadRequest, "missing argument for parameter", "ARGS_INVALID"),
-    (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
-];
-
 fn code(source: &ApiError) -> String {
     /// SQLite's primary result codes, starting at 2. Code 1, SQLITE_ERROR, is too generic to be useful.
     const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
@@ -99,13 +86,18 @@ fn code(source: &ApiError) -> String {
     if source.missing_results.is_some() {
         return d3b::functions::RESULTS_MISSING.to_owned();
     }
-    if let Some((.., name)) =
-        CODES_BY_MESSAGE.iter().find(|(code, text, _)| *code == source.code && source.detail.contains(text))
-    {
-        return (*name).to_owned();
-    }
-    if let Some(name) = source.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)) {
-        return format!("SQLITE_{name}");
+    let by_reason = match source.reason {
+        Some(Reason::Syntax | Reason::IncompleteInput) => Some("SQL_PARSE_ERROR"),
+        Some(Reason::NoStatement) => Some("SQL_NO_STATEMENT"),
+        Some(Reason::MultipleStatements) => Some("SQL_MANY_STATEMENTS"),
+        Some(Reason::Arguments) => Some("ARGS_INVALID"),
+        Some(Reason::ResultTooLarge) => Some("RESPONSE_TOO_LARGE"),
+        _ => None,
+    };
+    let by_sqlite =
+        || source.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)).map(|it| format!("SQLITE_{it}"));
+    if let Some(name) = by_reason.map(str::to_owned).or_else(by_sqlite) {
+        return name;
     }
     match source.code {
         // SQLite clients retry on this code.

@@ -5,7 +5,7 @@
 //! need to be interactive.
 
 use d3b::functions::Functions;
-use d3b::{ApiError, Code, Rejection, ResultParts, Statement, StatementResult};
+use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement, StatementResult};
 
 use super::control::Control;
 use super::error::is_rejection;
@@ -242,7 +242,7 @@ async fn run_as_one_operation(
         return true;
     }
     // SQLite has ended the transaction, which changes what the remaining steps do.
-    if error.hint.as_deref() == Some(Rejection::ROLLED_BACK_HINT) {
+    if error.effect == Effect::RolledBack {
         return false;
     }
     // An error without a statement index comes from COMMIT.

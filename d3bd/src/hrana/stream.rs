@@ -9,8 +9,8 @@ use d3b::functions::{Functions, StepFunctions, row_size};
 use d3b::sql::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
-    OperationResult, Rejection, ResultParts, Statement, StatementResult, Value, sql,
+    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey, Operation,
+    OperationResult, Reason, ResultParts, Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
 
@@ -643,11 +643,11 @@ impl Stream {
             }
             Ok(result) if !writes => Ok(result),
             Ok(result) if self.request.is_some() => return Ok(result),
-            Err(error) if self.request.is_some() && error.hint.as_deref() == Some(Rejection::KEPT_HINT) => {
+            Err(error) if self.request.is_some() && error.effect == Effect::Kept => {
                 return Err(error);
             }
             Ok(result) => self.commit().await.map(|()| result),
-            Err(error) if error.hint.as_deref() == Some(Rejection::KEPT_HINT) => self.commit().await.and(Err(error)),
+            Err(error) if error.effect == Effect::Kept => self.commit().await.and(Err(error)),
             Err(error) => Err(error),
         };
         self.close().await;
@@ -707,7 +707,9 @@ fn state_error(detail: &str) -> ApiError {
 
 fn too_large() -> ApiError {
     let detail = format!("the results of this request exceed {} MiB", ENCODED_BYTES_MAX >> 20);
-    ApiError::new(Code::TooLarge, detail).with_hint("use LIMIT to return fewer rows")
+    ApiError::new(Code::TooLarge, detail)
+        .with_reason(Reason::ResultTooLarge)
+        .with_hint("use LIMIT to return fewer rows")
 }
 
 /// Returns the value that a statement assigns to [`DEFER`], if any.
@@ -723,12 +725,13 @@ pub(super) fn is_local(sql: &Sql) -> bool {
 /// Resolves all arguments to positional ones. A name may omit its prefix character (`:`, `@`, `$` or `?`). Named
 /// arguments override positional ones.
 fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>> {
+    let invalid = |detail: String| bad_request(detail).with_reason(Reason::Arguments);
     let parameters = sql::parameters(sql);
     let mut values: Vec<Option<Value>> = positional.into_iter().map(Some).collect();
     if values.len() > parameters.len() {
         let detail =
             format!("the statement has {} parameters, but {} arguments were given", parameters.len(), values.len());
-        return Err(bad_request(detail));
+        return Err(invalid(detail));
     }
     values.resize(parameters.len(), None);
     let mut named: HashMap<String, (Value, bool)> =
@@ -742,11 +745,11 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
         }
     }
     if let Some((name, _)) = named.iter().find(|(_, (_, is_used))| !is_used) {
-        return Err(bad_request(format!("the statement has no parameter {name:?}")));
+        return Err(invalid(format!("the statement has no parameter {name:?}")));
     }
     let values = values.into_iter().zip(&parameters).enumerate().map(|(index, (value, name))| {
         let label = || name.map_or_else(|| (index + 1).to_string(), str::to_owned);
-        value.ok_or_else(|| bad_request(format!("missing argument for parameter {}", label())))
+        value.ok_or_else(|| invalid(format!("missing argument for parameter {}", label())))
     });
     values.collect()
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::endpoint::Endpoint;
 use super::request::WriteKey;
-use crate::{ApiError, Code, tls};
+use crate::{ApiError, Reason, tls};
 
-const MORE_TIME: &str = "increase the timeout with --timeout (such as --timeout 5m)";
+const TIMEOUT_OPTION: &str = "set the timeout with --timeout (such as --timeout 5m)";
 
 /// An error from [`HttpClient::send`](super::HttpClient::send) or from reading a response.
 #[derive(Debug, thiserror::Error)]
@@ -111,11 +111,11 @@ impl ClientError {
     pub fn hint(&self) -> Option<String> {
         match self {
             // The server's hint is generic, so add the d3bctl option.
-            ClientError::ApiError { error, .. } if error.code == Code::RequestTimeout => {
-                error.hint.as_ref().map(|hint| hint.replacen("increase the timeout", MORE_TIME, 1))
+            ClientError::ApiError { error, .. } if error.reason == Some(Reason::DeadlineExceeded) => {
+                error.hint.as_ref().map(|hint| format!("{hint}; {TIMEOUT_OPTION}"))
             }
             ClientError::ApiError { error, .. } => error.hint.clone(),
-            ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or read fewer rows")),
+            ClientError::SlowRead { .. } => Some(format!("increase the timeout, or read fewer rows; {TIMEOUT_OPTION}")),
             ClientError::Unreachable(failures) => {
                 let default_hint = "check that d3bd is running, or set other endpoints with -e or D3B_ENDPOINTS";
                 Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(default_hint).to_owned())

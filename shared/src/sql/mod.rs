@@ -2,6 +2,7 @@
 
 mod info;
 mod lexer;
+pub mod message;
 pub mod pragma;
 mod split;
 

@@ -63,7 +63,7 @@ fn d3bctl_does_not_retry_slow_read_and_suggests_timeout() {
         assert!(printed.contains("with --timeout") && !printed.contains("write"), "{printed}");
     }
     let printed = ctl(&cluster, 8, &["--timeout", "1s", "shell", "shop"], &format!("BEGIN; {LASTING}; COMMIT;")).errors;
-    assert!(printed.contains("rolled back; increase the timeout with --timeout"), "{printed}");
+    assert!(printed.contains("rolled back; increase the timeout") && printed.contains("with --timeout"), "{printed}");
     let rows = ctl(&cluster, 0, &["-o", "line", "query", "shop", "SELECT 7 AS a; SELECT count(*) AS b FROM t"], "").out;
     assert!(rows.contains('7') && rows.contains('0'), "{rows}");
     let write = json!({ "statements": [{ "sql": "SELECT 1" }, { "sql": "INSERT INTO t VALUES(1)" }] });

@@ -1,7 +1,7 @@
 //! Turns the cluster's values into real `sqlite3_value` objects, so that type conversions are exactly SQLite's.
 
-use d3b::Value;
 use d3b::sql::quoted_name;
+use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use super::library::real;
@@ -42,7 +42,7 @@ impl ValueFactory {
     pub fn is_built_in(&self, function: &str) -> bool {
         // SAFETY: the connection outlives the statement.
         let prepared = unsafe { Prepared::new(self.db.handle(), &format!("SELECT {}()", quoted_name(function))) };
-        !prepared.is_err_and(|error| error.message.starts_with("no such function"))
+        !prepared.is_err_and(|error| error.reason() == Some(Reason::NoSuchFunction))
     }
 
     pub fn create(&self, value: &Value) -> Result<OwnedValue> {

@@ -1,6 +1,6 @@
 //! Compares the migrations on disk with a database's history, or with the history that another tool left in it.
 
-use d3b::Value;
+use d3b::{Reason, Value};
 
 use super::directory::Migration;
 use crate::error::{Exit, Result};
@@ -92,7 +92,7 @@ impl Plan {
     /// Reads the history. If it is empty and `adopts` is set, reads the history of other tools instead.
     pub fn read(session: &Session, db: &str, migrations: &[Migration], adopts: bool) -> Result<Plan> {
         let rows = match select(session, db, "SELECT number, name, sha256 FROM d3b_migrations ORDER BY number") {
-            Err(error) if error.to_string() == "no such table: d3b_migrations" => Vec::new(),
+            Err(error) if error.reason() == Some(Reason::NoSuchTable) => Vec::new(),
             rows => rows?,
         };
         let records = rows.into_iter().map(|row| match <[Value; 3]>::try_from(row) {

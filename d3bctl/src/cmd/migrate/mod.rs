@@ -11,7 +11,7 @@ mod many;
 
 use d3b::api::SlotResponse;
 use d3b::client::Body;
-use d3b::{Code, sql};
+use d3b::{Code, Reason, sql};
 use serde::Serialize;
 
 use super::script;
@@ -174,7 +174,7 @@ impl MigrationRun<'_> {
             let Some(statement) = error.statement().and_then(|index| index.checked_sub(preamble_statements)) else {
                 return error;
             };
-            let suggests_baseline = plan.next == 1 && error.to_string().ends_with("already exists");
+            let suggests_baseline = plan.next == 1 && error.reason() == Some(Reason::ObjectExists);
             let name = format!("{} line", migration.name);
             match script::locate_in_file(error, &file.up, statement, &name, self.session, self.db) {
                 error if suggests_baseline => Exit::Rejected.with_hint(

@@ -1,7 +1,8 @@
 //! Notices for the client that uploads a file: what will not work in d3b as it did in the file's application.
 
+use d3b::Reason;
 use d3b::sql::{quoted_name, tokens};
-use d3b_sqlite::error::{has_code, message};
+use d3b_sqlite::error::{has_code, message, reason};
 use d3b_sqlite::missing;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
 
@@ -37,7 +38,7 @@ pub(super) fn find(
             notices.extend(check_stored_columns(copy, name, sql)?);
         } else if kind == "view"
             && let Err(error) = copy.prepare(&format!("SELECT * FROM main.{}", quoted_name(name)))
-            && let Some(cause) = message(&error).filter(|cause| cause.starts_with("unsafe use of"))
+            && let Some(cause) = message(&error).filter(|_| reason(&error) == Some(Reason::UntrustedSchema))
         {
             notices.push(format!("view {name} cannot be used, because trusted_schema is off: {cause}"));
         }

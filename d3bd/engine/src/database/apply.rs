@@ -202,7 +202,7 @@ fn execute_fresh(
         (Err(OperationError::Rejected(rejection)), report)
             if autocommit && mode == Mode::Write && statement::keeps_changes(&rejection, &report) =>
         {
-            Ok(Err(rejection.with_hint(Rejection::KEPT_HINT).into()))
+            Ok(Err(rejection.keeping_changes().into()))
         }
         (results, _) => results.map(Ok),
     };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
+use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
 use d3b_sqlite::indexes::is_about;
@@ -29,16 +30,10 @@ pub(crate) enum Cause {
 
 impl Cause {
     fn of(finding: &str) -> Cause {
-        let index =
-            ["wrong # of entries in index ", "non-unique entry in index ", "rowid not at end-of-record for row "];
-        if finding.starts_with("*** in database ") {
-            Cause::Structure
-        } else if index.iter().any(|known| finding.starts_with(known))
-            || finding.starts_with("row ") && finding.contains(" missing from index ")
-        {
-            Cause::Index
-        } else {
-            Cause::Contents
+        match Finding::of(finding) {
+            Finding::Structure => Cause::Structure,
+            Finding::Index => Cause::Index,
+            _ => Cause::Contents,
         }
     }
 }
@@ -79,10 +74,14 @@ pub(crate) fn find_each(
             let finding: String = row.get(0)?;
             visit(&finding);
             let cause = Cause::of(&finding);
-            let is_ignored = has_missing_collations && finding.starts_with("row not in PRIMARY KEY order")
-                || has_missing_functions && finding.starts_with("NULL value in")
-                || cause != Cause::Structure && ignored.iter().any(|index| is_about(&finding, index));
-            if finding != "ok" && !is_ignored && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
+            let is_ignored = match Finding::of(&finding) {
+                Finding::Ok => true,
+                Finding::Structure => false,
+                Finding::KeyOrder if has_missing_collations => true,
+                Finding::NullValue if has_missing_functions => true,
+                _ => ignored.iter().any(|index| is_about(&finding, index)),
+            };
+            if !is_ignored && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
                 *worst = Some((cause, finding));
             }
         }
@@ -114,18 +113,14 @@ fn drop_modules(connection: &Connection) {
 
 /// Describes a finding for the database's users, with a hint on how to fix it.
 pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
-    let hint = match cause {
-        Cause::Structure => "see DATABASE CORRUPTION in d3b-recovery(7)".to_owned(),
-        Cause::Index => "run REINDEX to rebuild the indexes".to_owned(),
-        Cause::Contents | Cause::Unchecked => {
-            match finding.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main.")) {
-                Some((_, table)) => {
-                    let table = quoted_name(table.split(':').next().unwrap_or(table));
-                    format!("INSERT INTO {table}({table}) VALUES('rebuild') rebuilds the full-text index")
-                }
-                None => "the database is still served; correct the affected rows".to_owned(),
-            }
+    let hint = match (cause, Finding::of(finding)) {
+        (Cause::Structure, _) => "see DATABASE CORRUPTION in d3b-recovery(7)".to_owned(),
+        (Cause::Index, _) => "run REINDEX to rebuild the indexes".to_owned(),
+        (Cause::Contents | Cause::Unchecked, Finding::FullText(table)) => {
+            let table = quoted_name(table);
+            format!("INSERT INTO {table}({table}) VALUES('rebuild') rebuilds the full-text index")
         }
+        (Cause::Contents | Cause::Unchecked, _) => "the database is still served; correct the affected rows".to_owned(),
     };
     IntegrityWarning { problem: shorten(finding), hint }
 }

@@ -12,7 +12,7 @@
 //!
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
-use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot, mutant};
+use d3b::{Code, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
 use rusqlite::{OptionalExtension, params};
 use serde::{Deserialize, Serialize};
 
@@ -104,14 +104,12 @@ pub(crate) fn decode_result(bytes: &[u8], slot: Slot) -> Result<(Option<Database
 }
 
 fn omitted(bytes: u64, slot: Slot) -> Rejection {
-    Rejection::new(
-        Code::TooLarge,
-        format!(
-            "the request was executed once, at slot {slot}, but its result ({bytes} bytes) was too large to \
-             store under the idempotency key"
-        ),
-    )
-    .with_hint("do not retry; query the data that it wrote instead")
+    let detail = format!(
+        "the request was executed once, at slot {slot}, but its result ({bytes} bytes) was too large to \
+         store under the idempotency key"
+    );
+    Rejection { effect: Effect::Kept, ..Rejection::new(Code::TooLarge, detail) }
+        .with_hint("do not retry; query the data that it wrote instead")
 }
 
 fn dropped(slot: Slot) -> Rejection {
@@ -119,12 +117,14 @@ fn dropped(slot: Slot) -> Rejection {
         "the request was executed once, at slot {slot}, on an earlier database with this name that has since \
          been dropped or replaced"
     );
-    Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
+    Rejection { effect: Effect::Unknown, ..Rejection::new(Code::DatabaseNotFound, detail) }
+        .with_hint("use a new key for a new request")
 }
 
 fn erased(slot: Slot) -> Rejection {
     let detail = format!("the request was executed once, at slot {slot}, but VACUUM ERASE has removed its result");
-    Rejection::new(Code::KeyExpired, detail).with_hint("do not retry; query the database to see its effect")
+    Rejection { effect: Effect::Unknown, ..Rejection::new(Code::KeyExpired, detail) }
+        .with_hint("do not retry; query the database to see its effect")
 }
 
 /// Removes all stored results. The keys remain, so a retried request is still not executed twice.

@@ -1,7 +1,7 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::sql::{Sql, SqlToken, StatementInfo, quoted_name, significant_tokens};
-use d3b::{Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
+use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
@@ -277,7 +277,7 @@ fn collect_rows(
             Err(error) => {
                 let rejection = client_functions::with_error_code(rejection(error, guard)?);
                 let has_ended = rejection.code == Code::Constraint && connection.is_autocommit();
-                return Err(if has_ended { rejection.with_hint(Rejection::ROLLED_BACK_HINT) } else { rejection }.into());
+                return Err(if has_ended { rejection.rolling_back() } else { rejection }.into());
             }
         }
     }
@@ -383,6 +383,7 @@ fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), 
 fn too_large() -> OperationError {
     let bound = result_bytes_max() >> 20;
     Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so the request was rolled back"))
+        .with_reason(Reason::ResultTooLarge)
         .with_hint("return fewer rows from a write; large reads are streamed when they are not part of a batch")
         .into()
 }

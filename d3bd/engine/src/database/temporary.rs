@@ -5,7 +5,7 @@
 //! [saves](save) them as SQL before each commit, and runs that SQL at the start of its next transaction.
 
 use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, quoted_name, tokens};
-use d3b::{Code, Rejection};
+use d3b::{Code, Reason, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits;
@@ -82,7 +82,7 @@ pub(super) fn check_schema<T>(database: &mut Database, result: Result<T, Operati
 
 /// Converts the error that [`check_schema`] describes to a rejection, and rolls back the transaction. Returns other errors.
 pub(crate) fn invalid_schema(database: &Database, error: rusqlite::Error) -> rusqlite::Result<Rejection> {
-    if !database.has_temporary || !error.to_string().contains("malformed database schema") {
+    if !database.has_temporary || d3b_sqlite::error::reason(&error) != Some(Reason::MalformedSchema) {
         return Err(error);
     }
     if !database.has_ended() {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
 use d3b::fs::if_exists;
+use d3b::sql::message::names_vacuum_copy;
 use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::guard::Mode;
@@ -148,8 +149,7 @@ fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError
     }
     match rejection(error, &database.guard) {
         Err(error) => error.into(),
-        // The message may contain the copy's schema name, which SQLite chooses at random.
-        Ok(rejected) if rejected.detail.contains("vacuum_") => {
+        Ok(rejected) if names_vacuum_copy(&rejected.detail) => {
             Rejection::new(Code::SqlError, "SQLite cannot copy the schema of this database").into()
         }
         Ok(rejected) => Rejection { offset: None, ..rejected }.into(),

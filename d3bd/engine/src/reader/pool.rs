@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use d3b::{Code, DatabaseId, Rejection, lock};
+use d3b::{Code, DatabaseId, Reason, Rejection, lock};
 use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
@@ -287,5 +287,7 @@ pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
 /// The error for a read that timed out.
 #[must_use]
 pub fn timed_out() -> Rejection {
-    Rejection::new(Code::RequestTimeout, "the read timed out").with_hint("increase the timeout, or query less data")
+    Rejection::new(Code::RequestTimeout, "the read timed out")
+        .with_reason(Reason::DeadlineExceeded)
+        .with_hint("increase the timeout, or query less data")
 }

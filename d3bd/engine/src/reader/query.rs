@@ -2,7 +2,7 @@
 
 use d3b::sql::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{Sql, StatementInfo};
-use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
+use d3b::{Code, Reason, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
@@ -265,6 +265,7 @@ fn is_interrupt(error: &rusqlite::Error) -> bool {
 
 fn too_large(bound: u64) -> OperationError {
     Rejection::new(Code::TooLarge, format!("the result is larger than {bound} bytes"))
+        .with_reason(Reason::ResultTooLarge)
         .with_hint("select fewer rows, or use a streaming format")
         .into()
 }

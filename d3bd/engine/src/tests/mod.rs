@@ -20,6 +20,7 @@ mod hostile;
 mod keys;
 mod limits;
 mod memory;
+mod messages;
 mod mutants;
 mod operations;
 mod order;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::sql::Sql;
-use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Statement};
+use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
 use super::positions::PositionApi;
@@ -325,6 +325,7 @@ impl Handle {
             }
             Err(_) => {
                 Err(ApiError::new(Code::RequestTimeout, "timed out waiting for a long-running write to the database")
+                    .with_reason(Reason::DeadlineExceeded)
                     .with_hint("increase the timeout, or use level=stale to read the state before the write"))
             }
         }

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use d3b::Reason;
+use d3b::sql::message::translate;
 use d3b::sql::quoted_name;
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
@@ -19,14 +21,15 @@ const STUBS_MAX: usize = 256;
 
 /// If the error reports a missing function, collation, module or tokenizer, returns its kind and name.
 pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
-    let (cause, name) = message(error)?.split_once(": ")?;
-    match cause {
-        "no such function" | "unknown function" => Some(("function", name.trim_end_matches("()"))),
-        "no such collation sequence" => Some(("collation", name)),
-        "no such module" => Some(("module", name)),
-        "no such tokenizer" | "unknown tokenizer" => Some(("tokenizer", name)),
-        _ => None,
-    }
+    let (reason, name) = translate(message(error)?)?;
+    let kind = match reason {
+        Reason::NoSuchFunction => "function",
+        Reason::NoSuchCollation => "collation",
+        Reason::NoSuchModule => "module",
+        Reason::NoSuchTokenizer => "tokenizer",
+        _ => return None,
+    };
+    Some((kind, name?))
 }
 
 /// Returns one column of a PRAGMA's output. Avoids the table-valued function, which a user table could shadow.

@@ -1,6 +1,6 @@
 //! Binds user-supplied arguments to statement parameters.
 
-use d3b::{Arguments, Code, Rejection, Value};
+use d3b::{Arguments, Code, Reason, Rejection, Value};
 use rusqlite::Statement;
 use rusqlite::types::ValueRef;
 
@@ -18,16 +18,19 @@ pub fn bind(statement: &mut Statement<'_>, arguments: &Arguments, guard: &Guard)
     match arguments {
         Arguments::Positional(values) => {
             if values.len() != expected {
-                return Err(Rejection::new(
-                    Code::BadRequest,
-                    format!("the statement has {expected} parameters, but {} arguments were given", values.len()),
-                )
-                .into());
+                return reject(format!(
+                    "the statement has {expected} parameters, but {} arguments were given",
+                    values.len()
+                ));
             }
             values.iter().enumerate().try_for_each(|(index, value)| bind_one(statement, index + 1, value, guard))
         }
         Arguments::Named(values) => bind_named(statement, values, expected, guard),
     }
+}
+
+fn reject(detail: String) -> Result<(), OperationError> {
+    Err(Rejection::new(Code::BadRequest, detail).with_reason(Reason::Arguments).into())
 }
 
 fn bind_named(
@@ -36,7 +39,6 @@ fn bind_named(
     expected: usize,
     guard: &Guard,
 ) -> Result<(), OperationError> {
-    let reject = |detail: String| Err(Rejection::new(Code::BadRequest, detail).into());
     let mut bound = vec![false; expected];
     for (name, value) in values {
         // Parameter names cannot contain NUL, and the lookup does not accept one.

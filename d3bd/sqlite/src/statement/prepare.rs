@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
-use d3b::{Code, Rejection};
+use d3b::{Code, Reason, Rejection};
 use foldhash::HashSet;
 use rusqlite::{CachedStatement, Connection, Statement};
 
@@ -188,14 +188,16 @@ pub fn prepare_single<'c>(
     }
     guard.announce(sql.info());
     limits::apart(|| match connection.prepare(sql) {
-        Err(rusqlite::Error::Empty) => Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement"))),
+        Err(rusqlite::Error::Empty) => {
+            Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement").with_reason(Reason::NoStatement)))
+        }
         Ok(statement) => Ok(match guard.check_prepared(sql) {
             Ok(()) => Ok(statement),
             Err(Denial { detail, hint }) => Err(Rejection { hint, ..Rejection::new(Code::StatementDenied, detail) }),
         }),
         Err(rusqlite::Error::MultipleStatement) => {
             let rejection = Rejection::new(Code::BadRequest, "the SQL contains more than one statement");
-            Ok(Err(rejection.with_hint("send multiple statements as a batch")))
+            Ok(Err(rejection.with_reason(Reason::MultipleStatements).with_hint("send multiple statements as a batch")))
         }
         Err(error) => rejection(error, guard).map(Err),
     })

@@ -95,7 +95,7 @@ pub(crate) fn run(
 fn with_location(mut error: OperationError, index: usize, line: usize) -> OperationError {
     if let OperationError::Rejected(rejection) = &mut error {
         rejection.statement = u32::try_from(index).ok();
-        rejection.detail = format!("line {line}: {}", rejection.detail);
+        rejection.line = u32::try_from(line).ok();
     }
     error
 }

@@ -559,7 +559,7 @@ impl FilterChecker {
         let (connection, guard) = &self.scratch;
         guard.set(Mode::Write);
         let Err(rejection) = prepare_single(connection, guard, &sql.into())? else { return Ok(()) };
-        let detail = rejection.detail.replace("partial index WHERE clauses", "filters");
+        let detail = d3b::sql::message::about_filter(&rejection.detail);
         Err(without_offset(Rejection { detail, ..rejection }).into())
     }
 }

@@ -1,0 +1,99 @@
+//! Translates SQLite's messages to types, where SQLite offers nothing but text. No other module inspects them.
+//!
+//! The wording is that of SQLite 3.55 and of the older versions that linked programs use. The engine's `messages` test
+//! checks it against the bundled SQLite.
+
+use crate::Reason;
+
+/// Messages that consist of a prefix and a name.
+const NAMED: &[(&str, Reason)] = &[
+    ("no such table: ", Reason::NoSuchTable),
+    ("no such column: ", Reason::NoSuchColumn),
+    ("no such view: ", Reason::NoSuchObject),
+    ("no such index: ", Reason::NoSuchObject),
+    ("no such trigger: ", Reason::NoSuchObject),
+    ("no such function: ", Reason::NoSuchFunction),
+    ("unknown function: ", Reason::NoSuchFunction),
+    ("no such collation sequence: ", Reason::NoSuchCollation),
+    ("no such module: ", Reason::NoSuchModule),
+    ("no such tokenizer: ", Reason::NoSuchTokenizer),
+    ("unknown tokenizer: ", Reason::NoSuchTokenizer),
+    ("wrong number of arguments to function ", Reason::FunctionArity),
+];
+
+/// Returns the reason for one of SQLite's error messages, and the name of the object that it is about.
+pub fn translate(message: &str) -> Option<(Reason, Option<&str>)> {
+    let named = NAMED.iter().find_map(|(prefix, reason)| Some((*reason, message.strip_prefix(prefix)?)));
+    let missing_column = || Some((Reason::NoSuchColumn, message.split_once(" has no column named ")?.1));
+    let existing = || Some((Reason::ObjectExists, message.strip_suffix(" already exists")?.split_once(' ')?.1));
+    let reason = match message {
+        "incomplete input" => Reason::IncompleteInput,
+        "local time unavailable" => Reason::LocalTime,
+        "no query solution" => Reason::NoQueryPlan,
+        _ if message.starts_with("near \"") && message.ends_with("\": syntax error") => Reason::Syntax,
+        _ if message.starts_with("unrecognized token: ") => Reason::Syntax,
+        _ if message.starts_with("unsafe use of ") => Reason::UntrustedSchema,
+        _ if message.starts_with("malformed database schema") => Reason::MalformedSchema,
+        _ => return named.or_else(missing_column).or_else(existing).map(|(reason, name)| (reason, Some(bare(name)))),
+    };
+    Some((reason, None))
+}
+
+/// Like [`translate`], without the name.
+pub fn reason(message: &str) -> Option<Reason> {
+    translate(message).map(|(reason, _)| reason)
+}
+
+/// Removes what SQLite adds to a name: double quotes, advice after them, and the parentheses of a function.
+fn bare(name: &str) -> &str {
+    let quoted = name.strip_prefix('"').and_then(|rest| rest.rsplit_once('"'));
+    quoted.map_or(name.trim_end_matches("()"), |(name, _)| name)
+}
+
+/// Whether a message may contain the schema name of the copy that `VACUUM` makes, which SQLite chooses at random.
+pub fn names_vacuum_copy(message: &str) -> bool {
+    message.contains("vacuum_")
+}
+
+/// Rewords a message about a partial index for a shape filter, which is validated as one.
+pub fn about_filter(message: &str) -> String {
+    message.replace("partial index WHERE clauses", "filters")
+}
+
+/// A row of [`PRAGMA integrity_check`](https://sqlite.org/pragma.html#pragma_integrity_check).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Finding<'a> {
+    /// The check found nothing.
+    Ok,
+    /// Pages or b-trees are corrupt.
+    Structure,
+    /// An index does not match its table.
+    Index,
+    /// The rows of a `WITHOUT ROWID` table are out of order.
+    KeyOrder,
+    /// A `NOT NULL` column is NULL.
+    NullValue,
+    /// The full-text index with this name does not match its content.
+    FullText(&'a str),
+    /// Any other problem with the contents.
+    Other,
+}
+
+impl Finding<'_> {
+    /// Translates a row.
+    pub fn of(row: &str) -> Finding<'_> {
+        let index =
+            ["wrong # of entries in index ", "non-unique entry in index ", "rowid not at end-of-record for row "];
+        let full_text = row.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main."));
+        match row {
+            "ok" => Finding::Ok,
+            _ if row.starts_with("*** in database ") => Finding::Structure,
+            _ if index.iter().any(|known| row.starts_with(known)) => Finding::Index,
+            _ if row.starts_with("row ") && row.contains(" missing from index ") => Finding::Index,
+            _ if row.starts_with("row not in PRIMARY KEY order") => Finding::KeyOrder,
+            _ if row.starts_with("NULL value in") => Finding::NullValue,
+            _ => full_text
+                .map_or(Finding::Other, |(_, table)| Finding::FullText(table.split(':').next().unwrap_or(table))),
+        }
+    }
+}
