@@ -27,6 +27,7 @@ pub mod operation;
 pub mod position;
 pub mod restore;
 pub mod script;
+pub mod session;
 pub mod shape;
 pub mod sink;
 pub mod sql;

@@ -1,6 +1,5 @@
 //! SQL scripts of any length, such as dumps and migrations. The engine and `d3bctl` parse them with the same code.
 
-mod control;
 mod reader;
 
 use std::time::Duration;
@@ -9,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::sql::{self, StatementInfo};
 use crate::{BlobReference, Code, Rejection};
-pub use control::{Nesting, NestingChange, ScriptControl, ScriptSetting};
 pub use reader::{ScriptError, ScriptReader, ScriptStatement};
 
 /// Maximum size of a script stored inline in the log, in bytes.

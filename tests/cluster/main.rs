@@ -19,6 +19,7 @@ mod api {
     pub mod media;
     pub mod positions;
     pub mod readers;
+    pub mod sessions;
     pub mod shapes;
     pub mod sinks;
     pub mod transactions;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
-use d3b::script::{INLINE_BYTES_MAX, ScriptControl};
+use d3b::script::INLINE_BYTES_MAX;
 use d3b::sql::{Sql, StatementInfo};
-use d3b::{IdempotencyKey, sql};
+use d3b::{Counters, IdempotencyKey, sql};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -83,7 +83,7 @@ fn is_script(text: &str) -> bool {
     let has_state = |sql: &&str| {
         let sql = Sql::from(*sql);
         let is_special = matches!(sql.info(), StatementInfo::Vacuum(_) | StatementInfo::Drop { .. });
-        ScriptControl::of(sql.info()).is_some() || is_special || script::writes_reserved(&sql)
+        script::concerns_session(sql.info()) || is_special || script::writes_reserved(&sql)
     };
     let is_for_shell = statements.iter().any(|sql| sql.starts_with(['#', '.']));
     is_for_shell || statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
@@ -199,7 +199,7 @@ struct BatchResponse<'a> {
     results: Vec<BatchResult<'a>>,
     /// Set only for scripts.
     #[serde(default)]
-    changes: u64,
+    changes: i64,
     slot: u64,
 }
 
@@ -263,7 +263,7 @@ fn write_results(response: Option<Response>, session: &Session, output: &mut Out
 }
 
 /// Prints the rows of a batch or script. For a script, returns the final `last_insert_rowid()` and `changes()`.
-pub(super) fn show_results(mut response: Response, session: &Session, output: &mut Output) -> Result<(i64, u64)> {
+pub(super) fn show_results(mut response: Response, session: &Session, output: &mut Output) -> Result<Counters> {
     let body = response.read_all()?;
     let batch_response: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;
@@ -295,7 +295,7 @@ pub(super) fn show_results(mut response: Response, session: &Session, output: &m
     if shown == 0 || changes.rows_affected > 0 {
         session.note(&summary(&changes, false, session.settings.flags.verbose));
     }
-    Ok((changes.last_insert_rowid, batch_response.changes))
+    Ok(Counters { last_insert_rowid: changes.last_insert_rowid, changes: batch_response.changes, total_changes: 0 })
 }
 
 #[cfg(test)]

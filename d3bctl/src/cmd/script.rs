@@ -4,6 +4,7 @@ use std::io::BufReader;
 
 use d3b::client::{Body, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
+use d3b::session::Setting;
 use d3b::sql::{self, Sql, StatementInfo};
 
 use crate::error::{CliError, ErrorLocation, Result};
@@ -47,6 +48,11 @@ pub(super) fn locate_in_file(
         Some(Err(ScriptError::Malformed { line, .. })) => ErrorLocation::named(&format!("{name} {line}")).of(error),
         Some(Err(_)) | None => error,
     }
+}
+
+/// Returns true if a statement controls a transaction, or sets or queries a flag. A query or batch has no such state.
+pub(super) fn concerns_session(statement: &StatementInfo) -> bool {
+    statement.control().is_some() || matches!(Setting::of(statement), Some(Setting::Flag(_)))
 }
 
 /// Returns true if a statement writes to one of SQLite's internal tables, as dumps do. Only scripts may do that.

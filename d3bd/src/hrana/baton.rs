@@ -3,22 +3,22 @@
 //! It is not signed: a client could set all of this state through ordinary requests, and transaction IDs are
 //! unguessable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use d3b::{ApiError, Code, Counters, DatabaseName};
+use d3b::session::Session;
+use d3b::{ApiError, Code, DatabaseName};
 use d3b_replica::TransactionId;
 use serde::{Deserialize, Serialize};
 
-use super::tuning::Tuning;
 use crate::Result;
 use crate::server::error::bad_request;
 
 /// The format version, stored in the first byte.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
-/// Size limit for stored SQL and savepoint names. The client sends them back with every request.
+/// Size limit for stored SQL. The client sends it back with every request.
 const TEXT_BYTES_MAX: usize = 512 << 10;
 
 /// The state of a stream between requests.
@@ -27,21 +27,12 @@ pub(super) struct Baton {
     db: String,
     /// SQL stored with `store_sql`, by ID.
     pub stored: BTreeMap<i32, String>,
-    /// Whether foreign keys are enforced.
-    pub foreign_keys: bool,
-    /// Other boolean PRAGMAs that are enabled.
-    pub switches: BTreeSet<String>,
-    pub tuning: Tuning,
-    /// The counters that a SQLite connection would keep, such as the last insert rowid.
-    pub counters: Counters,
-    /// `PRAGMA busy_timeout`, in milliseconds. Defaults to the request timeout.
-    pub busy_timeout_ms: Option<u32>,
+    pub session: Session,
     /// Statements that recreate the temporary objects as of the last commit. They run with the client's permissions.
     pub temporary: Vec<String>,
     pub transaction: Option<BatonTransaction>,
     /// The transaction of an autocommit statement that is between rounds. It keeps the snapshot and the write lock.
     pub suspended: Option<BatonTransaction>,
-    pub case_sensitive_like: bool,
 }
 
 /// A stream's open transaction.
@@ -53,8 +44,6 @@ pub(super) struct BatonTransaction {
     pub statements: u64,
     /// COMMIT was sent, and its outcome is unknown.
     pub committing: bool,
-    /// The open savepoints, if the transaction was started by `SAVEPOINT`. Releasing the first one commits it.
-    pub savepoints: Option<Vec<String>>,
     /// Replaces [`Baton::temporary`] if the transaction commits. It is `None` until a statement may have changed a temporary
     /// object, and is filled in before COMMIT.
     pub temporary: Option<Vec<String>>,
@@ -62,7 +51,7 @@ pub(super) struct BatonTransaction {
 
 impl Baton {
     pub fn new(db: &DatabaseName) -> Baton {
-        Baton { db: db.as_str().to_owned(), foreign_keys: true, ..Baton::default() }
+        Baton { db: db.as_str().to_owned(), ..Baton::default() }
     }
 
     /// Decodes a baton.
@@ -94,8 +83,7 @@ impl Baton {
     ///
     /// Returns [`Code::TooLarge`] if the limit would be exceeded.
     pub fn check_capacity(&self, text: &str) -> Result<()> {
-        let savepoints = self.transaction.iter().flat_map(|transaction| transaction.savepoints.iter().flatten());
-        let used = self.stored.values().chain(savepoints).map(String::len).sum::<usize>();
+        let used = self.stored.values().map(String::len).sum::<usize>();
         if used + text.len() <= TEXT_BYTES_MAX {
             return Ok(());
         }
@@ -118,13 +106,7 @@ mod tests {
         state.stored.insert(-1, "SELECT 1".to_owned());
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
         let id = "2-0000000000000000000000000000002a".parse().unwrap();
-        state.transaction = Some(BatonTransaction {
-            id,
-            statements: 0,
-            committing: false,
-            savepoints: Some(vec!["a".to_owned()]),
-            temporary: None,
-        });
+        state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, temporary: None });
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
     }
 

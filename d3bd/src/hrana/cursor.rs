@@ -132,7 +132,7 @@ impl CursorReads {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form).await?,
             // No rows are returned, so no streaming permit is needed.
-            None => return self.stream.run(statement.clone()?, None, None, form).await.map(Bytes::from),
+            None => return self.stream.run(statement.clone()?, None, form).await.map(Bytes::from),
         };
         Ok(match result.next().await? {
             Continue(chunk) => {

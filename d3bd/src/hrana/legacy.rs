@@ -2,13 +2,13 @@
 
 use base64::Engine as _;
 use d3b::json::{self, ObjectMembers, parse_value, write_list};
+use d3b::session::Nesting;
 use d3b::{Code, DatabaseName, Value};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::Response;
 
-use super::control::Control;
 use super::decode;
 use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
 use super::response::HranaResponse;
@@ -101,12 +101,9 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
     for (at, statement) in statements.into_iter().enumerate() {
         steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
     }
-    let is_left_open = steps.iter().fold(false, |is_open, step| match step.control {
-        Some(Control::Begin(_) | Control::Savepoint(_)) => true,
-        Some(Control::Commit | Control::Rollback) => false,
-        _ => is_open,
-    });
-    if is_left_open {
+    let mut nesting = Nesting::default();
+    steps.iter().filter_map(Step::control).for_each(|control| nesting.follow(control));
+    if nesting.is_open() {
         return Err(bad_request("on this route, a transaction must end with COMMIT or ROLLBACK in the same request"));
     }
     let mut out = Vec::new();

@@ -7,7 +7,6 @@
 //! cursor request.
 
 mod baton;
-mod control;
 pub(crate) mod cursor;
 mod decode;
 pub(crate) mod error;
@@ -17,7 +16,6 @@ mod response;
 pub(crate) mod socket;
 mod steps;
 mod stream;
-mod tuning;
 
 use std::iter::Peekable;
 

@@ -5,12 +5,13 @@
 //! need to be interactive.
 
 use d3b::functions::Functions;
+use d3b::session::{Flag, Setting};
+use d3b::sql::{StatementInfo, TransactionControl};
 use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement, StatementResult};
 
-use super::control::Control;
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
-use super::stream::{Encoding, Stream, is_local};
+use super::stream::{Encoding, Stream};
 use crate::Result;
 
 /// A statement with its condition.
@@ -19,19 +20,34 @@ pub(super) struct Step {
     pub condition: Option<Condition>,
     /// An error if the statement cannot be run at all, for example because arguments are missing.
     pub statement: Result<Statement>,
-    pub control: Option<Control>,
     pub shown: ResultParts,
     pub functions: Option<Functions>,
 }
 
 impl Step {
     pub fn new(condition: Option<Condition>, statement: Result<Statement>, shown: ResultParts) -> Step {
-        let control = statement.as_ref().ok().and_then(|statement| Control::of(statement.sql.info()));
-        Step { condition, statement, control, shown, functions: None }
+        Step { condition, statement, shown, functions: None }
+    }
+
+    fn info(&self) -> Option<&StatementInfo> {
+        self.statement.as_ref().ok().map(|statement| statement.sql.info())
+    }
+
+    pub fn control(&self) -> Option<&TransactionControl> {
+        self.info()?.control()
     }
 
     fn creates_temporary(&self) -> bool {
-        self.statement.as_ref().is_ok_and(|statement| statement.sql.info().creates_temporary())
+        self.info().is_some_and(StatementInfo::creates_temporary)
+    }
+
+    /// Whether the statement behaves the same in a batch as on the stream.
+    fn fits_batch(&self) -> bool {
+        // A batch is one transaction, which is as long as this flag lasts.
+        let has_no_state = |info| matches!(Setting::of(info), None | Some(Setting::Flag(Flag::DeferForeignKeys)));
+        self.functions.is_none()
+            && !self.creates_temporary()
+            && self.info().is_some_and(|info| has_no_state(info) && !info.is_local())
     }
 
     /// Whether the step should run, given the outcomes so far.
@@ -161,7 +177,7 @@ pub(super) async fn resume(
             }
             Ok(statement) => {
                 let form = encoding.form(outcomes.len(), step.shown);
-                stream.run(statement.clone(), step.control.as_ref(), step.functions.as_ref(), form).await
+                stream.run(statement.clone(), step.functions.as_ref(), form).await
             }
             Err(error) => Err(error.clone()),
         };
@@ -174,7 +190,7 @@ pub(super) async fn resume(
 /// that run as long as none fails.
 fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     let begin = outcomes.len();
-    if !matches!(steps[begin].control, Some(Control::Begin(_))) {
+    if !matches!(steps[begin].control(), Some(TransactionControl::Begin(_))) {
         return None;
     }
     for (at, step) in steps.iter().enumerate().skip(begin + 1) {
@@ -183,17 +199,12 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
             step if step < at => StepStatus::Ok,
             _ => StepStatus::None,
         };
-        let is_replicable = step.statement.as_ref().is_ok_and(|statement| !is_local(&statement.sql));
-        if !is_replicable
-            || step.functions.is_some()
-            || step.creates_temporary()
-            || !step.condition_holds(&status_of, false)
-        {
+        if !step.fits_batch() || !step.condition_holds(&status_of, false) {
             return None;
         }
-        match step.control {
+        match step.control() {
             None => {}
-            Some(Control::Commit) => return Some(at),
+            Some(TransactionControl::Commit) => return Some(at),
             Some(_) => return None,
         }
     }
@@ -219,8 +230,8 @@ async fn run_as_one_operation(
     let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
         // A read needs no log entry.
-        1 if !statements[0].sql.info().may_write() => {
-            let result = stream.run(statements.remove(0), None, None, form(first)).await;
+        1 if !statements[0].sql.info().may_write() && Setting::of(statements[0].sql.info()).is_none() => {
+            let result = stream.run(statements.remove(0), None, form(first)).await;
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
         _ => stream.write(statements, false).await.map(|results| {
@@ -254,7 +265,9 @@ async fn run_as_one_operation(
         _ => StepStatus::None,
     };
     let next = (failed + 1..steps.len()).find(|step| steps[*step].condition_holds(&status_of, false));
-    let Some(rollback) = next.filter(|step| steps[*step].control == Some(Control::Rollback)) else { return false };
+    let Some(rollback) = next.filter(|step| steps[*step].control() == Some(&TransactionControl::Rollback)) else {
+        return false;
+    };
     // The steps before the failure are rolled back, so the client does not need their results.
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
     outcomes.push(HranaOutcome::Failed(error));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
 use d3b::functions::{Functions, StepFunctions, row_size};
-use d3b::sql::pragma::{PRAGMAS, Pragma, is_true};
+use d3b::session::{Action, Flag, Setting};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey, Operation,
@@ -15,7 +15,6 @@ use d3b::{
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
-use super::control::{Control, row};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
@@ -27,9 +26,6 @@ use crate::encode::dialect::Dialect;
 use crate::encode::{self, BufferSink, Form, RowCounts};
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
-
-/// The stream only holds this PRAGMA until its next transaction starts.
-const DEFER: &str = "defer_foreign_keys";
 
 /// Maximum size of a request's encoded results. The largest BLOB must fit as base64.
 const ENCODED_BYTES_MAX: usize = 96 << 20;
@@ -83,7 +79,8 @@ impl Stream {
     /// Fails if `baton` is not valid for this database.
     pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream> {
         let shared = Arc::clone(&ctx.shared);
-        let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
+        let mut state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
+        state.session.settings.default_busy_timeout = ctx.options.timeout.duration();
         let memory = ctx.result_memory();
         let client = ctx.caller.client();
         let author = ctx.caller.author_for(&db);
@@ -117,7 +114,7 @@ impl Stream {
     }
 
     fn busy_timeout(&self) -> Option<Duration> {
-        self.state.busy_timeout_ms.map(|ms| Duration::from_millis(ms.into()).min(TIMEOUT_MAX))
+        self.state.session.settings.busy_timeout().map(|timeout| timeout.min(TIMEOUT_MAX))
     }
 
     /// Returns the baton for the next request.
@@ -127,7 +124,7 @@ impl Stream {
 
     /// Returns what `changes()` and similar functions would report.
     pub fn counters(&self) -> Counters {
-        self.state.counters
+        self.state.session.counters
     }
 
     /// Returns the memory reservation for this request's results.
@@ -154,18 +151,19 @@ impl Stream {
     /// Whether a statement must run in an interactive transaction, the only place where the stream's PRAGMAs and temporary
     /// objects exist.
     fn needs_transaction(&self, sql: &Sql, has_functions: bool) -> bool {
-        let has_pragmas = !self.state.foreign_keys || !self.state.switches.is_empty();
-        let has_functions = has_functions || self.state.case_sensitive_like && !sql.info().involves_pragma();
-        (has_pragmas && sql.info().may_write() || (has_functions || self.uses_temporary(sql)) && !is_local(sql))
-            && !sql.info().is_vacuum()
+        let info = sql.info();
+        let has_functions = has_functions || self.is_like_case_sensitive() && !info.involves_pragma();
+        let needs_flags = !self.state.session.settings.has_default_flags() && info.may_write();
+        (needs_flags || (has_functions || self.uses_temporary(sql)) && !info.is_local()) && !info.is_vacuum()
     }
 
     /// Whether the stream has no state that a write would depend on.
     pub fn is_plain(&self) -> bool {
-        self.state.foreign_keys
-            && self.state.switches.is_empty()
-            && self.state.temporary.is_empty()
-            && !self.state.case_sensitive_like
+        self.state.session.settings.has_default_flags() && self.state.temporary.is_empty()
+    }
+
+    fn is_like_case_sensitive(&self) -> bool {
+        self.state.session.settings.is_on(Flag::CaseSensitiveLike)
     }
 
     fn uses_temporary(&self, sql: &Sql) -> bool {
@@ -228,7 +226,8 @@ impl Stream {
     ///
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
     pub async fn describe(&mut self, sql: Sql) -> Result<Inspection> {
-        let is_readonly = Control::of(sql.info()).is_some_and(|control| !matches!(control, Control::Tuning(_)));
+        let is_setting = matches!(Setting::of(sql.info()), Some(Setting::Flag(_) | Setting::BusyTimeout));
+        let is_readonly = is_setting || sql.info().control().is_some();
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         if is_readonly || matches!(sql.info(), StatementInfo::Alter | StatementInfo::Vacuum(_)) {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
@@ -238,9 +237,8 @@ impl Stream {
             return Ok(Inspection { parameters, columns: Vec::new(), is_explain: false, is_readonly: false });
         }
         let begins = self.is_autocommit() && !self.state.temporary.is_empty();
-        let switches = self.state.switches.clone();
         if begins {
-            Box::pin(self.begin(TransactionMode::Deferred, None)).await?;
+            Box::pin(self.begin(TransactionMode::Deferred)).await?;
         }
         let db = self.db.clone();
         let options = self.options.read();
@@ -250,7 +248,6 @@ impl Stream {
         };
         if begins {
             self.close().await;
-            self.state.switches = switches;
         }
         inspection
     }
@@ -260,7 +257,7 @@ impl Stream {
     pub fn can_stream(&self, sql: &Sql) -> bool {
         self.state.transaction.is_none()
             && self.state.temporary.is_empty()
-            && !self.state.case_sensitive_like
+            && !self.is_like_case_sensitive()
             && sql.info().is_query()
             && !sql.info().involves_pragma()
             && !self.needs_counters(sql)
@@ -283,45 +280,47 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
-    pub async fn run(
+    pub async fn run(&mut self, statement: Statement, functions: Option<&Functions>, form: Form) -> Result<Vec<u8>> {
+        self.check_results()?;
+        let info = statement.sql.info().clone();
+        let action = self.state.session.route(&info)?;
+        if self.state.suspended.is_some() && functions.is_none() && info.may_write() {
+            self.close().await;
+        }
+        let result = match action {
+            Action::Execute if !info.is_savepoint() => self.run_on_database(statement, functions, form).await,
+            Action::Reply(result) => Ok(self.encode(&result, form)),
+            action => {
+                Box::pin(self.control(action, statement)).await.map(|()| self.encode(&StatementResult::default(), form))
+            }
+        };
+        self.state.session.follow_outcome(&info, result.is_ok(), self.state.transaction.is_some());
+        result
+    }
+
+    /// Runs a statement in the cheapest way that gives it the state it needs.
+    async fn run_on_database(
         &mut self,
         statement: Statement,
-        control: Option<&Control>,
         functions: Option<&Functions>,
         form: Form,
     ) -> Result<Vec<u8>> {
-        self.check_results()?;
-        if self.state.suspended.is_some() && functions.is_none() && statement.sql.info().may_write() {
-            self.close().await;
-        }
-        let result = match control {
-            Some(control) => Box::pin(self.control(control, statement)).await?,
-            None if self.state.switches.contains("query_only") && statement.sql.info().may_write() => {
-                const SQLITE_READONLY: i32 = 8;
-                let error = state_error("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
-                return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..error });
-            }
-            None if !self.is_autocommit() => Box::pin(self.run_round(statement, functions, form.shown())).await?,
-            None if defers(&statement.sql).is_some() => {
-                self.state.switches.remove(DEFER);
-                self.state.switches.extend(defers(&statement.sql).filter(|on| *on).map(|_| DEFER.to_owned()));
-                StatementResult::default()
-            }
-            None if self.needs_transaction(&statement.sql, functions.is_some()) => {
-                Box::pin(self.run_in_own_transaction(statement, functions, form.shown())).await?
-            }
+        let result = if !self.is_autocommit() {
+            Box::pin(self.run_round(statement, functions, form.shown())).await?
+        } else if self.needs_transaction(&statement.sql, functions.is_some()) {
+            Box::pin(self.run_in_own_transaction(statement, functions, form.shown())).await?
+        } else if self.needs_counters(&statement.sql) {
             // Run reads as writes too, because read connections do not have the counters.
-            None if self.needs_counters(&statement.sql) => {
-                Box::pin(self.write(vec![statement], true)).await?.into_iter().next().unwrap_or_default()
-            }
-            None => return self.execute(statement, form).await,
+            Box::pin(self.write(vec![statement], true)).await?.into_iter().next().unwrap_or_default()
+        } else {
+            return self.execute(statement, form).await;
         };
         Ok(self.encode(&result, form))
     }
 
     /// Whether the statement reads counters set by earlier statements, such as `last_insert_rowid()`.
     fn needs_counters(&self, sql: &Sql) -> bool {
-        self.state.counters != Counters::default() && sql::asks_for_counters(sql)
+        self.state.session.counters != Counters::default() && sql::asks_for_counters(sql)
     }
 
     pub fn encode(&mut self, result: &StatementResult, form: Form) -> Vec<u8> {
@@ -352,7 +351,7 @@ impl Stream {
         let write = self.write_options();
         match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
-                let last_insert_rowid = self.state.counters.last_insert_rowid;
+                let last_insert_rowid = self.state.session.counters.last_insert_rowid;
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
                 Ok(self.count(sink.finish(end).0))
             }
@@ -392,76 +391,42 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             deadline: self.deadline(),
             extension: self.extension(),
-            counters: self.state.counters,
+            counters: self.state.session.counters,
         }
     }
 
     fn results(&mut self, reply: OperationResult) -> Vec<StatementResult> {
         let OperationResult::Results(results) = reply else { return Vec::new() };
         if let Some(last) = results.last() {
-            self.state.counters = last.counters;
+            self.state.session.counters = last.counters;
         }
         results
     }
 
-    async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult> {
-        let is_open = !self.is_autocommit();
-        match control {
-            Control::Begin(_) if is_open => {
-                return Err(state_error("cannot start a transaction within a transaction"));
+    /// Performs an action that changes the state of the session, and has no result.
+    async fn control(&mut self, action: Action, statement: Statement) -> Result<()> {
+        match action {
+            Action::Begin(mode) => self.begin(mode).await,
+            Action::BeginWithSavepoint => self.begin_with_savepoint(statement).await,
+            Action::Commit => self.commit().await,
+            Action::Rollback => self.roll_back().await,
+            // The next transaction gets it when it starts.
+            Action::Set(flag, _) if self.is_autocommit() || !Flag::SWITCHES.contains(&flag) => Ok(()),
+            Action::Set(..) | Action::Execute => {
+                self.run_in_transaction(statement, ResultParts::NOTHING).await.map(drop)
             }
-            Control::Begin(mode) => self.begin(*mode, None).await?,
-            Control::Commit => self.commit().await?,
-            Control::Rollback => self.roll_back().await?,
-            Control::Savepoint(name) => self.savepoint(name, statement).await?,
-            Control::Release(_) | Control::RollbackTo(_) if !is_open => {
-                return Err(state_error("no such savepoint: there is no transaction"));
-            }
-            Control::Release(name) => self.release(name, statement).await?,
-            Control::RollbackTo(name) => {
-                self.run_in_transaction(statement, ResultParts::NOTHING).await?;
-                if let Some((savepoints, at)) = self.savepoint_named(name) {
-                    savepoints.truncate(at + 1);
-                }
-            }
-            // As in SQLite, this PRAGMA is a no-op inside a transaction.
-            Control::ForeignKeys(Some(_)) if is_open => {}
-            Control::ForeignKeys(Some(on)) => self.state.foreign_keys = *on,
-            Control::ForeignKeys(None) => {
-                return Ok(row("foreign_keys", Value::Integer(self.state.foreign_keys.into())));
-            }
-            Control::CaseSensitiveLike(on) => self.state.case_sensitive_like = *on,
-            Control::BusyTimeout(ms) => {
-                self.state.busy_timeout_ms = ms.or(self.state.busy_timeout_ms);
-                let timeout = self.busy_timeout().unwrap_or(self.options.timeout.duration());
-                return Ok(row("timeout", Value::Integer(timeout.as_millis() as i64)));
-            }
-            Control::Tuning(pragma) => {
-                let value = self.state.tuning.apply(pragma);
-                return Ok(value.map(|value| row(&pragma.name, value)).unwrap_or_default());
-            }
-            Control::Switch(name, None) => {
-                return Ok(row(name, Value::Integer(self.state.switches.contains(name).into())));
-            }
-            Control::Switch(name, Some(on)) => {
-                if is_open && name != "query_only" {
-                    self.run_in_transaction(statement, ResultParts::NOTHING).await?;
-                }
-                self.state.switches.remove(name);
-                self.state.switches.extend(on.then(|| name.clone()));
-            }
+            Action::Ignore | Action::Reply(_) => Ok(()),
         }
-        Ok(StatementResult::default())
     }
 
-    async fn begin(&mut self, mode: TransactionMode, savepoints: Option<Vec<String>>) -> Result<()> {
+    async fn begin(&mut self, mode: TransactionMode) -> Result<()> {
         if self.state.suspended.is_some() {
             self.close().await;
         }
         let options = BeginOptions {
             mode,
-            foreign_keys: self.state.foreign_keys,
-            counters: self.state.counters,
+            foreign_keys: self.state.session.settings.is_on(Flag::ForeignKeys),
+            counters: self.state.session.counters,
             author: self.author.as_ref().ok().cloned(),
             busy_timeout: self.busy_timeout(),
             client: self.client.clone(),
@@ -469,13 +434,11 @@ impl Stream {
             extension: self.extension(),
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
-        self.state.transaction =
-            Some(BatonTransaction { id, statements: 0, committing: false, savepoints, temporary: None });
-        let is_on = |name: &&str| self.state.switches.contains(*name) && *name != "query_only";
-        let pragmas = PRAGMAS.iter().map(|(name, _)| *name).filter(is_on);
-        let mut setup: Vec<_> = pragmas.map(|name| internal(format!("PRAGMA {name}=ON"), &[])).collect();
+        self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, temporary: None });
+        let mut setup: Vec<_> =
+            self.state.session.settings.transaction_setup().into_iter().map(Statement::new).collect();
         if !self.state.temporary.is_empty() {
-            setup.push(internal(sql::RESTORE_TEMPORARY.to_owned(), &self.state.temporary));
+            setup.push(internal(sql::RESTORE_TEMPORARY, &self.state.temporary));
         }
         for statement in setup {
             if let Err(error) = self.run_in_transaction(statement, ResultParts::NOTHING).await {
@@ -483,7 +446,6 @@ impl Stream {
                 return Err(error);
             }
         }
-        self.state.switches.remove(DEFER);
         Ok(())
     }
 
@@ -492,7 +454,7 @@ impl Stream {
         if !self.state.transaction.as_ref().is_some_and(|it| it.temporary.is_some() && !it.committing) {
             return Ok(());
         }
-        let saved = self.run_in_transaction(internal(sql::SAVE_TEMPORARY.to_owned(), &[]), ResultParts::ALL).await?;
+        let saved = self.run_in_transaction(Statement::new(sql::SAVE_TEMPORARY), ResultParts::ALL).await?;
         let text = |value| if let Value::Text(sql) = value { Some(sql) } else { None };
         if let Some(transaction) = &mut self.state.transaction {
             transaction.temporary = Some(saved.rows.into_iter().flatten().filter_map(text).collect());
@@ -513,9 +475,7 @@ impl Stream {
         let deadline = self.deadline();
         let busy_timeout = self.busy_timeout();
         let extension = self.extension();
-        let Some(transaction) = &mut self.state.transaction else {
-            return Err(state_error("cannot commit - no transaction is active"));
-        };
+        let transaction = self.state.transaction.as_mut().ok_or_else(no_transaction)?;
         let result = self
             .shared
             .handle
@@ -533,9 +493,7 @@ impl Stream {
     }
 
     async fn roll_back(&mut self) -> Result<()> {
-        let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
-            return Err(state_error("cannot rollback - no transaction is active"));
-        };
+        let BatonTransaction { id, committing, .. } = *self.state.transaction.as_ref().ok_or_else(no_transaction)?;
         // Other errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
         let rolled_back = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
         // The baton does not know of a COMMIT whose response was lost.
@@ -577,9 +535,8 @@ impl Stream {
         functions: Option<&Functions>,
         shown: ResultParts,
     ) -> Result<StatementResult> {
-        let Some(BatonTransaction { id, statements, committing, .. }) = self.state.transaction else {
-            return Err(state_error("no transaction is active"));
-        };
+        let BatonTransaction { id, statements, committing, .. } =
+            *self.state.transaction.as_ref().ok_or_else(no_transaction)?;
         if committing {
             return Err(state_error("the outcome of COMMIT is unknown").with_hint("repeat COMMIT, or send ROLLBACK"));
         }
@@ -591,7 +548,7 @@ impl Stream {
         }
         let db = self.db.clone();
         let Functions { declared, results, context } = functions.cloned().unwrap_or_default();
-        let case_sensitive_like = self.state.case_sensitive_like;
+        let case_sensitive_like = self.is_like_case_sensitive();
         let functions = (functions.is_some() || case_sensitive_like)
             .then(|| Box::new(StepFunctions { declared, results, case_sensitive_like }));
         let request = StatementRequest {
@@ -616,7 +573,7 @@ impl Stream {
             transaction => *transaction = None,
         }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
-        self.state.counters = result.counters;
+        self.state.session.counters = result.counters;
         Ok(result)
     }
 
@@ -630,11 +587,11 @@ impl Stream {
         functions: Option<&Functions>,
         shown: ResultParts,
     ) -> Result<StatementResult> {
-        let counters = self.state.counters;
+        let counters = self.state.session.counters;
         let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
         if self.is_autocommit() {
-            self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }, None).await?;
+            self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }).await?;
         }
         let result = match self.run_round(statement, functions, shown).await {
             Err(error) if error.missing_results.is_some() => {
@@ -652,49 +609,24 @@ impl Stream {
         };
         self.close().await;
         if result.is_err() {
-            self.state.counters = counters;
+            self.state.session.counters = counters;
         }
         result
     }
 
-    /// Outside a transaction, SAVEPOINT starts one.
-    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<()> {
-        self.state.check_capacity(name)?;
-        if self.is_autocommit() {
-            self.begin(TransactionMode::Deferred, Some(Vec::new())).await?;
-        }
+    /// Starts a transaction with a `SAVEPOINT` statement.
+    async fn begin_with_savepoint(&mut self, statement: Statement) -> Result<()> {
+        self.begin(TransactionMode::Deferred).await?;
         let result = self.run_in_transaction(statement, ResultParts::NOTHING).await;
-        let savepoints = self.state.transaction.as_mut().and_then(|transaction| transaction.savepoints.as_mut());
-        match (savepoints, &result) {
-            (Some(savepoints), Ok(_)) => savepoints.push(name.to_owned()),
-            (Some(savepoints), Err(_)) if savepoints.is_empty() => self.close().await,
-            _ => {}
+        if result.is_err() {
+            self.close().await;
         }
         result.map(drop)
-    }
-
-    /// Releasing the savepoint that started the transaction commits it.
-    async fn release(&mut self, name: &str, statement: Statement) -> Result<()> {
-        if let Some((_, 0)) = self.savepoint_named(name) {
-            return self.commit().await;
-        }
-        self.run_in_transaction(statement, ResultParts::NOTHING).await?;
-        if let Some((savepoints, at)) = self.savepoint_named(name) {
-            savepoints.truncate(at);
-        }
-        Ok(())
-    }
-
-    /// Finds the innermost savepoint with this name, if the transaction was started by SAVEPOINT.
-    fn savepoint_named(&mut self, name: &str) -> Option<(&mut Vec<String>, usize)> {
-        let savepoints = self.state.transaction.as_mut()?.savepoints.as_mut()?;
-        let at = savepoints.iter().rposition(|savepoint| savepoint.eq_ignore_ascii_case(name))?;
-        Some((savepoints, at))
     }
 }
 
 /// Builds a statement that the stream runs on its client's behalf.
-fn internal(sql: String, arguments: &[String]) -> Statement {
+fn internal(sql: &str, arguments: &[String]) -> Statement {
     let arguments = Arguments::Positional(arguments.iter().cloned().map(Value::Text).collect());
     Statement { sql: sql.into(), arguments, expect: None }
 }
@@ -705,21 +637,16 @@ fn state_error(detail: &str) -> ApiError {
     ApiError { sqlite_code: Some(SQLITE_ERROR), ..ApiError::new(Code::SqlError, detail) }
 }
 
+/// The session and the stream disagree, which takes a forged baton.
+fn no_transaction() -> ApiError {
+    state_error("no transaction is active")
+}
+
 fn too_large() -> ApiError {
     let detail = format!("the results of this request exceed {} MiB", ENCODED_BYTES_MAX >> 20);
     ApiError::new(Code::TooLarge, detail)
         .with_reason(Reason::ResultTooLarge)
         .with_hint("use LIMIT to return fewer rows")
-}
-
-/// Returns the value that a statement assigns to [`DEFER`], if any.
-fn defers(sql: &Sql) -> Option<bool> {
-    sql.info().pragma().filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
-}
-
-/// Whether a statement is a PRAGMA that cannot be part of a replicated write.
-pub(super) fn is_local(sql: &Sql) -> bool {
-    sql.info().pragma().is_some_and(Pragma::is_local)
 }
 
 /// Resolves all arguments to positional ones. A name may omit its prefix character (`:`, `@`, `$` or `?`). Named

@@ -233,6 +233,11 @@ impl StatementInfo {
         matches!(self, StatementInfo::Pragma(_) | StatementInfo::Explain { is_pragma: true })
     }
 
+    /// Whether the statement is a PRAGMA whose result is specific to a replica, so that it cannot be replicated.
+    pub fn is_local(&self) -> bool {
+        self.pragma().is_some_and(Pragma::is_local)
+    }
+
     /// The statement, if it controls a transaction or savepoint.
     pub fn control(&self) -> Option<&TransactionControl> {
         if let StatementInfo::Transaction(control) = self { Some(control) } else { None }

@@ -7,7 +7,7 @@ use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
 
 /// A Hrana stream that sends each request to the next replica.
-struct Stream<'c> {
+pub(super) struct Stream<'c> {
     cluster: &'c Cluster,
     db: &'c str,
     baton: Value,
@@ -15,7 +15,7 @@ struct Stream<'c> {
 }
 
 impl<'c> Stream<'c> {
-    fn new(cluster: &'c Cluster, db: &'c str) -> Stream<'c> {
+    pub fn new(cluster: &'c Cluster, db: &'c str) -> Stream<'c> {
         Stream { cluster, db, baton: Value::Null, sent: 0 }
     }
 
@@ -30,7 +30,7 @@ impl<'c> Stream<'c> {
     }
 
     /// Returns the values of all rows, or the error message.
-    fn run(&mut self, sql: &str) -> Result<Vec<Value>, String> {
+    pub fn run(&mut self, sql: &str) -> Result<Vec<Value>, String> {
         let result = &self.send(&json!([execute(sql)]))[0];
         if let Some(message) = result["error"]["message"].as_str() {
             return Err(message.to_owned());
@@ -48,7 +48,7 @@ fn execute(sql: &str) -> Value {
     json!({"type": "execute", "stmt": {"sql": sql}})
 }
 
-fn run_plain(connection: &Connection, sql: &str) -> Result<Vec<Value>, String> {
+pub(super) fn run_plain(connection: &Connection, sql: &str) -> Result<Vec<Value>, String> {
     let run = || {
         let mut statement = connection.prepare(sql)?;
         let width = statement.column_count();

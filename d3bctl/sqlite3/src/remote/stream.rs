@@ -12,7 +12,8 @@ use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
 use d3b::functions::{CallValue, Functions};
-use d3b::sql::{Sql, TransactionControl};
+use d3b::session::{Action, Nesting};
+use d3b::sql::Sql;
 use d3b::{ApiError, Code, Counters, Digest, IdempotencyKey, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
@@ -72,8 +73,8 @@ struct Transaction {
     origin: State,
     /// The process that started it.
     process: u32,
-    /// Whether `SAVEPOINT` started it, so that `RELEASE` may commit it.
-    is_savepoint: bool,
+    /// Tells which statement commits it. The rest of the session is in the baton.
+    nesting: Nesting,
     has_written: bool,
     /// Each statement as JSON, with the digest of its result. `None` if it must not be replayed.
     journal: Option<Vec<(String, Option<Digest>)>>,
@@ -188,12 +189,11 @@ impl Stream {
     }
 
     fn kind_of(&self, sql: &Sql) -> Kind {
-        match (&*self.transaction.borrow(), sql.info().control()) {
-            (None, _) => Kind::Autocommit,
-            (Some(_), Some(TransactionControl::Commit)) => Kind::Commit,
-            (Some(transaction), Some(TransactionControl::Release(_))) if transaction.is_savepoint => Kind::Commit,
-            (Some(_), Some(TransactionControl::Rollback)) => Kind::Rollback,
-            (Some(_), _) => Kind::InTransaction,
+        let Some(transaction) = &*self.transaction.borrow() else { return Kind::Autocommit };
+        match sql.info().control().map(|control| transaction.nesting.route(control)) {
+            Some(Ok(Action::Commit)) => Kind::Commit,
+            Some(Ok(Action::Rollback)) => Kind::Rollback,
+            _ => Kind::InTransaction,
         }
     }
 
@@ -231,7 +231,7 @@ impl Stream {
             must_replay = replayed.is_err();
             let attempted = if must_replay { Kind::InTransaction } else { kind };
             let failure = match replayed.and_then(|()| self.attempt(&json, key.as_ref(), kind, is_slow, poll)) {
-                Ok(reply) => return self.accept(stmt.sql, json, reply),
+                Ok(reply) => return self.accept(stmt.sql, kind, json, reply),
                 Err(failure) => failure,
             };
             let recovery = Recovery::after(&failure, attempted);
@@ -243,7 +243,7 @@ impl Stream {
                 return Err(Failure::Server(Box::new(ApiError::new(Code::TransactionNotFound, detail))));
             }
             must_replay |= recovery == Recovery::Replay;
-            if must_replay && !self.has_written() && stmt.sql.info().control() == Some(&TransactionControl::Commit) {
+            if must_replay && !self.has_written() && kind == Kind::Commit {
                 self.abandon();
                 return Ok(Rows::default());
             }
@@ -292,7 +292,7 @@ impl Stream {
     }
 
     /// Moves to the state after a statement.
-    fn accept(&self, sql: &Sql, json: String, reply: Reply) -> Result<Rows, Failure> {
+    fn accept(&self, sql: &Sql, kind: Kind, json: String, reply: Reply) -> Result<Rows, Failure> {
         let Reply { state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
         let origin = self.state.replace(state);
@@ -304,12 +304,15 @@ impl Stream {
         let transaction = transaction.get_or_insert_with(|| Transaction {
             origin,
             process: std::process::id(),
-            is_savepoint: sql.info().is_savepoint(),
+            nesting: if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun },
             has_written: false,
             journal: Some(Vec::new()),
             journal_bytes: 0,
             failure: None,
         });
+        if let Some(control) = sql.info().control().filter(|_| outcome.is_ok()) {
+            transaction.nesting.follow(control);
+        }
         let has_run = match &outcome {
             Err(Failure::Server(error)) => !matches!(error.code, Code::Busy | Code::RequestTimeout),
             Err(Failure::Calls(_)) => false,
@@ -321,8 +324,7 @@ impl Stream {
             transaction.journal.take_if(|_| transaction.journal_bytes > JOURNAL_BYTES_MAX);
         }
         // Replaying a failed COMMIT could make it succeed.
-        let is_failed_commit = outcome.is_err()
-            && matches!(sql.info().control(), Some(TransactionControl::Commit | TransactionControl::Release(_)));
+        let is_failed_commit = outcome.is_err() && kind == Kind::Commit;
         if let Some(journal) = transaction.journal.as_mut().filter(|_| has_run && !is_failed_commit) {
             journal.push((json, digest));
         }

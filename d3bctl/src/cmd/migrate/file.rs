@@ -4,7 +4,8 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
 use d3b::Hasher;
-use d3b::script::{ScriptControl, ScriptReader, ScriptSetting};
+use d3b::script::ScriptReader;
+use d3b::session::Flag;
 use d3b::sql::{StatementInfo, Vacuum};
 
 use crate::error::{Exit, Result, at};
@@ -40,11 +41,10 @@ impl MigrationFile {
     /// Returns true unless the file has statements that do not work inside a transaction. Most migration tools wrap a
     /// file in one, and deferred foreign keys depend on that.
     pub fn needs_transaction(&self) -> io::Result<bool> {
-        let fits = |statement: &StatementInfo| match ScriptControl::of(statement) {
-            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, _)) => false,
-            Some(ScriptControl::Set(..) | ScriptControl::Get(_)) => true,
-            Some(_) => false,
-            None => *statement != StatementInfo::Vacuum(Vacuum::Compact),
+        let fits = |statement: &StatementInfo| match statement {
+            StatementInfo::Transaction(_) | StatementInfo::Vacuum(Vacuum::Compact) => false,
+            StatementInfo::Pragma(Some(pragma)) => pragma.name != Flag::ForeignKeys.name() || pragma.value.is_none(),
+            _ => true,
         };
         let mut statements = ScriptReader::new(BufReader::new(self.up.rewound()?.take(self.up.length)));
         Ok(statements.all(|statement| statement.is_ok_and(|statement| fits(statement.sql.info()))))

@@ -9,10 +9,13 @@ use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::time::Instant;
 
+use d3b::api::TransactionMode;
 use d3b::client::Body;
-use d3b::script::{ScriptControl, ScriptError, ScriptReader, ScriptSetting};
-use d3b::sql::{Sql, StatementInfo};
-use d3b::{Code, sql};
+use d3b::script::{ScriptError, ScriptReader};
+use d3b::session::{Action, Flag, Setting};
+use d3b::sql::pragma::{Pragma, is_true};
+use d3b::sql::{Sql, StatementInfo, TransactionControl};
+use d3b::{Code, Counters, Rejection, sql};
 
 use super::Shell;
 use super::names::{self, is_command};
@@ -76,8 +79,7 @@ impl Shell {
                     done.map_err(|error| script::locate(error, &command, source.as_deref(), &self.session, ""))?;
                 }
                 Ok(statement) => {
-                    let control = ScriptControl::of(statement.sql.info());
-                    self.take(InputStatement { statement, source: source.clone(), control, is_committed: true })?;
+                    self.take(InputStatement { statement, source: source.clone(), is_committed: true })?;
                 }
                 Err(ScriptError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => self.catch_up()?,
                 Err(ScriptError::Io(error)) => return Err(rejected(format!("cannot read input: {error}"))),
@@ -97,13 +99,14 @@ impl Shell {
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
         // The server rejects a temporary object on its own. In a script, its lifetime would depend on the batching.
-        let is_single = input.is_query() || input.statement.sql.info().creates_temporary();
+        let is_single = input.is_query() || input.info().creates_temporary();
         if !was_open && (!takes_scripts || input.source.is_none() || is_single) {
             self.send_committed()?;
             return self.run_single(input);
         }
-        if let Some(control) = &input.control {
-            self.pending.nesting.follow(control).map_err(|cause| self.locate(rejected(cause), &input))?;
+        if let Some(control) = input.info().control() {
+            self.pending.nesting.route(control).map_err(|rejection| self.locate(refused(rejection), &input))?;
+            self.pending.nesting.follow(control);
         }
         input.is_committed = !self.pending.nesting.is_open();
         let ends_transaction = was_open && input.is_committed;
@@ -123,7 +126,7 @@ impl Shell {
             self.send_committed()?;
         }
         if self.pending.bytes >= GROUP_BYTES {
-            let spool = self.pending.spool.insert(Spool::new(self.settings.clone()).map_err(temporary)?);
+            let spool = self.pending.spool.insert(Spool::new(self.state.clone()).map_err(temporary)?);
             self.pending.bytes = 0;
             self.pending.statements.drain(..).try_for_each(|input| spool.push(&input)).map_err(temporary)?;
         }
@@ -133,7 +136,7 @@ impl Shell {
     /// Returns the pending transaction's statements after BEGIN, if they are in memory.
     fn after_begin(&self) -> Option<&[InputStatement]> {
         let (first, rest) = self.pending.statements[committed(&self.pending.statements)..].split_first()?;
-        matches!(first.control, Some(ScriptControl::Begin(_))).then_some(rest)
+        matches!(first.info().control(), Some(TransactionControl::Begin(_))).then_some(rest)
     }
 
     /// Converts the pending transaction into an interactive one.
@@ -164,7 +167,7 @@ impl Shell {
         while !inputs.is_empty() {
             let text: String = inputs.iter().flat_map(|input| [input.statement.sql.as_str(), ";\n"]).collect();
             let Err(error) = self.send_script(Body::bytes(text)) else {
-                inputs.iter().for_each(|input| self.settings.follow(input));
+                inputs.iter().for_each(|input| self.state.follow(input.info()));
                 break;
             };
             let Some(index) = self.failed(&error).filter(|index| *index < inputs.len()) else {
@@ -192,51 +195,67 @@ impl Shell {
             let Some((statement, source)) = spool.find(self.failed(&error).unwrap_or(0)) else { return error };
             script::locate(error, &statement, Some(&source), &self.session, self.db().unwrap_or_default())
         })?;
-        self.settings = spool.settings;
+        self.state.settings = spool.state.settings;
         Ok(())
     }
 
     /// Sends a script and prints its results.
     fn send_script(&mut self, text: Body) -> Result<()> {
-        let text = Body::bytes(self.settings.statements().concat()).then(text);
+        let text =
+            Body::bytes(self.state.settings.script_setup().iter().flat_map(|sql| [sql, ";\n"]).collect::<String>())
+                .then(text);
         let request = script::request(self.db()?, text, &self.session);
-        let request = request.parameter("last_insert_rowid", self.last_insert_rowid).parameter("changes", self.changes);
+        let Counters { last_insert_rowid, changes, .. } = self.state.counters;
+        let request = request.parameter("last_insert_rowid", last_insert_rowid).parameter("changes", changes);
         let Some(response) = script::send(request, &self.session)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale = true;
-        (self.last_insert_rowid, self.changes) =
-            query::show_results(response, &self.session, &mut self.screen.output())?;
+        self.state.counters = query::show_results(response, &self.session, &mut self.screen.output())?;
         Ok(())
     }
 
     /// Returns the index of the statement at which [`Shell::send_script`] failed.
     fn failed(&self, error: &CliError) -> Option<usize> {
-        error.statement()?.checked_sub(self.settings.statements().len())
+        error.statement()?.checked_sub(self.state.settings.script_setup().len())
     }
 
     /// Runs a statement on its own, or in the interactive transaction.
-    fn run_single(&mut self, mut input: InputStatement) -> Result<()> {
+    fn run_single(&mut self, input: InputStatement) -> Result<()> {
+        let action = self.state.route(input.info()).map_err(refused);
+        let result = action.and_then(|action| self.timed(|shell| shell.perform(action, &input)));
+        self.state.follow_outcome(input.info(), result.is_ok(), self.transaction.is_some());
+        result.map_err(|error| self.locate(error, &input))
+    }
+
+    fn perform(&mut self, action: Action, input: &InputStatement) -> Result<()> {
         let sql = &Sql::from(input.statement.sql.trim_end());
         let is_alone = self.transaction.is_none();
-        let has_state = !self.settings.statements().is_empty() || needs_script(&input);
-        let result = self.timed(|shell| match &input.control {
-            _ if shell.settings.forbid(&input) => Err(rejected("cannot write while PRAGMA query_only is on")),
-            Some(ScriptControl::Begin(mode)) => shell.begin(*mode),
-            Some(ScriptControl::Commit) => shell.commit(),
-            Some(ScriptControl::RollBack) => shell.roll_back(),
-            Some(ScriptControl::Set(..)) if is_alone => Ok(()),
-            Some(ScriptControl::Set(setting, on)) => shell.set_in_transaction(*setting, *on, sql),
-            None | Some(ScriptControl::Get(_)) if is_alone && has_state && !input.is_query() => {
-                shell.send_script(Body::bytes(sql.as_str()))
+        let has_state = !self.state.settings.script_setup().is_empty() || needs_script(input);
+        match action {
+            Action::Begin(mode) => self.begin(mode),
+            Action::BeginWithSavepoint => {
+                self.begin(TransactionMode::Deferred)?;
+                self.query(sql).inspect_err(|_| _ = self.abandon())
             }
-            _ if is_alone && sql::asks_for_counters(sql) => shell.query_with_counters(sql),
-            _ if input.source.is_some() => shell.check_drop(sql).and_then(|()| shell.query(sql)),
-            _ => shell.query(sql),
-        });
-        result.map_err(|error| self.locate(error, &input))?;
-        input.is_committed = self.transaction.is_none();
-        self.settings.follow(&input);
-        Ok(())
+            Action::Commit => self.commit(),
+            Action::Rollback => self.roll_back(),
+            // The server refuses to turn it on.
+            Action::Set(Flag::CaseSensitiveLike, _) => self.query(sql),
+            Action::Set(flag, _) if !is_alone && Flag::SWITCHES.contains(&flag) => self.query(sql),
+            // The next script or transaction gets it when it starts.
+            Action::Set(..) => Ok(()),
+            Action::Ignore => {
+                print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
+                Ok(())
+            }
+            Action::Reply(result) => self.reply(result),
+            Action::Execute if is_alone && has_state && !input.is_query() => {
+                self.send_script(Body::bytes(sql.as_str()))
+            }
+            Action::Execute if is_alone && sql::asks_for_counters(sql) => self.query_with_counters(sql),
+            Action::Execute if input.source.is_some() => self.check_drop(sql).and_then(|()| self.query(sql)),
+            Action::Execute => self.query(sql),
+        }
     }
 
     fn timed<T>(&mut self, work: impl FnOnce(&mut Shell) -> T) -> T {
@@ -257,10 +276,17 @@ impl Shell {
 
 /// Returns true if a statement behaves as in sqlite3 only when sent in a script.
 fn needs_script(input: &InputStatement) -> bool {
-    let is_ignored =
-        !input.is_committed && input.control == Some(ScriptControl::Set(ScriptSetting::ForeignKeys, false));
-    let drops = input.source.is_some() && matches!(input.statement.sql.info(), StatementInfo::Drop { .. });
+    let turns_off = |pragma: &Pragma| pragma.value.as_deref().is_some_and(|value| !is_true(value));
+    let is_ignored = !input.is_committed
+        && Setting::of(input.info()) == Some(Setting::Flag(Flag::ForeignKeys))
+        && input.info().pragma().is_some_and(turns_off);
+    let drops = input.source.is_some() && matches!(input.info(), StatementInfo::Drop { .. });
     is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
+}
+
+/// Reports a statement that the session has refused.
+fn refused(rejection: Rejection) -> CliError {
+    CliError::Failed { code: rejection.code.exit_code(), cause: rejection.detail, hint: rejection.hint }
 }
 
 fn temporary(error: io::Error) -> CliError {

@@ -15,6 +15,7 @@ mod words;
 
 use std::io::{self, BufReader, IsTerminal as _};
 
+use d3b::StatementResult;
 use d3b::client::Response;
 use d3b::sql::Sql;
 
@@ -26,7 +27,7 @@ use crate::sql::location::suggest_database;
 use crate::sql::results;
 use crate::transfer::BUFFER_BYTES;
 use input::Pausing;
-use pending::{PendingStatements, ShellSettings};
+use pending::PendingStatements;
 use repl::Repl;
 use screen::ShellScreen;
 use transaction::ShellTransaction;
@@ -39,12 +40,8 @@ struct Shell {
     db: Option<String>,
     transaction: Option<ShellTransaction>,
     pending: PendingStatements,
-    /// The PRAGMA settings after the last statement sent.
-    settings: ShellSettings,
-    /// The last inserted rowid, or 0.
-    last_insert_rowid: i64,
-    /// Rows changed by the last INSERT, UPDATE or DELETE.
-    changes: u64,
+    /// The state of the connection after the last statement sent.
+    state: d3b::session::Session,
     screen: ShellScreen,
     timer: bool,
     /// The nesting depth of `.read`.
@@ -61,9 +58,7 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         db: None,
         transaction: None,
         pending: PendingStatements::default(),
-        settings: ShellSettings::default(),
-        last_insert_rowid: 0,
-        changes: 0,
+        state: d3b::session::Session::default(),
         screen: ShellScreen::new(&session.settings),
         timer: false,
         depth: 0,
@@ -95,7 +90,7 @@ impl Shell {
         let response = self.session.send(&self.session.read(&["v1", "db", db]));
         self.follow(&response.map_err(|error| suggest_database(error, &self.session))?);
         self.db = Some(db.to_owned());
-        self.settings = ShellSettings::default();
+        self.state = d3b::session::Session::default();
         self.is_stale = true;
         Ok(())
     }
@@ -132,13 +127,25 @@ impl Shell {
         let (summary, end) = query::show(response, &self.session, &mut self.screen.output())?;
         // Outside a transaction, 0 means that this statement inserted nothing.
         if end.last_insert_rowid != 0 {
-            self.last_insert_rowid = end.last_insert_rowid;
+            self.state.counters.last_insert_rowid = end.last_insert_rowid;
         }
         if end.rows_affected > 0 || sql.info().is_dml() {
-            self.changes = end.rows_affected;
+            self.state.counters.changes = end.rows_affected.cast_signed();
         }
         self.session.note(&summary);
         Ok(())
+    }
+
+    /// Prints a result that the shell has produced itself.
+    fn reply(&mut self, result: StatementResult) -> Result<()> {
+        if result.columns.is_empty() {
+            return Ok(());
+        }
+        let mut output = self.screen.output();
+        let mut sheet = output.sheet(result.columns);
+        result.rows.into_iter().try_for_each(|row| output.row(&mut sheet, row))?;
+        output.end(&mut sheet)?;
+        output.flush()
     }
 
     /// After a failover, tries the responding replica first from now on.

@@ -6,8 +6,11 @@ use std::os::unix::fs::FileExt as _;
 use std::rc::Rc;
 
 use d3b::client::Body;
-use d3b::script::{INLINE_BYTES_MAX, Nesting, ScriptControl, ScriptSetting, ScriptStatement};
+use d3b::script::{INLINE_BYTES_MAX, ScriptStatement};
+use d3b::session::{Nesting, Session};
 use d3b::sql::{self, StatementInfo};
+
+use crate::cmd::script::concerns_session;
 
 /// Pending statements are sent at this size, so that most requests fit inline in a log entry.
 pub(super) const GROUP_BYTES: usize = INLINE_BYTES_MAX as usize * 3 / 4;
@@ -17,17 +20,20 @@ pub(super) struct InputStatement {
     pub statement: ScriptStatement,
     /// The label for line numbers in errors, or `None` for interactive input.
     pub source: Option<Rc<str>>,
-    pub control: Option<ScriptControl>,
     /// True if no transaction is open after this statement.
     pub is_committed: bool,
 }
 
 impl InputStatement {
+    pub fn info(&self) -> &StatementInfo {
+        self.statement.sql.info()
+    }
+
     /// Returns true if the statement appears to return rows, judging by its keywords.
     pub fn has_rows(&self) -> bool {
         let sql = &self.statement.sql;
         match sql.info() {
-            StatementInfo::Pragma(_) => !matches!(self.control, Some(ScriptControl::Set(..))) && !sql.contains('='),
+            StatementInfo::Pragma(_) => !sql.contains('='),
             info => info.is_query() || info.is_dml() && sql::tokens(sql).any(|token| token.is("RETURNING")),
         }
     }
@@ -35,45 +41,9 @@ impl InputStatement {
     /// Returns true if the statement should be sent as a query and not in a script. Queries stream their rows and need
     /// no write access.
     pub fn is_query(&self) -> bool {
-        let info = self.statement.sql.info();
-        self.control.is_none()
+        let info = self.info();
+        !concerns_session(info)
             && (info.is_query() || matches!(info, StatementInfo::Pragma(_) | StatementInfo::Vacuum(_)))
-    }
-}
-
-/// The PRAGMAs that are on, plus `foreign_keys` if it was set. Replayed at the start of each script and transaction.
-#[derive(Debug, Clone, Default)]
-pub(super) struct ShellSettings(Vec<(ScriptSetting, bool)>);
-
-impl ShellSettings {
-    /// Updates the settings after a successful statement.
-    pub fn follow(&mut self, input: &InputStatement) {
-        let (setting, on) = match input.control {
-            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, _)) if !input.is_committed => return,
-            Some(ScriptControl::Set(ScriptSetting::WritableSchema, _) | ScriptControl::Get(_)) => return,
-            Some(ScriptControl::Set(setting, on)) => (setting, on),
-            _ if input.is_committed => (ScriptSetting::DeferForeignKeys, false),
-            _ => return,
-        };
-        self.0.retain(|(other, _)| *other != setting);
-        self.0.extend((on || setting == ScriptSetting::ForeignKeys).then_some((setting, on)));
-    }
-
-    pub fn has_foreign_keys(&self) -> bool {
-        !self.0.contains(&(ScriptSetting::ForeignKeys, false))
-    }
-
-    pub fn has_chosen_keys(&self) -> bool {
-        self.0.iter().any(|(setting, _)| *setting == ScriptSetting::ForeignKeys)
-    }
-
-    /// Returns true if `PRAGMA query_only` forbids the statement.
-    pub fn forbid(&self, input: &InputStatement) -> bool {
-        self.0.contains(&(ScriptSetting::QueryOnly, true)) && input.statement.sql.info().may_write()
-    }
-
-    pub fn statements(&self) -> Vec<String> {
-        self.0.iter().map(|(setting, on)| format!("PRAGMA {}={on};\n", setting.name())).collect()
     }
 }
 
@@ -108,17 +78,17 @@ pub(super) struct Spool {
     length: u64,
     /// One line per statement: its offset and length in `text`, its line number, and its source.
     locations: BufWriter<File>,
-    /// The settings after the last statement.
-    pub settings: ShellSettings,
+    /// The state after the last statement.
+    pub state: Session,
 }
 
 impl Spool {
     /// # Errors
     ///
     /// Fails if the temporary files cannot be created.
-    pub fn new(settings: ShellSettings) -> io::Result<Spool> {
+    pub fn new(state: Session) -> io::Result<Spool> {
         let file = || tempfile::tempfile().map(BufWriter::new);
-        Ok(Spool { text: file()?, length: 0, locations: file()?, settings })
+        Ok(Spool { text: file()?, length: 0, locations: file()?, state })
     }
 
     /// # Errors
@@ -128,7 +98,7 @@ impl Spool {
         let ScriptStatement { sql, line } = &input.statement;
         writeln!(self.locations, "{} {} {line} {}", self.length, sql.len(), input.source.as_deref().unwrap_or("line"))?;
         self.length += (sql.len() + ";\n".len()) as u64;
-        self.settings.follow(input);
+        self.state.follow(input.info());
         writeln!(self.text, "{sql};")
     }
 

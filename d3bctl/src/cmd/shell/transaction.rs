@@ -2,9 +2,10 @@
 
 use d3b::api::{OpenedTransaction, SlotResponse, TransactionMode};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
-use d3b::script::{ScriptSetting, cascade_query, cascade_rejection};
+use d3b::script::{cascade_query, cascade_rejection};
+use d3b::session::Flag;
 use d3b::sql::Sql;
-use d3b::{Code, Rejection};
+use d3b::{Code, Effect, Rejection};
 
 use super::Shell;
 use crate::error::{CliError, Exit, Result, rejected};
@@ -16,52 +17,28 @@ pub(super) struct ShellTransaction {
     pub(super) id: String,
     /// The replica that holds the transaction.
     pub(super) holder: Endpoint,
-    /// True if foreign keys are on although no PRAGMA enabled them, or the last one tried to disable them.
-    has_unwanted_keys: bool,
 }
 
 impl Shell {
     pub(super) fn begin(&mut self, mode: TransactionMode) -> Result<()> {
-        if self.transaction.is_some() {
-            return Err(rejected("a transaction is already open"));
-        }
         let body = serde_json::json!({
             "mode": mode,
-            "foreign_keys": self.settings.has_foreign_keys(),
-            "last_insert_rowid": self.last_insert_rowid,
-            "changes": self.changes,
+            "foreign_keys": self.state.settings.is_on(Flag::ForeignKeys),
+            "last_insert_rowid": self.state.counters.last_insert_rowid,
+            "changes": self.state.counters.changes,
         });
         let request = Request::post(&["v1", "db", self.db()?, "transactions"]);
         let request = request.json(&body).waiting(self.session.settings.wait(), true);
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
-        let has_unwanted_keys = !self.settings.has_chosen_keys();
-        self.transaction =
-            Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder, has_unwanted_keys });
-        // The shell enforces `query_only` itself.
-        let pragmas = self.settings.statements();
-        pragmas
-            .iter()
-            .filter(|it| !it.contains(ScriptSetting::QueryOnly.name()))
-            .try_for_each(|it| self.query(&it.as_str().into()))
-    }
-
-    pub(super) fn set_in_transaction(&mut self, setting: ScriptSetting, on: bool, sql: &Sql) -> Result<()> {
-        match setting {
-            ScriptSetting::ForeignKeys if on != self.settings.has_foreign_keys() => {
-                print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
-                self.transaction.iter_mut().for_each(|transaction| transaction.has_unwanted_keys = !on);
-                Ok(())
-            }
-            ScriptSetting::ForeignKeys | ScriptSetting::QueryOnly | ScriptSetting::WritableSchema => Ok(()),
-            ScriptSetting::DeferForeignKeys | ScriptSetting::Switch(_) => self.query(sql),
-        }
+        self.transaction = Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder });
+        self.state.settings.transaction_setup().into_iter().try_for_each(|pragma| self.query(&pragma.into()))
     }
 
     /// Rejects a cascading DROP TABLE from a file in an interactive transaction, as a script would.
     pub(super) fn check_drop(&mut self, sql: &Sql) -> Result<()> {
-        let is_unwanted = self.transaction.as_ref().is_some_and(|transaction| transaction.has_unwanted_keys);
+        let is_unwanted = self.transaction.is_some() && self.state.has_unexpected_keys();
         let Some(query) = cascade_query(sql.info()).filter(|_| is_unwanted) else { return Ok(()) };
         let Some(response) = self.send_query(&query)? else { return Ok(()) };
         if ResultReader::new(response)?.next()?.is_none() {
@@ -99,8 +76,11 @@ impl Shell {
         }
     }
 
-    /// Forgets the transaction if a statement's error shows that it has been lost.
+    /// Forgets the transaction if a statement's error shows that it has ended.
     pub(super) fn check_transaction(&mut self, error: &CliError) {
+        if error.api_error().is_some_and(|error| error.effect == Effect::RolledBack) {
+            self.transaction = None;
+        }
         let lost = match error {
             // After Ctrl-C it may still be open.
             _ if self.session.client.is_stopped() => false,
@@ -108,6 +88,7 @@ impl Shell {
             error => error.is(Code::TransactionNotFound),
         };
         if lost && self.transaction.take().is_some() {
+            self.state.end_transaction();
             print_error(
                 "notice: the transaction is lost and had no effect; it was idle for a minute, or its replica \
                  stopped",

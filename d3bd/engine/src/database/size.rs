@@ -122,6 +122,11 @@ impl Meter {
         }
     }
 
+    /// The number of open savepoints that a client has set.
+    pub fn savepoint_count(&self) -> usize {
+        self.savepoints.borrow().len()
+    }
+
     fn add(&self, bytes: i64) {
         self.rows.set(self.rows.get().saturating_add(bytes));
     }

@@ -380,7 +380,7 @@ fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), 
     Ok(())
 }
 
-fn too_large() -> OperationError {
+pub(super) fn too_large() -> OperationError {
     let bound = result_bytes_max() >> 20;
     Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so the request was rolled back"))
         .with_reason(Reason::ResultTooLarge)

@@ -244,14 +244,13 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
 }
 
 /// Forwards a savepoint operation to the change collector and the size meter.
-fn note_savepoint(database: &Database) {
-    let savepoint = database.guard.take_savepoint();
-    savepoint.iter().for_each(|(operation, name)| database.recorder.meter().note_savepoint(*operation, name));
-    if let (Some((operation, name)), Some(changes)) = (savepoint, &mut *database.recorder.changes()) {
+pub(super) fn note_savepoint(database: &Database, operation: TransactionOperation, name: &str) {
+    database.recorder.meter().note_savepoint(operation, name);
+    if let Some(changes) = &mut *database.recorder.changes() {
         match operation {
-            TransactionOperation::Begin => changes.set_savepoint(&name),
-            TransactionOperation::Release => changes.release_savepoint(&name),
-            TransactionOperation::Rollback => changes.roll_back_to_savepoint(&name),
+            TransactionOperation::Begin => changes.set_savepoint(name),
+            TransactionOperation::Release => changes.release_savepoint(name),
+            TransactionOperation::Rollback => changes.roll_back_to_savepoint(name),
             _ => {}
         }
     }
@@ -268,8 +267,10 @@ fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOut
         Err(rejection) => Err(rejection),
     };
     database.guard.set(Mode::Internal);
-    if outcome.is_ok() {
-        note_savepoint(database);
+    if outcome.is_ok()
+        && let Some((operation, name)) = database.guard.take_savepoint()
+    {
+        note_savepoint(database, operation, &name);
     }
     // A rollback may have restored an older schema.
     if database.touched_schema {

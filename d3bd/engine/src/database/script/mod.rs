@@ -1,7 +1,7 @@
 //! Runs a script, such as a dump or a migration, as one atomic operation.
 //!
-//! Within the operation, statements behave as they would on a dedicated connection. Transactions in the script become
-//! savepoints. Deferred foreign keys are checked wherever SQLite would commit, so no violations are pending when
+//! Within the operation, statements behave as they would on a dedicated connection, whose state is a [`Session`].
+//! Transactions in the script become savepoints. Deferred foreign keys are checked wherever SQLite would commit, so no violations are pending when
 //! `PRAGMA foreign_keys` takes effect.
 
 mod file;
@@ -10,26 +10,34 @@ mod reserved;
 
 use std::io::BufRead;
 
-use d3b::script::{
-    Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_rejection,
-};
-use d3b::sql::{Sql, StatementInfo, Vacuum};
-use d3b::{BlobReference, Code, Rejection, StatementResult, sql};
+use d3b::script::{ScriptError, ScriptReader, cascade_query, cascade_rejection};
+use d3b::session::{Action, Flag, Session};
+use d3b::sql::{Sql, StatementInfo, TransactionControl, Vacuum, quoted_name};
+use d3b::{BlobReference, Code, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
-use d3b_sqlite::guard::Mode;
+use d3b_sqlite::guard::{HIDDEN, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
+use d3b_sqlite::text::is_hidden;
 use rusqlite::ffi;
 use rusqlite::hooks::TransactionOperation;
 
 pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
-use crate::database::{Database, statement};
+use crate::database::{Database, statement, transaction};
 use crate::error::InstallError;
 use reserved::{ReservedWrite, VirtualTables};
 
 /// Steps charged per statement in addition to its own: the base cost, and the cost of a possible schema reload.
 pub(super) const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
+
+/// Maximum number of open savepoints. SQLite's cost for each statement grows with it.
+const SAVEPOINTS_MAX: usize = 1_000;
+/// Maximum length of a savepoint name, in bytes.
+const SAVEPOINT_NAME_BYTES_MAX: usize = 1_000;
+
+/// The savepoint that stands for the script's open transaction.
+const TRANSACTION: &str = "sqlite_d3b_script";
 
 /// Opens a script's blob, or returns `None` if this replica must fetch it first. The file is verified against its
 /// digest, so corruption on one disk cannot change the outcome.
@@ -63,7 +71,7 @@ pub(crate) fn run(
             }
         })?;
         let line = statement.line;
-        if !run.nesting.is_open() {
+        if !run.session.in_transaction() {
             outermost = (index, line);
         }
         vanishing = statement.sql.info().creates_temporary().then_some((index, line));
@@ -72,7 +80,7 @@ pub(crate) fn run(
     if let Some((index, line)) = vanishing {
         return Err(with_location(Rejection::vanishing_temporary().into(), index, line));
     }
-    if run.nesting.is_open() {
+    if run.session.in_transaction() {
         let rejection =
             Rejection::new(Code::SqlError, "unexpected end of input inside this transaction; it was rolled back");
         let (index, line) = outermost;
@@ -102,15 +110,7 @@ fn with_location(mut error: OperationError, index: usize, line: usize) -> Operat
 
 #[derive(Default)]
 struct ScriptRun {
-    nesting: Nesting,
-    /// Whether `PRAGMA defer_foreign_keys` is on.
-    defers: bool,
-    /// Whether `PRAGMA query_only` is on.
-    only_reads: bool,
-    /// Whether the open transaction tried to disable foreign keys, which has no effect there.
-    expects_no_keys: bool,
-    /// Whether the script has explicitly enabled or disabled foreign keys.
-    has_chosen_keys: bool,
+    session: Session,
     virtual_tables: VirtualTables,
     results: Vec<StatementResult>,
     /// Remaining result size budget, in bytes.
@@ -122,48 +122,77 @@ struct ScriptRun {
 impl ScriptRun {
     fn step(&mut self, database: &mut Database, sql: Sql) -> Result<(), OperationError> {
         charge(database, STATEMENT_STEPS.0)?;
-        match ScriptControl::of(sql.info()) {
-            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) if self.nesting.is_open() => {
-                self.expects_no_keys = !on
+        let info = sql.info().clone();
+        let did_defer = self.session.settings.is_on(Flag::DeferForeignKeys);
+        let action = self.session.route(&info)?;
+        self.perform(database, action, sql)?;
+        self.session.follow(&info);
+        // SQLite would commit here.
+        if !self.session.in_transaction() && database.has_deferred_violations()? {
+            return Err(deferred_violation().into());
+        }
+        if did_defer && !self.session.settings.is_on(Flag::DeferForeignKeys) {
+            database.defer_foreign_keys(false)?;
+        }
+        Ok(check_written()?)
+    }
+
+    fn perform(&mut self, database: &mut Database, action: Action, sql: Sql) -> Result<(), OperationError> {
+        use TransactionOperation::{Begin, Release, Rollback};
+        match action {
+            Action::Begin(_) => self.savepoint(database, Begin, TRANSACTION),
+            Action::BeginWithSavepoint => {
+                self.savepoint(database, Begin, TRANSACTION)?;
+                self.perform(database, Action::Execute, sql)
             }
-            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) => {
+            Action::Commit => self.savepoint(database, Release, TRANSACTION),
+            Action::Rollback => {
+                self.savepoint(database, Rollback, TRANSACTION)?;
+                self.savepoint(database, Release, TRANSACTION)
+            }
+            Action::Set(flag, on) => self.set(database, flag, on, sql),
+            Action::Reply(result) if !result.columns.is_empty() => {
+                self.budget =
+                    self.budget.checked_sub(2 * statement::VALUE_OVERHEAD).ok_or_else(statement::too_large)?;
+                self.results.push(StatementResult { counters: database.counters(), ..result });
+                Ok(())
+            }
+            Action::Reply(_) | Action::Ignore => Ok(()),
+            Action::Execute => match sql.info().control() {
+                Some(TransactionControl::Savepoint(name)) => self.savepoint(database, Begin, user_name(name)?),
+                Some(TransactionControl::Release(name)) => self.savepoint(database, Release, user_name(name)?),
+                Some(TransactionControl::RollbackTo(name)) => self.savepoint(database, Rollback, user_name(name)?),
+                // VACUUM cannot run inside an operation, and would not change any row.
+                _ if !self.session.in_transaction() && *sql.info() == StatementInfo::Vacuum(Vacuum::Compact) => Ok(()),
+                _ => self.execute(database, sql),
+            },
+        }
+    }
+
+    fn set(&mut self, database: &mut Database, flag: Flag, on: bool, sql: Sql) -> Result<(), OperationError> {
+        match flag {
+            Flag::ForeignKeys => {
                 database.schema_changed();
                 database.set_foreign_keys(on)?;
-                self.has_chosen_keys = true;
             }
-            Some(ScriptControl::Set(ScriptSetting::DeferForeignKeys, on)) => {
-                self.defers = on;
-                database.defer_foreign_keys(on)?;
-            }
-            Some(ScriptControl::Set(ScriptSetting::QueryOnly, on)) => {
-                database.schema_changed();
-                self.only_reads = on;
-            }
-            Some(ScriptControl::Get(ScriptSetting::QueryOnly)) => {
-                self.execute(database, format!("SELECT {} AS query_only", self.only_reads).into())?
-            }
+            Flag::DeferForeignKeys => database.defer_foreign_keys(on)?,
             // User SQL never writes to the schema table itself, see `reserved` and `alter_column`.
-            Some(ScriptControl::Set(ScriptSetting::WritableSchema, on)) => {
+            Flag::WritableSchema => {
                 database.guard.set_writable_schema(on);
-                if sql::plain_words(&sql).any(|word| word == "reset") {
+                let value = sql.info().pragma().and_then(|pragma| pragma.value.as_deref());
+                if value.is_some_and(|value| value.eq_ignore_ascii_case("reset")) {
                     self.virtual_tables.create(database)?;
                 }
             }
-            Some(control) => match self.nesting.follow(&control).map_err(|it| Rejection::new(Code::SqlError, it))? {
-                Some(change) => {
-                    self.change_nesting(database, change)?;
-                    self.autocommit(database)?;
-                }
-                None => self.execute(database, sql)?,
-            },
-            // VACUUM cannot run inside an operation, and would not change any row.
-            None if !self.nesting.is_open() && *sql.info() == StatementInfo::Vacuum(Vacuum::Compact) => {}
-            None => {
+            Flag::QueryOnly => {}
+            Flag::IgnoreCheckConstraints
+            | Flag::LegacyAlterTable
+            | Flag::RecursiveTriggers
+            | Flag::CaseSensitiveLike => {
                 self.execute(database, sql)?;
-                self.autocommit(database)?;
             }
         }
-        Ok(check_written()?)
+        Ok(())
     }
 
     fn execute(&mut self, database: &mut Database, sql: Sql) -> Result<(), OperationError> {
@@ -172,7 +201,7 @@ impl ScriptRun {
             return Err(rejection.with_hint("run files that contain dot-commands with d3bctl shell DB < FILE").into());
         }
         let statement = literals::statement(sql)?;
-        let reserved = ReservedWrite::of(&statement.sql).filter(|_| !self.only_reads);
+        let reserved = ReservedWrite::of(&statement.sql);
         if reserved.is_some() || !statement.sql.info().is_data() {
             charge(database, STATEMENT_STEPS.1)?;
         }
@@ -180,14 +209,9 @@ impl ScriptRun {
             return reserved.run(database, &statement, &mut self.virtual_tables);
         }
         let before = database.counters().total_changes;
-        let only_reads = self.only_reads && ScriptControl::of(statement.sql.info()).is_none();
-        let mode = if only_reads { Mode::ReplicatedRead } else { Mode::Write };
-        let result = statement::run(database, &statement, mode, &mut self.budget)?;
+        let result = statement::run(database, &statement, Mode::Write, &mut self.budget)?;
         let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
-        if (self.expects_no_keys || !self.has_chosen_keys)
-            && has_cascaded
-            && drops_parent(database, statement.sql.info())?
-        {
+        if self.session.has_unexpected_keys() && has_cascaded && drops_parent(database, statement.sql.info())? {
             return Err(cascade_rejection().into());
         }
         if result.columns.is_empty() {
@@ -198,54 +222,31 @@ impl ScriptRun {
         Ok(())
     }
 
-    /// Outside a transaction, emulates SQLite's implicit commit.
-    fn autocommit(&mut self, database: &mut Database) -> Result<(), OperationError> {
-        if self.nesting.is_open() {
-            return Ok(());
-        }
-        if database.has_deferred_violations()? {
-            return Err(deferred_violation().into());
-        }
-        if std::mem::take(&mut self.defers) {
-            database.defer_foreign_keys(false)?;
-        }
-        self.expects_no_keys = false;
-        Ok(())
-    }
-
-    fn change_nesting(&mut self, database: &mut Database, change: NestingChange) -> Result<(), OperationError> {
-        let (verb, level) = match change {
-            NestingChange::Open(level) => ("SAVEPOINT", level),
-            NestingChange::Release(level) => ("RELEASE", level),
-            NestingChange::Undo(level) => ("ROLLBACK TO", level),
-            NestingChange::Abort => {
-                self.change_nesting(database, NestingChange::Undo(0))?;
-                ("RELEASE", 0)
-            }
-        };
-        let undoes = matches!(change, NestingChange::Undo(_));
+    fn savepoint(
+        &mut self,
+        database: &mut Database,
+        operation: TransactionOperation,
+        name: &str,
+    ) -> Result<(), OperationError> {
+        let undoes = operation == TransactionOperation::Rollback;
         if undoes {
             self.virtual_tables = VirtualTables::default();
         }
         self.virtual_tables.create(database)?;
-        let name = format!("sqlite_d3b_script_{level}");
+        let verb = match operation {
+            TransactionOperation::Begin if database.recorder.meter().savepoint_count() > SAVEPOINTS_MAX => {
+                let detail = format!("a script can have at most {SAVEPOINTS_MAX} open savepoints");
+                return Err(Rejection::new(Code::TooLarge, detail).with_hint("release savepoints after use").into());
+            }
+            TransactionOperation::Begin => "SAVEPOINT",
+            TransactionOperation::Rollback => "ROLLBACK TO",
+            _ => "RELEASE",
+        };
         // Virtual tables flush their buffers here.
-        if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {name}")) {
+        if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {}", quoted_name(name))) {
             return Err(rejection(error, &database.guard)?.into());
         }
-        let operation = match change {
-            NestingChange::Open(_) => TransactionOperation::Begin,
-            NestingChange::Release(_) | NestingChange::Abort => TransactionOperation::Release,
-            NestingChange::Undo(_) => TransactionOperation::Rollback,
-        };
-        database.recorder.meter().note_savepoint(operation, &name);
-        if let Some(changes) = &mut *database.recorder.changes() {
-            match change {
-                NestingChange::Open(_) => changes.set_savepoint(&name),
-                NestingChange::Release(_) | NestingChange::Abort => changes.release_savepoint(&name),
-                NestingChange::Undo(_) => changes.roll_back_to_savepoint(&name),
-            }
-        }
+        transaction::note_savepoint(database, operation, name);
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.
         if undoes && database.touched_schema {
@@ -254,6 +255,19 @@ impl ScriptRun {
         }
         Ok(())
     }
+}
+
+/// Checks a savepoint name from the script. It must not reach d3b's own savepoints.
+fn user_name(name: &str) -> Result<&str, Rejection> {
+    if is_hidden(name) {
+        return Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name"));
+    }
+    if name.len() > SAVEPOINT_NAME_BYTES_MAX || name.contains('\0') {
+        let detail =
+            format!("a savepoint name must have at most {SAVEPOINT_NAME_BYTES_MAX} bytes, and no NUL character");
+        return Err(Rejection::new(Code::SqlError, detail));
+    }
+    Ok(name)
 }
 
 /// Whether a statement dropped a table that another table references with an ON DELETE action.
