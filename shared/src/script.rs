@@ -1,6 +1,7 @@
 //! SQL scripts of any length, such as dumps and migrations. The engine and `d3bctl` parse them with the same code.
 
 mod reader;
+mod tokens;
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::sql::{self, StatementInfo};
 use crate::{BlobReference, Code, Rejection};
 pub use reader::{ScriptError, ScriptReader, ScriptStatement};
+pub use tokens::{ScriptToken, ScriptTokens};
 
 /// Maximum size of a script stored inline in the log, in bytes.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;

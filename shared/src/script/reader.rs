@@ -1,11 +1,16 @@
 //! Splits an SQL stream into statements in linear time, holding one statement in memory.
 
+use std::borrow::Cow;
 use std::io::{self, BufRead};
 
-use crate::sql::{self, Sql, TokenKind};
+use super::tokens::{ScriptToken, ScriptTokens};
+use crate::sql::split::Splitter;
+use crate::sql::{Sql, SqlToken, TokenKind};
 
 /// Maximum statement length in bytes. Large enough for the hex literal of the largest BLOB a write may store.
-const STATEMENT_BYTES_MAX: usize = 130 << 20;
+pub(super) const STATEMENT_BYTES_MAX: usize = 130 << 20;
+
+const NOT_UTF8: &str = "the statement is not valid UTF-8";
 
 /// A statement without its semicolon, or a shell command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,48 +37,62 @@ pub enum ScriptError {
     },
 }
 
+impl ScriptError {
+    pub(super) fn too_long(line: usize) -> ScriptError {
+        ScriptError::Malformed { line, reason: "the statement is longer than 130 MiB" }
+    }
+
+    pub(super) fn unexpected_end(line: usize) -> ScriptError {
+        ScriptError::Malformed { line, reason: "unexpected end of input in this statement" }
+    }
+}
+
 /// An iterator over the statements in a script.
 #[derive(Debug)]
 pub struct ScriptReader<R> {
-    input: R,
-    partial: PartialStatement,
+    tokens: ScriptTokens<R>,
+    /// The statement so far. It is empty until the first token that is not whitespace or a comment.
+    text: String,
+    /// The line on which `text` starts.
+    line: usize,
+    splitter: Splitter,
 }
 
 impl<R: BufRead> ScriptReader<R> {
     /// Creates a reader that starts at line 1.
     pub fn new(input: R) -> ScriptReader<R> {
-        ScriptReader { input, partial: PartialStatement::at(1) }
+        ScriptReader { tokens: ScriptTokens::new(input), text: String::new(), line: 1, splitter: Splitter::default() }
     }
 
-    fn read(&mut self) -> Result<Option<ScriptStatement>, ScriptError> {
-        loop {
-            let bytes = match self.input.fill_buf() {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                bytes => bytes?,
-            };
-            let length = bytes.len();
-            let end = bytes.iter().position(|byte| self.partial.push(*byte));
-            self.input.consume(end.map_or(length, |end| end + 1));
-            let line = self.partial.first_line;
-            let malformed = |reason| ScriptError::Malformed { line, reason };
-            if self.partial.text.len() > STATEMENT_BYTES_MAX {
-                return Err(malformed("the statement is longer than 130 MiB"));
+    /// Reads until `text` holds a whole statement or shell command, or the input ends.
+    fn read(&mut self) -> Result<(), ScriptError> {
+        // Between statements, sqlite3 takes these lines for commands and comments.
+        while let Some(token) = self.tokens.next(if self.text.is_empty() { b".\\#" } else { b"" })? {
+            let is_first = self.text.is_empty();
+            let is_command = is_first && matches!(token.bytes, [b'.' | b'\\', ..]);
+            if is_first && !is_command && matches!(token.kind, TokenKind::Space | TokenKind::Semicolon) {
+                continue;
             }
-            if length == 0 && self.partial.text.is_empty() {
-                return Ok(None);
+            if is_first {
+                self.line = token.line;
             }
-            if length == 0 && !self.partial.close() {
-                return Err(malformed("unexpected end of input in this statement"));
+            let text = as_utf8(token).ok_or(ScriptError::Malformed { line: self.line, reason: NOT_UTF8 })?;
+            if is_command {
+                self.text.push_str(text.trim_end_matches('\n'));
+                return Ok(());
             }
-            if length == 0 || end.is_some() {
-                let next = PartialStatement::at(self.partial.line);
-                let text = String::from_utf8(std::mem::replace(&mut self.partial, next).text);
-                return Ok(Some(ScriptStatement {
-                    sql: text.or_else(|error| as_utf8(error.as_bytes())).map_err(malformed)?.into(),
-                    line,
-                }));
+            let is_bare_command =
+                matches!(self.text.as_str(), "quit" | "exit" | "help") && text.starts_with(['\r', '\n']);
+            if is_bare_command || self.splitter.ends_at(&SqlToken { kind: token.kind, text: &text }) {
+                return Ok(());
+            }
+            self.text.push_str(&text);
+            if self.text.len() > STATEMENT_BYTES_MAX {
+                return Err(ScriptError::too_long(self.line));
             }
         }
+        // The last statement needs no semicolon.
+        if self.splitter.is_complete() { Ok(()) } else { Err(ScriptError::unexpected_end(self.line)) }
     }
 }
 
@@ -81,156 +100,39 @@ impl<R: BufRead> Iterator for ScriptReader<R> {
     type Item = Result<ScriptStatement, ScriptError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.read().transpose()
+        match self.read() {
+            Err(ScriptError::Malformed { reason, .. }) if !self.text.is_empty() => {
+                Some(Err(ScriptError::Malformed { line: self.line, reason }))
+            }
+            Err(error) => Some(Err(error)),
+            Ok(()) if self.text.is_empty() => None,
+            Ok(()) => {
+                self.splitter = Splitter::default();
+                Some(Ok(ScriptStatement { sql: std::mem::take(&mut self.text).into(), line: self.line }))
+            }
+        }
     }
 }
 
-/// Lexer state.
-#[derive(Debug, Clone, Copy)]
-enum LexerState {
-    Code,
-    /// Holds the closing quote.
-    Quotes(u8),
-    LineComment,
-    BlockComment,
-    Command,
-}
-
-#[derive(Debug)]
-struct PartialStatement {
-    /// Empty until the first byte that is not whitespace or part of a comment.
-    text: Vec<u8>,
-    state: LexerState,
-    /// The previous byte, if it could start `--`, `/*` or `*/`.
-    previous: u8,
-    /// Inside a trigger, the offset in `text` just after the last semicolon.
-    in_trigger: Option<usize>,
-    first_line: usize,
-    /// The line of the next byte.
-    line: usize,
-}
-
-impl PartialStatement {
-    fn at(line: usize) -> PartialStatement {
-        PartialStatement {
-            text: Vec::new(),
-            state: LexerState::Code,
-            previous: 0,
-            in_trigger: None,
-            first_line: line,
-            line,
+/// Rewrites a token as equivalent valid UTF-8, if there is such a form. SQLite strings may contain arbitrary bytes, which
+/// sqlite3 dumps verbatim.
+fn as_utf8(token: ScriptToken<'_>) -> Option<Cow<'_, str>> {
+    match (std::str::from_utf8(token.bytes), token.bytes) {
+        (Ok(valid), _) => Some(valid.into()),
+        (Err(_), comment @ [b'-' | b'/', ..]) => {
+            Some(comment.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '_' }).collect())
         }
+        (Err(_), [b'\'', inner @ .., b'\'']) => {
+            let mut quotes = 0_usize;
+            let mut value = inner.to_vec();
+            value.retain(|byte| {
+                quotes += usize::from(*byte == b'\'');
+                *byte != b'\'' || quotes.is_multiple_of(2)
+            });
+            Some(format!("(CAST(x'{}' AS TEXT)||'')", data_encoding::HEXLOWER.encode(&value)).into())
+        }
+        (Err(_), _) => None,
     }
-
-    /// Consumes one byte. Returns true if it ends the statement.
-    fn push(&mut self, byte: u8) -> bool {
-        let previous = self.previous;
-        self.previous = byte;
-        if byte == b'\n' {
-            self.line += 1;
-        }
-        match (self.state, previous, byte) {
-            (LexerState::Code, b'-', b'-') | (LexerState::Code, b'/', b'*') => {
-                self.state = if byte == b'-' { LexerState::LineComment } else { LexerState::BlockComment };
-                self.previous = 0;
-                if self.text.len() == 1 {
-                    self.text.clear();
-                }
-            }
-            (LexerState::Code, ..) => return self.push_code(byte),
-            (LexerState::Command, _, b'\n') => return true,
-            (LexerState::Quotes(end), ..) if byte == end => self.state = LexerState::Code,
-            (LexerState::LineComment, _, b'\n') | (LexerState::BlockComment, b'*', b'/') => {
-                self.state = LexerState::Code;
-                self.previous = 0;
-            }
-            _ => {}
-        }
-        if !self.text.is_empty() {
-            self.text.push(byte);
-        }
-        false
-    }
-
-    fn push_code(&mut self, byte: u8) -> bool {
-        if self.text.is_empty() {
-            self.first_line = self.line;
-            match byte {
-                b'.' | b'\\' => self.state = LexerState::Command,
-                // sqlite3 skips such lines between statements.
-                b'#' => self.state = LexerState::LineComment,
-                _ => {}
-            }
-            if byte.is_ascii_whitespace() || matches!(byte, b';' | b'#') {
-                return false;
-            }
-        }
-        match byte {
-            b'\'' | b'"' | b'`' => self.state = LexerState::Quotes(byte),
-            b'[' => self.state = LexerState::Quotes(b']'),
-            b';' if self.is_complete() => return true,
-            b';' => self.in_trigger = Some(self.text.len() + 1),
-            b'\r' | b'\n' if matches!(&self.text[..], b"quit" | b"exit" | b"help") => return true,
-            // A byte order mark.
-            0xbf if self.text == [0xef, 0xbb] => {
-                self.text.clear();
-                return false;
-            }
-            _ => {}
-        }
-        self.text.push(byte);
-        false
-    }
-
-    /// Returns true if a semicolon would end the statement. A trigger body ends with `; END`.
-    fn is_complete(&self) -> bool {
-        match self.in_trigger {
-            Some(at) => sql::significant_tokens(&String::from_utf8_lossy(&self.text[at..]))
-                .next()
-                .is_some_and(|it| it.is("END")),
-            None if matches!(self.text[0], b'C' | b'c' | b'E' | b'e') => {
-                sql::first_complete(&format!("{};", String::from_utf8_lossy(&self.text))).is_some()
-            }
-            None => true,
-        }
-    }
-
-    /// Finishes the last statement, which needs no semicolon. Returns false if it is incomplete.
-    fn close(&mut self) -> bool {
-        match self.state {
-            LexerState::Quotes(_) => return false,
-            LexerState::LineComment => self.text.push(b'\n'),
-            LexerState::BlockComment => self.text.extend_from_slice(b"*/"),
-            LexerState::Code | LexerState::Command => {}
-        }
-        self.is_complete()
-    }
-}
-
-/// Rewrites a statement as equivalent valid UTF-8. SQLite strings may contain arbitrary bytes, which sqlite3 dumps
-/// verbatim.
-fn as_utf8(mut bytes: &[u8]) -> Result<String, &'static str> {
-    let ascii: String = bytes.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '_' }).collect();
-    let mut text = String::new();
-    for token in sql::tokens(&ascii) {
-        let (part, rest) = bytes.split_at(token.text.len());
-        bytes = rest;
-        match (std::str::from_utf8(part), part) {
-            (Ok(valid), _) => text.push_str(valid),
-            (Err(_), _) if token.kind == TokenKind::Space => text.push_str(token.text),
-            (Err(_), [b'\'', inner @ .., b'\'']) => {
-                let mut quotes = 0_usize;
-                let mut value = inner.to_vec();
-                value.retain(|byte| {
-                    quotes += usize::from(*byte == b'\'');
-                    *byte != b'\'' || quotes.is_multiple_of(2)
-                });
-                text.push_str(&format!("(CAST(x'{}' AS TEXT)||'')", data_encoding::HEXLOWER.encode(&value)));
-            }
-            (Err(_), _) => return Err("the statement is not valid UTF-8"),
-        }
-    }
-    Ok(text)
 }
 
 #[cfg(test)]
@@ -256,6 +158,18 @@ mod tests {
         check(b"a ';''\n.x', [;], \";\" /*;*/*2;--> statement-breakpoint\n", "1 a ';''\n.x', [;], \";\" /*;*/*2");
         let trigger = "create trigger t begin select case 1 when 1 then 2 end; x; end";
         check(format!("{trigger}; END; a /* b").as_bytes(), &format!("1 {trigger}|1 END|1 a /* b*/"));
+    }
+
+    #[test]
+    fn splits_like_the_lexer() {
+        let text = "a $b(;';) ;c #d(--);e '\n;'';' /*\n;*/ -- ;\n[;\n]\n;CREATE TRIGGER t BEGIN f; END g; END;h";
+        let expected: Vec<_> = crate::sql::statements(text).collect();
+        for capacity in [1, 3, 1000] {
+            let reader = ScriptReader::new(io::BufReader::with_capacity(capacity, text.as_bytes()));
+            let found: Vec<_> = reader.map(|statement| statement.unwrap().sql.trim_end().to_owned()).collect();
+            assert_eq!(found, expected);
+        }
+        assert_eq!(expected.len(), 5);
     }
 
     #[test]

@@ -66,31 +66,36 @@ impl<'a> SqlToken<'a> {
         let digits = self.text.strip_prefix('\'')?.strip_suffix('\'')?;
         data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
     }
+}
 
-    /// Returns the first token of a non-empty string.
-    fn first(text: &'a str) -> SqlToken<'a> {
-        let bytes = text.as_bytes();
-        let (kind, length) = match bytes[0] {
-            byte if is_space(byte) => (TokenKind::Space, count(bytes, is_space)),
-            0xef if text.starts_with('\u{feff}') => (TokenKind::Space, '\u{feff}'.len_utf8()),
-            b'-' if text.starts_with("--") => (TokenKind::Space, text.find('\n').map_or(text.len(), |at| at + 1)),
-            b'/' if text.starts_with("/*") => {
-                (TokenKind::Space, text[2..].find("*/").map_or(text.len(), |at| "/*".len() + at + "*/".len()))
-            }
-            quote @ (b'\'' | b'"' | b'`') => (TokenKind::Quoted, quoted(bytes, quote)),
-            b'[' => (TokenKind::Quoted, text.find(']').map_or(text.len(), |at| at + 1)),
-            b';' => (TokenKind::Semicolon, 1),
-            b'?' => (TokenKind::Parameter, 1 + count(&bytes[1..], |byte| byte.is_ascii_digit())),
-            b'$' | b'@' | b':' | b'#' => match named_parameter(bytes) {
-                1 => (TokenKind::Other, 1),
-                length => (TokenKind::Parameter, length),
-            },
-            byte if byte.is_ascii_digit() => (TokenKind::Other, count(bytes, is_identifier_byte)),
-            byte if is_identifier_byte(byte) => (TokenKind::Word, count(bytes, is_identifier_byte)),
-            _ => (TokenKind::Other, 1),
-        };
-        SqlToken { kind, text: &text[..length] }
+/// Returns the kind and length of the first token in `bytes`, which must not be empty.
+///
+/// An unterminated token extends to the end. To continue it in linear time after appending more input, pass the offset of
+/// a semicolon or newline in it as `resume`. Otherwise pass 0.
+pub(crate) fn scan(bytes: &[u8], resume: usize) -> (TokenKind, usize) {
+    match bytes {
+        [byte, ..] if is_space(*byte) => (TokenKind::Space, count(bytes, is_space)),
+        [0xef, 0xbb, 0xbf, ..] => (TokenKind::Space, '\u{feff}'.len_utf8()),
+        [b'-', b'-', ..] => (TokenKind::Space, through(bytes, resume, b"\n")),
+        [b'/', b'*', ..] => (TokenKind::Space, through(bytes, resume.max(2), b"*/")),
+        [quote @ (b'\'' | b'"' | b'`'), ..] => (TokenKind::Quoted, quoted(bytes, resume.max(1), *quote)),
+        [b'[', ..] => (TokenKind::Quoted, through(bytes, resume, b"]")),
+        [b';', ..] => (TokenKind::Semicolon, 1),
+        [b'?', digits @ ..] => (TokenKind::Parameter, 1 + count(digits, |byte| byte.is_ascii_digit())),
+        [b'$' | b'@' | b':' | b'#', ..] if resume > 0 => (TokenKind::Parameter, parameter_suffix(bytes, resume)),
+        [b'$' | b'@' | b':' | b'#', ..] => match named_parameter(bytes) {
+            1 => (TokenKind::Other, 1),
+            length => (TokenKind::Parameter, length),
+        },
+        [b'0'..=b'9', ..] => (TokenKind::Other, count(bytes, is_identifier_byte)),
+        [byte, ..] if is_identifier_byte(*byte) => (TokenKind::Word, count(bytes, is_identifier_byte)),
+        _ => (TokenKind::Other, 1),
     }
+}
+
+/// Returns the offset after the first `end` at or after `from`, or the length of `bytes`.
+pub(crate) fn through(bytes: &[u8], from: usize, end: &[u8]) -> usize {
+    bytes[from..].windows(end.len()).position(|part| part == end).map_or(bytes.len(), |at| from + at + end.len())
 }
 
 fn count(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
@@ -107,8 +112,7 @@ fn is_identifier_byte(byte: u8) -> bool {
 }
 
 /// Returns the length of a quoted token. A doubled quote is an escape.
-fn quoted(bytes: &[u8], quote: u8) -> usize {
-    let mut at = 1;
+fn quoted(bytes: &[u8], mut at: usize, quote: u8) -> usize {
     while at < bytes.len() {
         if bytes[at] == quote {
             if bytes.get(at + 1) != Some(&quote) {
@@ -128,23 +132,27 @@ fn named_parameter(bytes: &[u8]) -> usize {
         match byte {
             byte if is_identifier_byte(*byte) => at += 1,
             b':' if bytes.get(at + 1) == Some(&b':') => at += 2,
-            b'(' if at > 1 => {
-                let inner = count(&bytes[at..], |byte| byte != b')' && !is_space(byte));
-                return if bytes.get(at + inner) == Some(&b')') { at + inner + 1 } else { at };
-            }
+            b'(' if at > 1 => return parameter_suffix(bytes, at),
             _ => break,
         }
     }
     at
 }
 
+/// Returns the end of a parameter whose parenthesized suffix includes offset `at`. SQLite rejects an unterminated one.
+fn parameter_suffix(bytes: &[u8], at: usize) -> usize {
+    let end = at + count(&bytes[at..], |byte| byte != b')' && !is_space(byte));
+    end + usize::from(bytes.get(end) == Some(&b')'))
+}
+
 /// Tokenizes SQL, including whitespace and comments.
 pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     let mut rest = sql;
     std::iter::from_fn(move || {
-        let token = (!rest.is_empty()).then(|| SqlToken::first(rest))?;
-        rest = &rest[token.text.len()..];
-        Some(token)
+        let (kind, length) = (!rest.is_empty()).then(|| scan(rest.as_bytes(), 0))?;
+        let (text, after) = rest.split_at(length);
+        rest = after;
+        Some(SqlToken { kind, text })
     })
 }
 

@@ -1,10 +1,10 @@
 //! Everything that d3b knows about SQL text: its tokens, where statements end, and what kind each one is.
 
 mod info;
-mod lexer;
+pub(crate) mod lexer;
 pub mod message;
 pub mod pragma;
-mod split;
+pub(crate) mod split;
 
 use std::collections::HashMap;
 

@@ -34,34 +34,52 @@ pub fn first_complete(sql: &str) -> Option<usize> {
 /// Returns the length of the first statement, and whether it is non-empty.
 fn statement(sql: &str) -> (usize, bool) {
     let mut length = 0;
-    let mut head = StatementHead::Start;
-    // A trigger body ends with `; END`.
-    let mut after_semicolon = false;
-    let mut after_end = false;
-    for token in tokens(sql) {
-        match token.kind {
-            TokenKind::Space => {}
-            TokenKind::Semicolon if head != StatementHead::Trigger || after_end => {
-                return (length, head != StatementHead::Start);
-            }
-            TokenKind::Semicolon => {
-                after_semicolon = true;
-                after_end = false;
-            }
-            _ => {
-                head = head.next(&token);
-                after_end = after_semicolon && token.is("END");
-                after_semicolon = false;
-            }
-        }
+    let mut splitter = Splitter::default();
+    for token in tokens(sql).take_while(|token| !splitter.ends_at(token)) {
         length += token.text.len();
     }
-    (length, head != StatementHead::Start)
+    (length, splitter.has_content())
+}
+
+/// Follows the tokens of one statement, to find its end.
+#[derive(Debug, Default)]
+pub(crate) struct Splitter {
+    head: StatementHead,
+    /// A trigger body ends with `; END`.
+    after_semicolon: bool,
+    after_end: bool,
+}
+
+impl Splitter {
+    /// Consumes a token. Returns true if it is the semicolon that ends the statement.
+    pub fn ends_at(&mut self, token: &SqlToken<'_>) -> bool {
+        match token.kind {
+            TokenKind::Space => {}
+            TokenKind::Semicolon if self.is_complete() => return true,
+            TokenKind::Semicolon => self.after_semicolon = true,
+            _ => {
+                self.head = self.head.next(token);
+                self.after_end = std::mem::take(&mut self.after_semicolon) && token.is("END");
+            }
+        }
+        false
+    }
+
+    /// Whether a semicolon would end the statement.
+    pub fn is_complete(&self) -> bool {
+        self.head != StatementHead::Trigger || self.after_end
+    }
+
+    /// Whether there has been anything but whitespace and comments.
+    pub fn has_content(&self) -> bool {
+        self.head != StatementHead::Start
+    }
 }
 
 /// Classification of a statement by its leading keywords.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum StatementHead {
+    #[default]
     Start,
     Explain,
     Create,

@@ -4,9 +4,9 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
 use d3b::Hasher;
-use d3b::script::ScriptReader;
+use d3b::script::{ScriptError, ScriptReader, ScriptTokens};
 use d3b::session::Flag;
-use d3b::sql::{StatementInfo, Vacuum};
+use d3b::sql::{StatementInfo, TokenKind, Vacuum};
 
 use crate::error::{Exit, Result, at};
 use crate::transfer::InputFile;
@@ -29,8 +29,8 @@ impl MigrationFile {
     /// Fails on I/O errors, or if it is unclear which statements belong to the up migration.
     pub fn open(path: &Path) -> Result<MigrationFile> {
         let mut up = InputFile::open(path)?;
-        let mut sections = Sections::default();
-        let sha256 = scan(&up, |chunk, offset| sections.push(chunk, offset)).map_err(at(path))?;
+        let sha256 = digest(&up).map_err(at(path))?;
+        let sections = Sections::read(&up).map_err(at(path))?;
         if let Some((line, cause, hint)) = sections.error {
             return Err(Exit::Rejected.with_hint(format!("{} line {line}: {cause}", path.display()), hint));
         }
@@ -53,27 +53,23 @@ impl MigrationFile {
 
 /// Returns a file's SHA-256, computed with LF line endings and without a byte order mark.
 pub(super) fn checksum(path: &Path) -> Result<String> {
-    scan(&InputFile::open(path)?, |_, _| {}).map_err(at(path))
+    digest(&InputFile::open(path)?).map_err(at(path))
 }
 
-/// Computes the [`checksum`], and passes each normalized line or chunk to `visit` with its offset in the file.
-fn scan(file: &InputFile, mut visit: impl FnMut(&[u8], u64)) -> io::Result<String> {
+fn digest(file: &InputFile) -> io::Result<String> {
     let mut reader = BufReader::new(file.rewound()?.take(file.length));
     let mut hasher = Hasher::new();
     let mut chunk = Vec::new();
-    let mut offset = 0;
+    let mut is_first = true;
     while reader.by_ref().take(CHUNK_BYTES_MAX).read_until(b'\n', &mut chunk)? > 0 {
         if chunk.ends_with(b"\r") {
             reader.by_ref().take(1).read_to_end(&mut chunk)?;
         }
-        let length = chunk.len() as u64;
         if chunk.ends_with(b"\r\n") {
             chunk.remove(chunk.len() - 2);
         }
-        let text = chunk.strip_prefix(BYTE_ORDER_MARK).filter(|_| offset == 0).unwrap_or(&chunk);
-        hasher.update(text);
-        visit(text, offset);
-        offset += length;
+        hasher.update(chunk.strip_prefix(BYTE_ORDER_MARK).filter(|_| is_first).unwrap_or(&chunk));
+        is_first = false;
         chunk.clear();
     }
     Ok(hasher.finish().to_string())
@@ -85,25 +81,9 @@ struct Position {
     offset: u64,
 }
 
-#[derive(Default, Clone, Copy, PartialEq, Eq)]
-enum LexerState {
-    #[default]
-    Code,
-    /// Holds the closing quote.
-    Quotes(u8),
-    LineComment,
-    BlockComment,
-}
-
 /// Finds section markers, ignoring lines inside strings and block comments.
 #[derive(Default)]
 struct Sections {
-    state: LexerState,
-    /// The number of lines started so far.
-    line: usize,
-    is_mid_line: bool,
-    /// The previous byte, if it could start `--`, `/*` or `*/`.
-    previous: u8,
     has_sql: bool,
     in_statement: bool,
     /// Whether an up marker precedes all SQL.
@@ -114,24 +94,33 @@ struct Sections {
 }
 
 impl Sections {
-    fn push(&mut self, chunk: &[u8], offset: u64) {
-        if !self.is_mid_line {
-            self.line += 1;
-            if self.state == LexerState::Code
-                && self.error.is_none()
-                && let Some(marker) = Marker::of(chunk)
-            {
-                self.mark(marker, offset);
+    fn read(file: &InputFile) -> io::Result<Sections> {
+        let mut tokens = ScriptTokens::new(BufReader::new(file.rewound()?.take(file.length)));
+        let mut sections = Sections::default();
+        let mut offset = 0;
+        let mut starts_line = true;
+        while sections.error.is_none() {
+            let token = match tokens.next(if starts_line || !sections.in_statement { b"#" } else { b"" }) {
+                Ok(Some(token)) => token,
+                Err(ScriptError::Io(error)) => return Err(error),
+                // The server reports a malformed statement.
+                Ok(None) | Err(ScriptError::Malformed { .. }) => break,
+            };
+            if token.kind != TokenKind::Space {
+                sections.has_sql = true;
+                sections.in_statement = token.kind != TokenKind::Semicolon;
+            } else if let Some(marker) = Marker::of(token.bytes).filter(|_| starts_line) {
+                sections.mark(marker, Position { line: token.line, offset });
             }
+            let is_blank = token.kind == TokenKind::Space && !token.bytes.starts_with(b"/*");
+            starts_line = is_blank && (starts_line || token.bytes.contains(&b'\n'));
+            offset += token.bytes.len() as u64;
         }
-        self.is_mid_line = !chunk.ends_with(b"\n");
-        for (index, byte) in chunk.iter().enumerate() {
-            self.lex(*byte, chunk.get(index + 1).copied());
-        }
+        Ok(sections)
     }
 
-    fn mark(&mut self, marker: Marker, offset: u64) {
-        let line = self.line;
+    fn mark(&mut self, marker: Marker, position: Position) {
+        let line = position.line;
         match marker {
             Marker::Up if self.down.is_some() => {
                 self.error = Some((line, "the up migration follows the down migration", "move it to the top"));
@@ -143,37 +132,8 @@ impl Sections {
                 let hint = "to skip the rest of the file, write \"-- migrate:down\"; to run it, reword the comment";
                 self.error = Some((line, "cannot tell whether this comment starts a down migration", hint));
             }
-            Marker::Down | Marker::PlainDown => self.down = Some(Position { line, offset }),
+            Marker::Down | Marker::PlainDown => self.down = Some(position),
         }
-    }
-
-    fn lex(&mut self, byte: u8, next: Option<u8>) {
-        let previous = std::mem::replace(&mut self.previous, byte);
-        self.state = match (self.state, previous, byte) {
-            (LexerState::Code, b'-', b'-') => LexerState::LineComment,
-            (LexerState::Code, b'/', b'*') => {
-                self.previous = 0;
-                LexerState::BlockComment
-            }
-            (LexerState::Code, _, b'#') if !self.in_statement => LexerState::LineComment,
-            (LexerState::Code, ..) => {
-                if !byte.is_ascii_whitespace() && !matches!((byte, next), (b'-', Some(b'-')) | (b'/', Some(b'*'))) {
-                    self.has_sql = true;
-                    self.in_statement = byte != b';';
-                }
-                match byte {
-                    b'\'' | b'"' | b'`' => LexerState::Quotes(byte),
-                    b'[' => LexerState::Quotes(b']'),
-                    _ => LexerState::Code,
-                }
-            }
-            (LexerState::Quotes(end), ..) if byte == end => LexerState::Code,
-            (LexerState::LineComment, _, b'\n') | (LexerState::BlockComment, b'*', b'/') => {
-                self.previous = 0;
-                LexerState::Code
-            }
-            (state, ..) => state,
-        };
     }
 }
 
@@ -188,7 +148,6 @@ enum Marker {
 impl Marker {
     /// Recognizes the markers of goose, sql-migrate, dbmate, node-sqlite, node-pg-migrate, Play, MyBatis and tern.
     fn of(line: &[u8]) -> Option<Marker> {
-        let line = line.trim_ascii_start();
         let comment = line.strip_prefix(b"--").or_else(|| line.strip_prefix(b"#"))?;
         let comment = String::from_utf8_lossy(comment).to_ascii_lowercase();
         let words: Vec<&str> =
