@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::{ApiError, Code};
 use d3b_replica::membership::{Initialized, MembershipClient};
 use d3b_replica::{ReplicaSettings, is_wildcard};
@@ -119,14 +120,9 @@ fn retry(
     use_default_key(&mut settings)?;
     let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
     let runtime = single_threaded_runtime()?;
-    let deadline = Instant::now() + timeout;
-    let result = loop {
-        match runtime.block_on(attempt(&client)) {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
-            result => break result.map_err(|error| MembershipError::TimedOut(Box::new(error))),
-        }
-    };
+    let backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY);
+    let result = backoff.retry_until(Instant::now() + timeout, || runtime.block_on(attempt(&client)));
     // Do not wait for DNS lookups that have timed out.
     runtime.shutdown_background();
-    result
+    result.map_err(|error| MembershipError::TimedOut(Box::new(error)))
 }

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use ureq::http::HeaderValue;
 use ureq::http::header::AUTHORIZATION;
 
+use crate::backoff::Backoff;
 use crate::tls::ClientTls;
 use crate::{ApiError, Code, InvalidId, Retry};
 
@@ -46,7 +47,7 @@ const GRACE: Duration = Duration::from_secs(2);
 const SEND_STALL_MAX: Duration = Duration::from_secs(30);
 /// Inactivity timeout for receiving a body.
 const RECEIVE_STALL_MAX: Duration = Duration::from_secs(60);
-/// Backoff after the first round over all endpoints. Doubles with each round.
+/// Initial and maximum backoff between rounds over all endpoints.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Minimum remaining time for which another attempt is worthwhile.
@@ -155,7 +156,7 @@ impl HttpClient {
     pub fn send(&self, request: &Request) -> Result<Response, ClientError> {
         let mut remaining = request.wait;
         let mut failures = Failures::default();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let mut retryable = false;
             for (index, endpoint) in self.endpoints.iter().enumerate() {
@@ -181,12 +182,12 @@ impl HttpClient {
                 }
             }
             failures.rounds += 1;
+            let pause = backoff.next_delay();
             if !retryable || request.once || remaining < WAIT_MIN + pause {
                 return Err(failures.into_error(request));
             }
             std::thread::sleep(pause);
             remaining -= pause;
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`fs`], [`client`], [`marker`] and [`tls`] do I/O. The last three require the `client` feature.
+//! Only [`fs`], [`backoff`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last four require the `client` feature.
 
 #![warn(missing_docs)]
 
+#[cfg(feature = "client")]
+pub mod backoff;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "client")]

@@ -29,6 +29,8 @@ mod watch;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
+
 use crate::cli::{
     AccountCommand, ClusterCommand, DebugCommand, Globals, LocalCommand, LogCommand, MediaCommand, RemoteCommand,
     Requests, TokenCommand,
@@ -187,16 +189,9 @@ fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl 
 }
 
 /// Polls `check` until it succeeds. After `timeout`, returns its last error.
-fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>) -> Result<T> {
+fn wait_until<T>(timeout: Duration, check: impl FnMut() -> Result<T, String>) -> Result<T> {
     const PAUSE: Duration = Duration::from_millis(200);
-    let deadline = Instant::now() + timeout;
-    loop {
-        match check() {
-            Ok(result) => return Ok(result),
-            Err(missing) if Instant::now() + PAUSE >= deadline => return Err(CliError::timed_out(&missing)),
-            Err(_) => std::thread::sleep(PAUSE),
-        }
-    }
+    Backoff::new(PAUSE, PAUSE).retry_until(Instant::now() + timeout, check).map_err(|cause| CliError::timed_out(&cause))
 }
 
 /// Returns the error for an unhealthy cluster.

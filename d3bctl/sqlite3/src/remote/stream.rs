@@ -11,6 +11,7 @@ use std::cell::RefCell;
 use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::functions::{CallValue, Functions};
 use d3b::session::{Action, Nesting};
 use d3b::sql::Sql;
@@ -222,7 +223,7 @@ impl Stream {
         let key = (kind == Kind::Autocommit && stmt.sql.info().may_write()).then(new_key);
         let started = Instant::now();
         let mut deadline = None;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
         loop {
             let can_replay = self.transaction.borrow().as_ref().is_none_or(|it| it.journal.is_some());
@@ -252,8 +253,7 @@ impl Stream {
                 return Err(self.give_up(failure, kind, must_replay));
             }
             self.cluster.rotate();
-            std::thread::sleep(backoff);
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            std::thread::sleep(backoff.next_delay());
         }
     }
 

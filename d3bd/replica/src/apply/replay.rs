@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::{DatabaseId, Slot};
 use d3b_driver::entries::chosen_entry;
 use d3b_engine::{Fatal, Replay};
@@ -19,14 +20,15 @@ use crate::storage::log::LogReader;
 use crate::tasks::process::Stop;
 use crate::tasks::throttle::RateLimiter;
 
-/// The delay after the first failed replay of a database. It doubles with each failure, up to [`BACKOFF_MAX`].
+/// Initial and maximum backoff after a failed replay of a database.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(super) struct Replays {
     running: Option<RunningReplay>,
-    failed: BTreeMap<DatabaseId, Backoff>,
+    /// When each database whose replay failed may be replayed again.
+    failed: BTreeMap<DatabaseId, (Instant, Backoff)>,
 }
 
 struct RunningReplay {
@@ -34,11 +36,6 @@ struct RunningReplay {
     last: Slot,
     /// The finished copy, with the replay that owns its directory.
     result: Receiver<Result<(PathBuf, Replay), String>>,
-}
-
-struct Backoff {
-    delay: Duration,
-    until: Instant,
 }
 
 impl Replays {
@@ -58,13 +55,14 @@ impl Replays {
             } else {
                 let reason = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
                 tracing::error!(%database, reason, recurring = true, "database cannot be replayed from the log (see d3b-recovery(7))");
-                let delay = self.failed.get(database).map_or(BACKOFF_MIN, |last| (last.delay * 2).min(BACKOFF_MAX));
-                self.failed.insert(*database, Backoff { delay, until: Instant::now() + delay });
+                let first = (Instant::now(), Backoff::new(BACKOFF_MIN, BACKOFF_MAX));
+                let (due, backoff) = self.failed.entry(*database).or_insert(first);
+                *due = Instant::now() + backoff.next_delay();
             }
             self.running = None;
         }
         for database in regressed {
-            if self.failed.get(&database).is_none_or(|backoff| backoff.until <= Instant::now())
+            if self.failed.get(&database).is_none_or(|(due, _)| *due <= Instant::now())
                 && let Some(replay) = parts.engine.begin_replay(database)?
             {
                 self.running = Some(spawn(database, replay, parts, waker.clone()));

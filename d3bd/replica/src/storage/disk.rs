@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{Hasher, lock};
 use d3b_driver::{Blocked, DiskReport};
@@ -78,25 +79,21 @@ pub(crate) fn write_atomically(path: &Path, extension: &str, bytes: &[u8]) -> io
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-/// When the engine last hit a full disk, and how many consecutive times before that. Process-wide, because it must
-/// survive the in-process restart that follows.
-static LAST_FULL: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
-
-fn pause_after(times: u32) -> Duration {
-    (PAUSE_MIN * 2_u32.saturating_pow(times)).min(PAUSE_MAX)
-}
+/// The pause after the engine last hit a full disk. Process-wide, because it must survive the in-process restart that
+/// follows.
+static LAST_FULL: Mutex<Option<(Instant, Duration, Backoff)>> = Mutex::new(None);
 
 /// Records that the engine hit a full disk, so that the restarted replica backs off before applying entries.
 pub(crate) fn pause_after_full() {
     let mut last = lock(&LAST_FULL);
-    let times = last.filter(|(at, times)| at.elapsed() < 4 * pause_after(*times)).map_or(0, |(_, times)| times + 1);
-    *last = Some((Instant::now(), times));
+    let recent = last.take().filter(|(at, pause, _)| at.elapsed() < 8 * *pause);
+    let mut backoff = recent.map_or_else(|| Backoff::new(PAUSE_MIN, PAUSE_MAX), |(_, _, backoff)| backoff);
+    *last = Some((Instant::now(), backoff.next_delay(), backoff));
 }
 
 /// Returns whether that backoff is still in effect.
 pub(crate) fn is_pausing() -> bool {
-    let last = *lock(&LAST_FULL);
-    last.is_some_and(|(at, times)| at.elapsed() < pause_after(times))
+    lock(&LAST_FULL).as_ref().is_some_and(|(at, pause, _)| at.elapsed() < *pause)
 }
 
 /// Free and total space of a file system, in bytes.

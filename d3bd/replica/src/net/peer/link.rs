@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use d3b::ReplicaId;
+use d3b::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
@@ -49,7 +50,7 @@ impl QueueReceiver {
 
 /// Maintains a connection to one peer and writes queued frames to it.
 pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, address: String, mut end: QueueReceiver) {
-    let mut pause = RECONNECT_MIN;
+    let mut backoff = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
     loop {
         let connected = shared.connect(to, ConnectionPurpose::Messages).await;
         // Do not report if this link has been replaced, or after a version mismatch, where the next attempt is more
@@ -62,7 +63,7 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
         match connected {
             Ok(stream) => {
                 tracing::debug!(peer = %to, "connected");
-                pause = RECONNECT_MIN;
+                backoff.reset();
                 // Messages queued while disconnected are stale. The driver resends what is still needed.
                 end.drain();
                 if !write_all(stream, &mut end).await {
@@ -86,23 +87,14 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(jittered(pause)) => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
             () = shared.came(to) => {}
         }
         end.drain();
         if end.waiting.is_closed() {
             return;
         }
-        pause = (pause * 2).min(RECONNECT_MAX);
     }
-}
-
-/// Returns a random duration between `pause / 2` and `pause`, so that replicas do not all redial a lost peer at once.
-fn jittered(pause: Duration) -> Duration {
-    let mut random = [0];
-    // Fall back to the full pause.
-    let part = getrandom::fill(&mut random).map_or(u32::from(u8::MAX), |()| u32::from(random[0]));
-    pause / 2 + pause / 2 * part / u32::from(u8::MAX)
 }
 
 /// Writes until the connection ends. Returns `false` if the link itself was closed.

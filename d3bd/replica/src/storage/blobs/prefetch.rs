@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use d3b::backoff::Backoff;
 use d3b::{BlobReference, Digest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -20,7 +21,7 @@ const CONCURRENT_MAX: usize = 2;
 /// Maximum number of queued files.
 const WAITING_MAX: usize = 16_384;
 /// Initial and maximum retry backoff.
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of attempts per file. The lower limit applies if the peers report the file as missing, since it was
 /// probably deleted.
@@ -78,7 +79,7 @@ impl Prefetcher {
 struct PrefetchQueue {
     fetcher: Fetcher,
     sources: Sources,
-    due: BTreeMap<(Instant, Digest), (BlobReference, u32)>,
+    due: BTreeMap<(Instant, Digest), WantedFile>,
     /// Files that are queued or being fetched.
     known: BTreeSet<Digest>,
     /// The size of `known` plus the inbox. Shared with the handle.
@@ -89,7 +90,11 @@ struct PrefetchQueue {
     forgotten: Arc<AtomicBool>,
 }
 
-type EndedFetch = (BlobReference, u32, Result<(), FetchError>);
+struct WantedFile {
+    reference: BlobReference,
+    failures: u32,
+    backoff: Backoff,
+}
 
 impl PrefetchQueue {
     fn new(fetcher: Fetcher, sources: Sources, count: Arc<AtomicUsize>, forgotten: Arc<AtomicBool>) -> PrefetchQueue {
@@ -100,16 +105,16 @@ impl PrefetchQueue {
     }
 
     async fn run(mut self, mut inbox: mpsc::Receiver<BlobReference>) {
-        let mut running: JoinSet<EndedFetch> = JoinSet::new();
+        let mut running = JoinSet::new();
         loop {
             while running.len() < CONCURRENT_MAX
                 && let Some(entry) = self.due.first_entry()
                 && entry.key().0 <= Instant::now()
             {
-                let (reference, attempt) = entry.remove();
+                let file = entry.remove();
                 let fetcher = self.fetcher.clone();
                 let sources = (self.sources)();
-                running.spawn(async move { (reference, attempt, fetcher.secure(reference, &sources).await) });
+                running.spawn(async move { (fetcher.secure(file.reference, &sources).await, file) });
             }
             let next = self.due.first_key_value().map(|((at, _), _)| *at);
             let next = next.filter(|_| running.len() < CONCURRENT_MAX);
@@ -119,7 +124,8 @@ impl PrefetchQueue {
                     None => return,
                 },
                 Some(ended) = running.join_next() => {
-                    if let Ok((reference, attempt, result)) = ended { self.finish(reference, attempt, result);
+                    if let Ok((result, file)) = ended {
+                        self.finish(file, result);
                     }
                 }
                 () = tokio::time::sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
@@ -134,7 +140,8 @@ impl PrefetchQueue {
         let is_full = self.known.len() >= WAITING_MAX;
         if !is_given_up && !is_full && self.known.insert(digest) {
             self.given_up.remove(&digest);
-            self.due.insert((now, digest), (reference, 1));
+            let backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+            self.due.insert((now, digest), WantedFile { reference, failures: 0, backoff });
             return;
         }
         if !self.known.contains(&digest) {
@@ -159,13 +166,16 @@ impl PrefetchQueue {
         self.forget(digest);
     }
 
-    fn finish(&mut self, reference: BlobReference, attempt: u32, result: Result<(), FetchError>) {
+    fn finish(&mut self, mut file: WantedFile, result: Result<(), FetchError>) {
+        let reference = file.reference;
+        assert!(self.known.contains(&reference.digest), "a file stays known while it is being fetched");
         let Err(error) = result else {
             self.forget(reference.digest);
             return;
         };
         let attempts_max = if matches!(error, FetchError::Missing(_)) { ATTEMPTS_IF_MISSING_MAX } else { ATTEMPTS_MAX };
-        if attempt >= attempts_max {
+        file.failures += 1;
+        if file.failures >= attempts_max {
             self.give_up(reference.digest);
             tracing::warn!(
                 digest = %reference.digest,
@@ -174,8 +184,7 @@ impl PrefetchQueue {
             );
             return;
         }
-        let pause = BACKOFF_MIN.saturating_mul(1 << attempt.min(10)).min(BACKOFF_MAX);
-        self.due.insert((Instant::now() + pause, reference.digest), (reference, attempt + 1));
+        self.due.insert((Instant::now() + file.backoff.next_delay(), reference.digest), file);
     }
 }
 
@@ -210,9 +219,9 @@ mod tests {
         let mut waiting = waiting(&directory);
         waiting.add(reference(1));
         let mut attempts = 0;
-        while let Some((_, (reference, attempt))) = waiting.due.pop_first() {
+        while let Some((_, file)) = waiting.due.pop_first() {
             attempts += 1;
-            waiting.finish(reference, attempt, Err(error.clone()));
+            waiting.finish(file, Err(error.clone()));
         }
         assert_eq!(attempts, expected);
         assert!(waiting.known.is_empty());

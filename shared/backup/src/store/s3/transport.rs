@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use backon::BlockingRetryable as _;
 use bytes::Bytes;
 use d3b::ApiError;
 use http_body_util::BodyExt as _;
@@ -52,26 +53,22 @@ impl S3Transport {
     fn send(&self, head: &request::Parts, body: &[u8]) -> Result<Response<Bytes>, ApiError> {
         // Unsigned requests fetch role credentials. Most machines have no role, so these requests should fail fast.
         let is_signed = head.headers.contains_key("x-amz-date");
-        let mut delays = RETRY_DELAYS_MS.into_iter().take(if is_signed { RETRY_DELAYS_MS.len() } else { 1 });
+        let delays = RETRY_DELAYS_MS.into_iter().take(if is_signed { RETRY_DELAYS_MS.len() } else { 1 });
         let started = Instant::now();
         let mut timeout = Duration::from_secs(if is_signed { 4 } else { 2 });
-        loop {
-            let (error, retryable) = match self.attempt(head, body, timeout) {
-                Ok(response) => match error::from_response(head, &response) {
-                    Some(failure) => failure,
-                    None => return Ok(response),
-                },
-                Err(error) => {
-                    timeout *= if matches!(error, ureq::Error::Timeout(_)) { 3 } else { 1 };
-                    error::from_transport(head, &error)
-                }
-            };
-            let Some(delay_ms) = delays.next().filter(|_| retryable && started.elapsed() < RETRY_WINDOW) else {
-                return Err(if is_signed { error } else { error::without_role(&error) });
-            };
-            tracing::debug!(error = error.detail, "retrying object store request");
-            std::thread::sleep(Duration::from_millis(delay_ms));
-        }
+        let attempt = || match self.attempt(head, body, timeout) {
+            Ok(response) => error::from_response(head, &response).map_or(Ok(response), Err),
+            Err(error) => {
+                timeout *= if matches!(error, ureq::Error::Timeout(_)) { 3 } else { 1 };
+                Err(error::from_transport(head, &error))
+            }
+        };
+        attempt
+            .retry(delays.map(Duration::from_millis))
+            .when(|(_, retryable)| *retryable && started.elapsed() < RETRY_WINDOW)
+            .notify(|(error, _), _| tracing::debug!(error = error.detail, "retrying object store request"))
+            .call()
+            .map_err(|(error, _)| if is_signed { error } else { error::without_role(&error) })
     }
 
     /// Sends the request once. `timeout` is the idle timeout. It starts short, because a lost response delays the whole
