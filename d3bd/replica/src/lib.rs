@@ -11,7 +11,8 @@
 //! | `membership` | Replica identity: joining, bootstrapping and leaving |
 //! | `apply` | Applying chosen entries, checkpoints and garbage collection |
 //! | `backup` | Backup, restore and continuous backup |
-//! | `tasks` | The event loop and background maintenance |
+//! | `tasks` | The event loop |
+//! | `workers` | Background work |
 
 mod api;
 mod apply;
@@ -25,6 +26,7 @@ mod settings;
 mod start;
 mod storage;
 mod tasks;
+mod workers;
 
 pub use d3b_engine::overlay::StepResult;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};

@@ -43,15 +43,15 @@ use crate::storage::quarantine;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
-use crate::tasks::disk_monitor::{self, DiskPressure};
 use crate::tasks::event_loop::effects::EffectRunner;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::event_loop::replies::Replies;
 use crate::tasks::event_loop::{self, EventLoop};
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::repair::{Copier, Repairer};
-use crate::tasks::scrub::{self, Scrubber};
 use crate::tasks::throttle::RateLimiter;
+use crate::workers::disk_monitor::{self, DiskPressure};
+use crate::workers::scrub::{self, Scrubber};
 
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
 const EVENTS_MAX: usize = 16_384;
@@ -440,11 +440,11 @@ impl OpenReplica {
             applier_requests: applier_requests.clone(),
             stop: Arc::clone(&stop),
         };
-        host.runtime.spawn(crate::tasks::sampler::run(handle.clone(), Arc::clone(&stop)));
+        host.runtime.spawn(crate::workers::sampler::run(handle.clone(), Arc::clone(&stop)));
         if let Some((published, held)) = held {
             host.runtime.spawn(crate::backup::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
         }
-        crate::tasks::media_mover::spawn(&handle, &stop, host.runtime)?;
+        crate::workers::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
             orders,
             data_dir: settings.data_dir.clone(),
