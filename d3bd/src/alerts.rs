@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use d3b::ReplicaId;
 use d3b::api::{ByteSize, ClusterInfo};
 use d3b::sink::StoredSink;
-use d3b_replica::{Handle, Measurements};
+use d3b_replica::{Handle, Measurements, Next, Worker};
 use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -179,18 +179,18 @@ enum AlertState {
 /// Evaluates the rules until the task is aborted.
 pub(crate) async fn run(handle: Handle, sinks: watch::Receiver<Vec<StoredSink>>, joins: bool) {
     let mut states = BTreeMap::new();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
+    let step = async move || {
         let sinks = sinks.borrow().clone();
         let observed = Observed { cluster: handle.cluster(), measured: handle.admin().measurements(), sinks, joins };
-        for Rule { check, delay, is_error, message, hint, resolved } in RULES {
+        for (rule, Rule { check, delay, is_error, message, hint, resolved }) in RULES.iter().enumerate() {
             let Some(detail) = check(&observed) else {
-                if let Some(AlertState::Logged) = states.remove(message) {
+                if let Some(AlertState::Logged) = states.remove(&rule) {
                     tracing::info!("{resolved}");
                 }
                 continue;
             };
-            let state = states.entry(message).or_insert(AlertState::Pending { since: Instant::now() });
+            let state = states.entry(rule).or_insert(AlertState::Pending { since: Instant::now() });
             if matches!(state, AlertState::Pending { since } if since.elapsed() >= *delay) {
                 *state = AlertState::Logged;
                 if *is_error {
@@ -200,5 +200,7 @@ pub(crate) async fn run(handle: Handle, sinks: watch::Receiver<Vec<StoredSink>>,
                 }
             }
         }
-    }
+        Ok(Next::After(POLL_INTERVAL))
+    };
+    Worker::new("alerts").run(step).await;
 }

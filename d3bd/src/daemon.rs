@@ -82,16 +82,13 @@ pub(crate) fn use_default_key(replica: &mut ReplicaSettings) -> Result<(), Daemo
 
 /// `signals` is `None` on the first run. Later runs reuse it, so that a signal between two runs is not lost.
 fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Result<ReplicaEnd, DaemonError> {
-    let mut logged = false;
     let opened = loop {
         match OpenReplica::open(&mut settings.replica) {
             Err(_) if let Some(problem) = diagnose_data_dir(&settings.replica.data_dir) => {
                 return Err(DaemonError::DataDir { path: settings.replica.data_dir.clone(), problem });
             }
             Err(error) if d3b_replica::is_out_of_space(&settings.replica.data_dir) => {
-                if !std::mem::replace(&mut logged, true) {
-                    tracing::error!(%error, "the disk is full; waiting for free space before starting");
-                }
+                tracing::error!(%error, recurring = true, "the disk is full; waiting for free space before starting");
                 if wait_for_stop_signal(signals, DISK_FULL_RETRY_INTERVAL)? {
                     return Ok(ReplicaEnd::Stopped);
                 }

@@ -158,7 +158,6 @@ pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
     let seeds = [&settings.replica.join[..], std::slice::from_ref(&address)].concat();
     let mut deadline = Instant::now() + RETRY_TIMEOUT;
     let mut drain_delay = settings.shutdown_delay;
-    let mut is_waiting = false;
     loop {
         let size = read_size(pod.set).map_err(KubernetesError::Api)?;
         match runtime.block_on(client.describe(&address)) {
@@ -179,12 +178,11 @@ pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
                 }
                 if is_needed {
                     deadline = Instant::now() + RETRY_TIMEOUT;
-                    if !std::mem::replace(&mut is_waiting, true) {
-                        tracing::warn!(
-                            "delaying termination: the cluster would lose its quorum without this replica; repair or \
-                             delete the pods that are not ready"
-                        );
-                    }
+                    tracing::warn!(
+                        recurring = true,
+                        "delaying termination: the cluster would lose its quorum without this replica; repair or delete \
+                         the pods that are not ready"
+                    );
                 }
             }
             Err(error) => tracing::warn!(error = error.detail, "the terminating replica does not respond"),

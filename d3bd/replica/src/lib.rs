@@ -52,3 +52,4 @@ pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, i
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};
+pub use workers::{Next, Step, StepFailure, Worker};

@@ -113,7 +113,7 @@ pub struct RunningReplica {
     status: watch::Receiver<Arc<DriverStatus>>,
     driver: JoinHandle<Option<EventLoop>>,
     applier: JoinHandle<()>,
-    scrubber: Option<JoinHandle<()>>,
+    scrubber: Vec<JoinHandle<()>>,
 }
 
 /// Why a replica stopped.
@@ -440,9 +440,10 @@ impl OpenReplica {
             applier_requests: applier_requests.clone(),
             stop: Arc::clone(&stop),
         };
-        host.runtime.spawn(crate::workers::sampler::run(handle.clone(), Arc::clone(&stop)));
+        host.runtime.spawn(stop.cancels(crate::workers::sampler::run(handle.clone())));
         if let Some((published, held)) = held {
-            host.runtime.spawn(crate::backup::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
+            let watch = crate::backup::continuous::watch(handle.clone(), published, held, Arc::clone(&stop));
+            host.runtime.spawn(stop.cancels(watch));
         }
         crate::workers::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
@@ -479,18 +480,17 @@ impl OpenReplica {
             stop: Arc::clone(&stop),
         };
         let watchdog = Watchdog::new(marks, watched);
-        disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), Arc::clone(&stop))
+        disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
-        let scrubber = (settings.scrub_bytes_per_second > 0).then(|| scrub::spawn(scrubber)).transpose();
-        let scrubber = scrubber.map_err(ReplicaError::no_thread)?;
+        let scrubber = scrub::spawn(scrubber).map_err(ReplicaError::no_thread)?;
         let data_dir = settings.data_dir.clone();
         let client = MembershipClient::new(&settings)?;
         let enroller = Arc::new(Enroller::new(handle.clone(), Arc::clone(&stop), settings, peer_address, client));
         host.runtime.spawn(membership::server::serve(Arc::clone(&enroller), membership_requests));
-        host.runtime.spawn(enroller.run(is_new));
+        host.runtime.spawn(stop.cancels(enroller.run(is_new)));
         Ok(RunningReplica {
             handle,
             data_dir,
@@ -566,7 +566,7 @@ impl RunningReplica {
         let EffectRunner { replies, log, applier, .. } = event_loop.into_effects();
         // Wake the clients that are still waiting on the driver, so that they fail now instead of timing out.
         replies.close();
-        if let Some(Err(_)) = scrubber.map(JoinHandle::join) {
+        for _ in scrubber.into_iter().filter_map(|thread| thread.join().err()) {
             tracing::error!("the scrubber panicked");
         }
         drop(applier);

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::{AccessChange, AccountName, ApiError, Author, Client, Code, Counters, Digest, Identity, Rights};
-use d3b_replica::{Handle, WriteOptions};
+use d3b_replica::{Handle, Next, Worker, WriteOptions};
 
 use super::passwords::{Passwords, check_length};
 use crate::Result;
@@ -36,10 +36,11 @@ impl InitialAdmin {
 
     /// Retries until the cluster has an account.
     pub(crate) async fn ensure(self, handle: Handle) {
-        while let Err(error) = self.create_if_first(&handle).await {
-            tracing::debug!(%error, "cannot create the initial admin yet");
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        let step = async move || {
+            self.create_if_first(&handle).await?;
+            Ok(Next::Done)
+        };
+        Worker::new("initial-admin").backoff(RETRY_INTERVAL, RETRY_INTERVAL).quiet().run(step).await;
     }
 
     async fn create_if_first(&self, handle: &Handle) -> Result<()> {

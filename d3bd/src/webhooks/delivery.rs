@@ -1,19 +1,18 @@
 //! Delivers one sink's changes, one request at a time.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::position::HistoryId;
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
 use d3b::{Code, Slot};
-use d3b_replica::{Handle, SinkPage, SinkSlots};
+use d3b_replica::{Handle, Next, SinkPage, SinkSlots, StepFailure, Worker};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::batches::{BODY_BYTES_MAX, Batch, LinePosition, pack, pack_dropped};
-use super::webhook::{SendFailure, Webhook};
+use super::webhook::Webhook;
 use crate::Result;
 
 /// Bytes of batches to prepare ahead while deliveries are succeeding. Otherwise only one batch is prepared.
@@ -22,14 +21,11 @@ const PREPARED_BYTES_MAX: usize = 1 << 20;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long an idle sink keeps its connection open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The initial and maximum retry delay. The delay doubles after each failure.
-const BACKOFF: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(30);
-/// Upper limit for a receiver's `Retry-After`.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// Timeout for confirming leadership with a majority.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before re-measuring the backlog after a change.
 const MEASURE_DELAY: Duration = Duration::from_millis(500);
+const FAILURE_HINT: &str = "fix the receiver, or remove the sink with `d3bctl sink remove`";
 
 /// State shared by all deliveries.
 pub(super) struct SinkOutbox {
@@ -66,11 +62,11 @@ struct DeliveryState {
 
 impl Delivery {
     /// Runs until dropped.
-    pub(super) async fn run(&self) {
-        tokio::join!(self.send_all(), self.measure());
+    pub(super) async fn run(self: Arc<Delivery>) {
+        tokio::join!(Arc::clone(&self).send_all(), self.measure());
     }
 
-    async fn send_all(&self) {
+    async fn send_all(self: Arc<Delivery>) {
         if self.sink.is_paused {
             return;
         }
@@ -83,37 +79,36 @@ impl Delivery {
                 batches: VecDeque::new(),
                 is_streaming: false,
             },
-            Err(error) => return self.set_error(Some(error.detail)),
+            Err(error) => {
+                tracing::warn!(sink = self.sink.id, db = %self.sink.db, %error, "cannot use the sink's webhook");
+                return self.set_error(Some(error.detail));
+            }
         };
         let mut written = self.outbox.handle.databases().watch(&self.sink.db);
-        let mut failures = 0;
-        loop {
-            let slot = *written.borrow_and_update();
-            let has_sent_all = match self.step(&mut state, slot).await {
-                Ok(has_sent_all) => has_sent_all,
-                Err(SendFailure { message, retry_after }) => {
-                    self.set_error(Some(message));
-                    state.release();
-                    sleep(backoff(failures, retry_after, getrandom::u32().unwrap_or_default())).await;
-                    failures += 1;
-                    continue;
-                }
-            };
-            failures = 0;
-            self.set_error(None);
-            if has_sent_all {
+        let mut has_sent_all = false;
+        let reported = Arc::clone(&self);
+        let worker = Worker::new(format!("sink {} of {}", self.sink.id, self.sink.db)).log_after(Duration::ZERO);
+        let worker = worker.on_status(move |failure| reported.set_error(failure.map(|it| it.detail.clone())));
+        let step = async move || {
+            if std::mem::take(&mut has_sent_all) {
                 state.is_streaming = false;
-                sleep(BATCH_DELAY).await;
                 if timeout(IDLE_TIMEOUT, written.changed()).await.is_err() {
                     state.release();
                     let _ = written.changed().await;
                 }
             }
-        }
+            let slot = *written.borrow_and_update();
+            has_sent_all = self.step(&mut state, slot).await.map_err(|failure| {
+                state.release();
+                StepFailure { hint: Some(FAILURE_HINT.to_owned()), ..failure }
+            })?;
+            Ok(Next::After(if has_sent_all { BATCH_DELAY } else { Duration::ZERO }))
+        };
+        worker.run(step).await;
     }
 
     /// Sends the next batch, if any. Returns whether the receiver has all changes up to slot `written`.
-    async fn step(&self, state: &mut DeliveryState, written: Slot) -> Result<bool, SendFailure> {
+    async fn step(&self, state: &mut DeliveryState, written: Slot) -> Result<bool, StepFailure> {
         if state.batches.is_empty() {
             let has_read_all;
             (state.batches, has_read_all) = self.read(state, written).await?;
@@ -160,7 +155,7 @@ impl Delivery {
     }
 
     /// Sends the first batch.
-    async fn post(&self, state: &mut DeliveryState) -> Result<(), SendFailure> {
+    async fn post(&self, state: &mut DeliveryState) -> Result<(), StepFailure> {
         let SinkOutbox { handle, connections, .. } = &*self.outbox;
         if state.permit.is_none() {
             state.permit = Arc::clone(connections).acquire_owned().await.ok();
@@ -185,42 +180,32 @@ impl Delivery {
     }
 
     /// Keeps the backlog measurement current, even while a request hangs or the sink is paused.
-    async fn measure(&self) {
+    async fn measure(self: Arc<Delivery>) {
         let SinkSource::Database(id) = self.sink.source else {
             return self.update(|progress| progress.backlog = SinkBacklog::default());
         };
-        let sinks = self.outbox.handle.sinks();
         let mut writes = self.outbox.handle.databases().watch(&self.sink.db);
         let mut progress = self.progress.subscribe();
-        loop {
-            sleep(MEASURE_DELAY).await;
+        let step = async move || {
             let written = *writes.borrow_and_update();
             let from = progress.borrow().next;
-            match sinks.backlog(&self.sink.db, id, SinkSlots { from, written }).await {
+            match self.outbox.handle.sinks().backlog(&self.sink.db, id, SinkSlots { from, written }).await {
                 Ok(backlog) => self.update(|progress| progress.backlog = backlog),
                 // Change data capture is disabled, and only a new entry can enable it.
                 Err(error) if error.code == Code::Precondition => {}
-                Err(_) => continue,
+                Err(error) => return Err(error.into()),
             }
             tokio::select! {
                 _ = writes.changed() => {}
                 _ = progress.wait_for(|progress| progress.next != from) => {}
             }
-        }
+            Ok(Next::After(MEASURE_DELAY))
+        };
+        sleep(MEASURE_DELAY).await;
+        Worker::new("sink-backlog").backoff(MEASURE_DELAY, MEASURE_DELAY).quiet().run(step).await;
     }
 
     fn set_error(&self, error: Option<String>) {
-        let sink = self.sink.id;
-        let db = &self.sink.db;
-        let was_failing = self.progress.borrow().problem.is_some();
-        match &error {
-            Some(error) if !was_failing => {
-                let hint = "fix the receiver, or remove the sink with `d3bctl sink remove`";
-                tracing::warn!(sink, %db, error, hint, "webhook delivery failed; retrying");
-            }
-            None if was_failing => tracing::info!(sink, %db, "webhook delivery recovered"),
-            Some(_) | None => {}
-        }
         self.update(|progress| progress.problem = error);
     }
 
@@ -244,26 +229,5 @@ impl DeliveryState {
         self.batches.shrink_to_fit();
         self.permit = None;
         self.is_streaming = false;
-    }
-}
-
-/// Returns the retry delay after `failures` earlier consecutive failures. `jitter` shortens it by up to a quarter, so
-/// that sinks with the same receiver do not retry in lockstep.
-fn backoff(failures: u32, retry_after: Option<Duration>, jitter: u32) -> Duration {
-    let pause = BACKOFF.start.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF.end);
-    (pause - pause * (jitter % 256) / 1_024).max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backoff_is_exponential_and_capped() {
-        let pauses = [0, 1, 8, 9, u32::MAX].map(|failures| backoff(failures, None, 0).as_millis());
-        assert_eq!(pauses, [100, 200, 25_600, 30_000, 30_000]);
-        assert_eq!(backoff(20, None, u32::MAX).as_secs(), 22);
-        let asked = [0, 7, u64::MAX].map(|seconds| backoff(0, Some(Duration::from_secs(seconds)), 0).as_millis());
-        assert_eq!(asked, [100, 7_000, 300_000]);
     }
 }

@@ -118,7 +118,7 @@ impl SinkSupervisor {
         let sink = Arc::new(sink.clone());
         let delivery = Arc::new(Delivery { outbox, sink, progress: watch::Sender::new(progress) });
         let running = Arc::clone(&delivery);
-        (delivery, AbortOnDropHandle::new(tokio::spawn(async move { running.run().await })))
+        (delivery, AbortOnDropHandle::new(tokio::spawn(running.run())))
     }
 
     /// Stops all deliveries and reports their progress, so that the next leader does not resend it.

@@ -7,9 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::ApiError;
 use d3b::sink::{SinkFormat, SinkTarget};
 use d3b::tls::ClientTls;
+use d3b_replica::StepFailure;
 use d3b_replica::http_client::{ScopedExecutor, describe};
 use data_encoding::BASE64;
 use futures_util::future::BoxFuture;
@@ -32,6 +32,8 @@ use tokio_util::sync::DropGuard;
 use crate::Result;
 use crate::server::error::bad_request;
 
+/// Upper limit for a receiver's `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// Timeout for connecting and receiving the response headers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The response body is ignored. If it exceeds these limits, the connection is closed instead of being reused.
@@ -104,27 +106,6 @@ impl tower_service::Service<Name> for Resolver {
     }
 }
 
-/// A failed delivery attempt.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SendFailure {
-    /// Contains no secrets and no text from the receiver, and is identical for repeated failures of the same kind.
-    pub message: String,
-    /// The receiver's `Retry-After` value.
-    pub retry_after: Option<Duration>,
-}
-
-impl From<String> for SendFailure {
-    fn from(message: String) -> SendFailure {
-        SendFailure { message, retry_after: None }
-    }
-}
-
-impl From<ApiError> for SendFailure {
-    fn from(error: ApiError) -> SendFailure {
-        error.detail.into()
-    }
-}
-
 impl Webhook {
     /// Validates a target without connecting.
     ///
@@ -172,13 +153,13 @@ impl Webhook {
     }
 
     /// POSTs a body with the [Standard Webhooks](https://www.standardwebhooks.com/) headers and `extra_headers`.
-    /// Succeeds on a 2xx response.
+    /// Succeeds on a 2xx response. An error contains no secrets and no text from the receiver.
     pub(super) async fn post(
         &mut self,
         id: &str,
         extra_headers: &[(&'static str, &str)],
         body: Bytes,
-    ) -> Result<(), SendFailure> {
+    ) -> Result<(), StepFailure> {
         let body = if self.sends_arrays { as_array(&body) } else { body };
         let mut request = Request::new(Full::new(body.clone()));
         *request.method_mut() = Method::POST;
@@ -207,7 +188,8 @@ impl Webhook {
         // Following a redirect would leak the headers and rows to another host.
         let redirect = if head.status.is_redirection() { " (redirects are not followed)" } else { "" };
         let message = format!("the receiver responded with {}{redirect}", head.status);
-        Err(SendFailure { message, retry_after: seconds.map(Duration::from_secs) })
+        let retry_after = seconds.map_or(Duration::ZERO, Duration::from_secs).min(RETRY_AFTER_MAX);
+        Err(StepFailure { retry_after, ..message.into() })
     }
 
     /// Closes the connection, if there is one.
@@ -341,8 +323,8 @@ mod tests {
         let response = "HTTP/1.1 307 Temporary Redirect\r\nlocation: /b\r\nretry-after: 7\r\ncontent-length: 0\r\n\r\n";
         let server = async { serve(&mut listener.accept().await.unwrap().0, response).await };
         let failure = tokio::join!(server, webhook.post("one", &[], Bytes::new())).1.unwrap_err();
-        assert!(failure.message.contains("307"), "{failure:?}");
-        assert_eq!(failure.retry_after, Some(Duration::from_secs(7)));
+        assert!(failure.detail.contains("307"), "{failure:?}");
+        assert_eq!(failure.retry_after, Duration::from_secs(7));
     }
 
     #[tokio::test]
@@ -355,7 +337,7 @@ mod tests {
         };
         let failure = tokio::join!(server, webhook.post("one", &[], Bytes::new())).1.unwrap_err();
         let cause = d3b::tls::describe(&tokio_rustls::rustls::InvalidMessage::InvalidContentType.into());
-        assert_eq!(failure.message, format!("cannot connect to the receiver: {cause}"));
+        assert_eq!(failure.detail, format!("cannot connect to the receiver: {cause}"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! because the store can block indefinitely. The other replicas poll the leader's progress and retain the log that a
 //! new leader would need.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
+use d3b::backoff::Backoff;
 use d3b::{ApiError, BlobReference, Code, Operation, ReplicaId, Slot, command};
 use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
@@ -31,6 +33,7 @@ use crate::storage::copies::TempFile;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
 use crate::tasks::process::Stop;
+use crate::workers::{Next, StepFailure, Worker};
 
 /// How often the leader uploads the log and the other replicas poll its progress.
 const TICK: Duration = Duration::from_secs(1);
@@ -40,32 +43,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ROUND: Duration = Duration::from_secs(120);
 /// Timeout for fetching a log segment from another replica.
 const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Indexes into [`TermState::errors`].
+const SHIPPER: usize = 0;
+const RETENTION: usize = 1;
 
-/// Runs on every replica until shutdown. `held` prevents log compaction.
+/// Runs on every replica. `held` prevents log compaction.
 pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
-    let parts = handle.parts();
     let mut led = None;
     let mut asked = Instant::now();
-    let Some(settings) = &parts.backup.settings else { return };
-    while !stop.asked() {
+    let step = async move || {
+        let parts = handle.parts();
+        let Some(settings) = &parts.backup.settings else { return Ok(Next::Done) };
         let status = Arc::clone(&parts.status.borrow());
-        if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
-            && led != Some(status.ballot)
-        {
-            let term = Term {
-                handle: handle.clone(),
-                repository: settings.repository(cluster.to_string()),
-                settings: settings.clone(),
-                ballot: status.ballot,
-                stop: Arc::clone(&stop),
-                runtime: tokio::runtime::Handle::current(),
-                state: Mutex::default(),
-                found_corruption: AtomicBool::new(false),
-                incidents: AtomicU64::new(0),
-            };
-            let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
-            led = thread.spawn(move || term.run()).ok().map(|_| status.ballot);
-        }
         if asked.elapsed() >= TICK {
             asked = Instant::now();
             if let Some(leader) = status.leader.filter(|leader| *leader != parts.replica)
@@ -75,8 +64,27 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
             }
             drop(std::mem::replace(&mut held, published.reserve(first_needed(&handle, settings))));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
+            && led != Some(status.ballot)
+        {
+            let term = Arc::new(Term {
+                handle: handle.clone(),
+                repository: settings.repository(cluster.to_string()),
+                settings: settings.clone(),
+                ballot: status.ballot,
+                stop: Arc::clone(&stop),
+                runtime: tokio::runtime::Handle::current(),
+                state: Mutex::default(),
+                found_corruption: AtomicBool::new(false),
+                incidents: AtomicU64::new(0),
+            });
+            let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
+            thread.spawn(move || term.run()).map_err(|error| format!("cannot spawn a thread: {error}"))?;
+            led = Some(status.ballot);
+        }
+        Ok(Next::After(POLL_INTERVAL))
+    };
+    Worker::new("backup-status").backoff(POLL_INTERVAL, TICK).run(step).await;
 }
 
 /// Fetches the leader's backup status. The inner `None` means that backups are not configured there.
@@ -157,21 +165,26 @@ struct TermState {
 }
 
 impl Term {
-    fn run(&self) {
+    fn run(self: Arc<Term>) {
         d3b_engine::ThreadPriority::of_this_thread().lower(2);
-        std::thread::scope(|scope| {
-            let retention_task =
-                std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
-            if let Err(error) = retention_task.spawn_scoped(scope, || self.keep()) {
-                self.report(1, Err(io_error(error)));
-            }
-            let mut shipper = None;
-            while !self.has_ended() {
-                let started_at = Instant::now();
-                self.report(0, self.ship(&mut shipper, started_at));
-                self.wait(|| started_at.elapsed() >= TICK);
-            }
-        });
+        let term = Arc::clone(&self);
+        let thread = std::thread::Builder::new().name("d3bd-retention".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+        if let Err(error) = thread.spawn(move || term.keep()) {
+            self.report(RETENTION, Some(&io_error(error).into()));
+        }
+        let mut shipper = None;
+        let step = || {
+            let started_at = Instant::now();
+            self.ship(&mut shipper, started_at)?;
+            Ok(Next::After(TICK.saturating_sub(started_at.elapsed())))
+        };
+        self.worker("shipper", SHIPPER).backoff(TICK, TICK).run_blocking(step, |pause| self.wait(pause, || false));
+    }
+
+    /// Returns a worker whose failures become part of the backup status.
+    fn worker(self: &Arc<Term>, name: &'static str, index: usize) -> Worker {
+        let term = Arc::clone(self);
+        Worker::new(name).quiet().on_status(move |failure| term.report(index, failure))
     }
 
     fn has_ended(&self) -> bool {
@@ -179,10 +192,13 @@ impl Term {
         self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
     }
 
-    fn wait(&self, is_due: impl Fn() -> bool) {
-        while !self.has_ended() && !is_due() {
-            std::thread::sleep(POLL_INTERVAL / 2);
+    /// Waits for `pause`, or until `is_due`. Returns false once the term has ended.
+    fn wait(&self, pause: Duration, is_due: impl Fn() -> bool) -> bool {
+        let started_at = Instant::now();
+        while !self.has_ended() && started_at.elapsed() < pause && !is_due() {
+            self.stop.sleep(POLL_INTERVAL / 2);
         }
+        !self.has_ended()
     }
 
     fn state(&self) -> MutexGuard<'_, TermState> {
@@ -224,41 +240,47 @@ impl Term {
         Ok(())
     }
 
-    fn keep(&self) {
+    fn keep(self: Arc<Term>) {
         d3b_engine::ThreadPriority::of_this_thread().lower(10);
         let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
         let mut retention_task = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);
-        let mut backoff = TICK;
-        self.wait(|| self.state().shipped.is_some());
-        while !self.has_ended() {
-            let TermState { shipped, skipped, .. } = *self.state();
-            let done = retention_task.round(&self.repository, self, shipped.unwrap_or(0));
-            backoff = if done.is_ok() && retention_task.base.is_some() { TICK } else { backoff.min(round) * 2 };
+        let mut without_base = Backoff::new(2 * TICK, round);
+        // What the last round saw: the number of skipped entries, and whether it left a usable snapshot.
+        let skipped = Cell::new(0);
+        let has_base = Cell::new(false);
+        let step = || {
+            let TermState { shipped, skipped: skipped_now, .. } = *self.state();
+            let Some(shipped) = shipped else { return Ok(Next::Postponed(POLL_INTERVAL / 2)) };
+            skipped.set(skipped_now);
+            let done = retention_task.round(&self.repository, &*self, shipped);
+            has_base.set(done.is_ok() && retention_task.base.is_some());
             let mut state = self.state();
             state.base = retention_task.base;
             state.settled = retention_task.settled;
-            drop(state);
-            let incomplete = |db| {
-                let detail = format!("the latest snapshot has no intact copy of corrupt database {db}");
-                Err(ApiError::new(Code::DatabaseFenced, detail))
+            done?;
+            let pause = if has_base.get() {
+                without_base.reset();
+                round
+            } else {
+                without_base.next_delay()
             };
-            self.report(1, done.and(retention_task.corrupt.first().map_or(Ok(()), incomplete)));
-            let due = Instant::now() + if backoff == TICK { round } else { backoff.min(round) };
-            let must_retake = || backoff == TICK && self.distrusts_snapshot();
-            self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());
-        }
+            let Some(db) = retention_task.corrupt.first() else { return Ok(Next::After(pause)) };
+            let detail = format!("the latest snapshot has no intact copy of corrupt database {db}");
+            Err(StepFailure { retry_after: pause, ..detail.into() })
+        };
+        let needs_snapshot = || self.state().skipped > skipped.get() || (has_base.get() && self.distrusts_snapshot());
+        let worker = self.worker("retention", RETENTION).backoff(2 * TICK, round);
+        worker.run_blocking(step, |pause| self.wait(pause, needs_snapshot));
     }
 
-    /// Publishes the backup status, including the latest result of the given thread.
-    fn report(&self, thread: usize, result: Result<(), ApiError>) {
+    /// Publishes the backup status, including the latest result of one worker.
+    fn report(&self, worker: usize, failure: Option<&StepFailure>) {
         if self.has_ended() {
             return;
         }
         let mut state = self.state();
-        let describe =
-            |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
-        state.errors[thread] = result.err().map(describe);
+        state.errors[worker] = failure.map(ToString::to_string);
         let is_whole =
             state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
         let reached = state.shipped.zip(state.complete).filter(|_| is_whole);

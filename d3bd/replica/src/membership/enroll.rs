@@ -16,12 +16,10 @@ use super::protocol::Description;
 use crate::api::Handle;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::tasks::process::Stop;
+use crate::workers::{Next, StepFailure, Worker};
 
 /// Delay between two rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// An obstacle is logged once it has lasted this long. Replicas that start together miss each other at first, and the
-/// leader takes three seconds to conclude that a member is silent.
-const LOG_DELAY: Duration = Duration::from_secs(5);
 /// How long a member keeps looking up unreachable peers. DNS caches are assumed to have expired by then.
 const LOOKUP_PERIOD: Duration = Duration::from_secs(60);
 
@@ -35,6 +33,13 @@ pub(crate) struct Enroller {
     client: MembershipClient,
     /// Whether a seed reported a cluster in the last round. True until the first round has finished.
     sees_cluster: AtomicBool,
+}
+
+/// The state of [`Enroller::confirm_membership`].
+struct MembershipCheck {
+    started: Instant,
+    /// A replica that is removed once its membership is confirmed stays out until it is restarted.
+    is_confirmed: bool,
 }
 
 impl Enroller {
@@ -63,28 +68,32 @@ impl Enroller {
 
     pub(crate) async fn run(self: Arc<Enroller>, is_empty: bool) {
         if is_empty {
-            self.obtain_id().await;
+            Arc::clone(&self).obtain_id().await;
         }
-        self.confirm_membership(is_empty).await;
+        let mut check = MembershipCheck { started: Instant::now(), is_confirmed: is_empty };
+        tokio::time::sleep(RETRY_DELAY).await;
+        Worker::new("membership").run(async move || Ok(self.confirm_membership(&mut check).await)).await;
     }
 
-    async fn obtain_id(&self) {
+    async fn obtain_id(self: Arc<Enroller>) {
         let seeds = self.seeds();
-        let mut obstacle = (String::new(), Instant::now());
-        let mut logged = String::new();
-        while self.handle.members().cluster().is_none() && !self.stop.asked() {
-            if let Err(error) = self.try_join(&seeds).await {
-                if obstacle.0 != error.detail {
-                    obstacle = (error.detail.clone(), Instant::now());
-                }
-                if obstacle.1.elapsed() >= LOG_DELAY && logged != error.detail {
-                    tracing::warn!(hint = error.hint.as_deref(), "{}", error.detail);
-                    logged.clone_from(&error.detail);
-                }
-                self.handle.members().set_join_error(error);
+        let handle = self.handle.clone();
+        let worker = Worker::new("join").backoff(RETRY_DELAY, RETRY_DELAY).on_status(move |failure| {
+            // After a success, the replica restarts or the cluster forms. The last reason applies until then.
+            if let Some(StepFailure { detail, hint, .. }) = failure {
+                handle
+                    .members()
+                    .set_join_error(ApiError { hint: hint.clone(), ..ApiError::new(Code::NotReady, detail) });
             }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        });
+        let step = async move || {
+            if self.handle.members().cluster().is_some() {
+                return Ok(Next::Done);
+            }
+            self.try_join(&seeds).await?;
+            Ok(Next::After(RETRY_DELAY))
+        };
+        worker.run(step).await;
     }
 
     /// Makes one attempt. Returns the reason why the replica cannot join yet.
@@ -140,44 +149,37 @@ impl Enroller {
         Ok(())
     }
 
-    /// A replica that is removed once its membership `is_confirmed` stays out until it is restarted.
-    async fn confirm_membership(&self, mut is_confirmed: bool) {
-        let started = Instant::now();
-        let mut foreign = None;
-        while !self.stop.asked() {
-            tokio::time::sleep(RETRY_DELAY).await;
-            let status = self.handle.status();
-            is_confirmed |= status.leader.is_some() && !matches!(status.phase, Phase::Evicted { .. });
-            let is_early = started.elapsed() < LOOKUP_PERIOD;
-            let may_rejoin = self.settings.rejoin && !is_confirmed;
-            let mut unreachable = self.handle.cluster().replicas.into_iter().filter(|member| !member.reachable);
-            let needs_lookup = is_early && unreachable.any(|member| member.peer.parse::<SocketAddr>().is_err());
-            if !may_rejoin && !needs_lookup {
-                if (is_confirmed && status.leader.is_some()) || !is_early {
-                    return;
-                }
-                continue;
-            }
-            let own = status.cluster.map(|cluster| cluster.to_string());
-            for report in self.client.describe_all(&self.seeds()).await.iter().flatten().filter(|it| it.has_cluster()) {
-                if own.as_ref() != Some(&report.cluster.cluster) {
-                    if own.is_some() && foreign.replace(report.peer.clone()).is_none() {
-                        tracing::error!(
-                            hint = "correct peer.join, or move the data directory aside to join that cluster",
-                            "the replica at {} belongs to another cluster, {}",
-                            report.peer,
-                            report.cluster.cluster
-                        );
-                    }
-                    continue;
-                }
+    async fn confirm_membership(&self, check: &mut MembershipCheck) -> Next {
+        let status = self.handle.status();
+        check.is_confirmed |= status.leader.is_some() && !matches!(status.phase, Phase::Evicted { .. });
+        let is_early = check.started.elapsed() < LOOKUP_PERIOD;
+        let may_rejoin = self.settings.rejoin && !check.is_confirmed;
+        let mut unreachable = self.handle.cluster().replicas.into_iter().filter(|member| !member.reachable);
+        let needs_lookup = is_early && unreachable.any(|member| member.peer.parse::<SocketAddr>().is_err());
+        if !may_rejoin && !needs_lookup {
+            let is_done = (check.is_confirmed && status.leader.is_some()) || !is_early;
+            return if is_done { Next::Done } else { Next::After(RETRY_DELAY) };
+        }
+        let own = status.cluster.map(|cluster| cluster.to_string());
+        for report in self.client.describe_all(&self.seeds()).await.iter().flatten().filter(|it| it.has_cluster()) {
+            if own.as_ref() == Some(&report.cluster.cluster) {
                 self.note_addresses(report);
                 // A ready member proves that the cluster no longer needs this replica's vote.
                 if may_rejoin && report.is_ready && !report.lists(self.disk) {
-                    return self.stop.request_enrollment(Enrollment::Removed);
+                    self.stop.request_enrollment(Enrollment::Removed);
+                    return Next::Done;
                 }
+            } else if own.is_some() {
+                tracing::error!(
+                    hint = "correct peer.join, or move the data directory aside to join that cluster",
+                    recurring = true,
+                    "the replica at {} belongs to another cluster, {}",
+                    report.peer,
+                    report.cluster.cluster
+                );
             }
         }
+        Next::After(RETRY_DELAY)
     }
 
     fn note_addresses(&self, report: &Description) {

@@ -61,7 +61,7 @@ pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send +
 /// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
     drop(tokio::task::spawn_blocking(|| {
-        LOWERED.with(|_| ());
+        lower_priority();
         work();
     }));
 }
@@ -72,6 +72,11 @@ const NICENESS: i32 = 5;
 
 thread_local! {
     static LOWERED: () = d3b_engine::ThreadPriority::of_this_thread().lower(NICENESS);
+}
+
+/// Gives the current thread the priority of the blocking pool. Only the first call on a thread has an effect.
+pub(crate) fn lower_priority() {
+    LOWERED.with(|()| ());
 }
 
 /// A future for the result of [`blocking`].

@@ -1,10 +1,12 @@
 //! The stop signal and clocks shared by all of a replica's threads.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
 
+use d3b::lock;
 use d3b_paxos::types::{Now, Ticks};
+use tokio_util::sync::CancellationToken;
 
 use crate::settings::Enrollment;
 
@@ -12,6 +14,9 @@ use crate::settings::Enrollment;
 #[derive(Debug, Default)]
 pub(crate) struct Stop {
     asked: AtomicBool,
+    /// Wake sleeping threads and async tasks when `asked` is set.
+    sleepers: (Mutex<()>, Condvar),
+    token: CancellationToken,
     /// Whether the replica should restart in the same process.
     restart: AtomicBool,
     /// The identity to restart with, if it changes.
@@ -28,6 +33,23 @@ impl Stop {
 
     pub(crate) fn ask(&self) {
         self.asked.store(true, Ordering::Release);
+        self.token.cancel();
+        let (mutex, woken) = &self.sleepers;
+        // A thread that has not seen the flag holds the mutex until it is waiting.
+        drop(lock(mutex));
+        woken.notify_all();
+    }
+
+    /// Blocks for `duration`. Returns false as soon as the replica should stop.
+    pub(crate) fn sleep(&self, duration: Duration) -> bool {
+        let (mutex, woken) = &self.sleepers;
+        drop(woken.wait_timeout_while(lock(mutex), duration, |()| !self.asked()));
+        !self.asked()
+    }
+
+    /// Wraps a future so that it is dropped, and yields `None`, when the replica should stop.
+    pub(crate) fn cancels<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F> {
+        self.token.clone().run_until_cancelled_owned(future)
     }
 
     /// Requests an in-process restart.

@@ -12,6 +12,7 @@ use crate::storage::disk::DiskSpace;
 use crate::storage::log::Reserve;
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
+use crate::workers::{Next, Worker};
 
 /// Poll interval: normally, and when a few writes could fill the disk.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +53,7 @@ pub(crate) fn watch(
     data_dir: &Path,
     disk_pressure: Arc<DiskPressure>,
     events: Events,
-    stop: Arc<Stop>,
+    stop: &Arc<Stop>,
 ) -> io::Result<()> {
     let spare = Reserve::of(data_dir);
     let data_dir = data_dir.to_owned();
@@ -70,12 +71,6 @@ pub(crate) fn watch(
         let interval = if is_scarce { POLL_INTERVAL_IF_SCARCE } else { POLL_INTERVAL };
         interval.max(started_at.elapsed() * PAUSE_FACTOR)
     };
-    let mut pause = poll();
-    let run = move || {
-        while !stop.asked() {
-            std::thread::sleep(pause);
-            pause = poll();
-        }
-    };
-    std::thread::Builder::new().name("d3bd-disk".to_owned()).spawn(run).map(|_| ())
+    poll();
+    Worker::new("disk").spawn(stop, move || Ok(Next::After(poll()))).map(drop)
 }

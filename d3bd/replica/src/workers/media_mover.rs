@@ -17,11 +17,13 @@ use d3b_driver::Phase;
 use crate::api::{Handle, Inner, stopping};
 use crate::error::ReplicaError;
 use crate::storage::blobs::{Census, MediaBucket};
+use crate::tasks::blocking::lower_priority;
 use crate::tasks::process::Stop;
+use crate::workers::{Next, Step, Worker};
 
 /// Maximum interval between rounds.
 const ROUND_MAX: Duration = Duration::from_secs(300);
-/// How often the idle thread checks for shutdown.
+/// How often a census is requested again after a failure, and how often the wait for it checks for shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this many consecutive failures, the store is considered down until the next round.
 const FAILURES_MAX: u32 = 8;
@@ -44,26 +46,24 @@ struct MediaMover {
 pub(crate) fn spawn(handle: &Handle, stop: &Arc<Stop>, runtime: &tokio::runtime::Handle) -> Result<(), ReplicaError> {
     let Some(bucket) = handle.parts().blobs.bucket() else { return Ok(()) };
     let replica = Arc::downgrade(&handle.inner);
-    let stop = Arc::clone(stop);
+    let interval = (bucket.grace / 3).clamp(POLL_INTERVAL, ROUND_MAX);
+    let reported = Arc::clone(&bucket);
+    let worker = Worker::new("media").backoff(interval, interval).quiet();
+    let worker = worker.on_status(move |failure| *reported.last_error() = failure.map(ToString::to_string));
     let runtime = runtime.clone();
     let (absent, condemned, due) = Default::default();
-    let mover = MediaMover { replica, bucket, stop, runtime, absent, condemned, due };
-    let thread = std::thread::Builder::new().name("d3bd-media".to_owned()).spawn(|| mover.run());
-    thread.map(drop).map_err(ReplicaError::no_thread)
+    let mut mover = MediaMover { replica, bucket, stop: Arc::clone(stop), runtime, absent, condemned, due };
+    worker.spawn(stop, move || mover.step(interval)).map(drop).map_err(ReplicaError::no_thread)
 }
 
 impl MediaMover {
-    fn run(mut self) {
-        d3b_engine::ThreadPriority::of_this_thread().lower(5);
-        let mut next = Instant::now();
-        while !self.stop.asked() {
-            std::thread::sleep(POLL_INTERVAL);
-            let started_at = SystemTime::now();
-            let Some(census) = (Instant::now() >= next).then(|| self.census()).flatten() else { continue };
-            let reason = self.round(&census, started_at).err().filter(|_| !self.stop.asked());
-            let text = reason.map(|it| it.hint.iter().fold(it.detail, |text, hint| format!("{text} ({hint})")));
-            *self.bucket.last_error() = text;
-            next = Instant::now() + ROUND_MAX.min(self.bucket.grace / 3);
+    fn step(&mut self, interval: Duration) -> Step {
+        lower_priority();
+        let started_at = SystemTime::now();
+        let Some(census) = self.census() else { return Ok(Next::Postponed(POLL_INTERVAL)) };
+        match self.round(&census, started_at) {
+            Err(error) if !self.stop.asked() => Err(error.into()),
+            Ok(()) | Err(_) => Ok(Next::After(interval)),
         }
     }
 

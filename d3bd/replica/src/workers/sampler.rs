@@ -1,7 +1,6 @@
 //! Fills the metrics history. At each interval, it samples this replica and fetches the other replicas' samples.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::ReplicaId;
@@ -13,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::{AdminApi, Handle};
 use crate::metrics::{self, HistogramReading};
 use crate::tasks::history::{HISTORY_PATH, STEP_MS};
-use crate::tasks::process::Stop;
+use crate::workers::{Next, Worker};
 
 /// Delay before fetching, so that the other replicas, which sample at about the same time, have finished.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -30,15 +29,12 @@ impl AdminApi<'_> {
     }
 }
 
-/// Runs on every replica until shutdown.
-pub(crate) async fn run(handle: Handle, stop: Arc<Stop>) {
+/// Runs on every replica.
+pub(crate) async fn run(handle: Handle) {
     let mut counted = RequestCounts::now();
     let mut asked = BTreeMap::new();
-    loop {
-        sleep(Duration::from_millis(STEP_MS - now_ms(&handle) % STEP_MS)).await;
-        if stop.asked() {
-            return;
-        }
+    sleep(until_next_sample(&handle)).await;
+    let step = async move || {
         let before = std::mem::replace(&mut counted, RequestCounts::now());
         let own = sample(&handle, &before, &counted);
         let ring = &handle.parts().history;
@@ -46,7 +42,13 @@ pub(crate) async fn run(handle: Handle, stop: Arc<Stop>) {
         ring.add([own], time_ms);
         sleep(SETTLE).await;
         ring.add(fetch_samples(&handle, &mut asked, time_ms).await, time_ms);
-    }
+        Ok(Next::After(until_next_sample(&handle)))
+    };
+    Worker::new("sampler").run(step).await;
+}
+
+fn until_next_sample(handle: &Handle) -> Duration {
+    Duration::from_millis(STEP_MS - now_ms(handle) % STEP_MS)
 }
 
 /// Returns log time, which is the same on all replicas despite clock skew. Falls back to the local clock until a leader

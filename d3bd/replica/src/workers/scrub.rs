@@ -28,6 +28,7 @@ use crate::storage::blobs::{BlobStore, FetchError, Fetcher};
 use crate::storage::log::{LogCheck, LogReader};
 use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
+use crate::workers::{Next, Worker};
 use d3b_driver::{ComparisonPlanner, DriverStatus, Event, Phase, ScrubAction};
 
 /// Minimum cost of a round in bytes, so that a replica with little data does not reread it constantly.
@@ -44,7 +45,7 @@ const LOG_BYTES: u64 = 1 << 20;
 /// A database's WAL grows while it is being scrubbed, so databases are read at this multiple of the normal rate and the
 /// scrubber makes up for it by resting afterwards.
 const BURST_FACTOR: u64 = 16;
-/// Minimum sleep, and how often a longer sleep checks for shutdown.
+/// Minimum sleep, and how often waits for comparisons check for shutdown.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often to check whether a read has hit corruption.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,24 +74,24 @@ pub(crate) struct Scrubber {
 }
 
 /// Spawns the scrubber threads, which exit on shutdown.
-pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
-    let bytes_per_second = scrubber.bytes_per_second.max(1);
-    let new_speed =
-        || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&scrubber.stop) });
+pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
+    let bytes_per_second = scrubber.bytes_per_second;
+    if bytes_per_second == 0 {
+        return Ok(Vec::new());
+    }
+    let stop = Arc::clone(&scrubber.stop);
+    let new_speed = || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&stop) });
     let readers = scrubber.readers.clone();
     let events = scrubber.events.clone();
     let speed = new_speed();
     // A round can take hours, so databases in which a read hit corruption are checked immediately.
     let check_suspects = move || {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
-        while speed.rest() {
-            readers.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrub(id, &pace)));
-            speed.pause(SUSPECT_INTERVAL);
-        }
+        readers.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrub(id, &pace)));
+        speed.rest();
+        Ok(Next::After(SUSPECT_INTERVAL))
     };
-    let thread = || std::thread::Builder::new().name("d3bd-scrub".to_owned());
-    let suspects = thread().spawn(check_suspects)?;
-    let round =
+    let mut round =
         ScrubRound { speed: new_speed(), scrubber, planner: Arc::default(), missing: BTreeMap::new(), cut: Slot::ZERO };
     let comparer = Comparer {
         snapshots: round.scrubber.readers.comparisons.subscribe(),
@@ -99,13 +100,11 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
         speed: Arc::clone(&round.speed),
         planner: Arc::clone(&round.planner),
     };
-    let comparer = thread().spawn(move || comparer.run())?;
-    thread().spawn(move || {
-        round.run();
-        for thread in [suspects, comparer] {
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        }
-    })
+    Ok(vec![
+        Worker::new("suspects").spawn(&stop, check_suspects)?,
+        std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn(move || comparer.run())?,
+        Worker::new("scrub").spawn(&stop, move || Ok(Next::After(round.run())))?,
+    ])
 }
 
 /// Scrubs the snapshots that comparison entries pin.
@@ -184,24 +183,16 @@ impl ScrubSpeed {
         let left = self.time(bytes);
         if left >= PAUSE {
             lock(&self.owed).bytes = 0;
-            self.pause(left);
+            self.stop.sleep(left);
         }
         !self.stop.asked()
     }
 
-    fn pause(&self, mut left: Duration) {
-        while !left.is_zero() && !self.stop.asked() {
-            let step = left.min(PAUSE);
-            std::thread::sleep(step);
-            left -= step;
-        }
-    }
-
-    /// Waits until the next round may start.
-    fn end_round(&self) {
-        let read = std::mem::take(&mut lock(&self.owed).round);
-        lock(&self.owed).bytes += ROUND_BYTES_MIN.saturating_sub(read);
-        self.rest();
+    /// Returns the pause before the next round.
+    fn end_round(&self) -> Duration {
+        let mut owed = lock(&self.owed);
+        let unused = ROUND_BYTES_MIN.saturating_sub(std::mem::take(&mut owed.round));
+        self.time(std::mem::take(&mut owed.bytes) + unused)
     }
 }
 
@@ -216,7 +207,7 @@ impl ScrubPace for ScrubSpeed {
             owed.bytes = owed.bytes.saturating_sub(owed.fresh / BURST_FACTOR);
             owed.fresh = 0;
             drop(owed);
-            self.pause(burst_pause);
+            self.stop.sleep(burst_pause);
         }
         !self.stop.asked()
     }
@@ -234,16 +225,15 @@ struct ScrubRound {
 }
 
 impl ScrubRound {
-    fn run(mut self) {
-        while !self.scrubber.stop.asked() {
-            lock(&self.planner).begin_round(self.scrubber.readers.progress().reported());
-            if self.is_active_member() {
-                self.log();
-                self.databases();
-                self.blobs();
-            }
-            self.speed.end_round();
+    /// Runs one round, and returns the pause before the next.
+    fn run(&mut self) -> Duration {
+        lock(&self.planner).begin_round(self.scrubber.readers.progress().reported());
+        if self.is_active_member() {
+            self.log();
+            self.databases();
+            self.blobs();
         }
+        self.speed.end_round()
     }
 
     /// Returns whether this replica is an active member. If not, its data may be replaced at any moment and is not
@@ -359,9 +349,7 @@ impl ScrubRound {
             tracing::debug!(error = error.detail, "cannot propose a content comparison");
             return false;
         }
-        while readers.comparisons.in_flight() > 0 && !stop.asked() {
-            std::thread::sleep(PAUSE);
-        }
+        while readers.comparisons.in_flight() > 0 && stop.sleep(PAUSE) {}
         true
     }
 
@@ -419,18 +407,7 @@ impl ScrubRound {
             let size = reported.or_else(|error| length.ok_or(error))?;
             fetcher.fetch(BlobReference { digest, size }, &sources).await
         };
-        let stopped = async {
-            while !stop.asked() {
-                tokio::time::sleep(PAUSE).await;
-            }
-        };
-        let result: Result<(), FetchError> = runtime.block_on(async {
-            tokio::select! {
-                result = fetched => result,
-                () = stopped => Err(FetchError::Aborted),
-            }
-        });
-        match result {
+        match runtime.block_on(stop.cancels(fetched)).unwrap_or(Err(FetchError::Aborted)) {
             Ok(()) => tracing::info!(%digest, "replaced a corrupt file with a peer's copy"),
             Err(error) => {
                 tracing::warn!(%digest, %error, recurring = true, "failed to fetch a replacement for a corrupt file");
