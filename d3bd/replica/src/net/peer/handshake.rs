@@ -111,32 +111,6 @@ impl HandshakeError {
             | HandshakeError::TooManyConnections => false,
         }
     }
-
-    /// Returns a fixed label for rate-limiting warnings. It excludes peer-controlled text, which could take unboundedly
-    /// many values.
-    pub(super) fn kind(&self) -> &'static str {
-        match self {
-            HandshakeError::Frame(FrameError::Io(_)) => "io",
-            HandshakeError::Frame(FrameError::TooLong { .. }) => "length",
-            HandshakeError::Frame(FrameError::Version(_)) => "version",
-            HandshakeError::Frame(FrameError::Checksum) => "checksum",
-            HandshakeError::Frame(FrameError::Malformed(_)) => "malformed",
-            HandshakeError::Frame(FrameError::Trailing(_)) => "trailing",
-            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate",
-            HandshakeError::Tls(_) => "tls",
-            HandshakeError::Silent => "silent",
-            HandshakeError::TimedOut(_) => "time",
-            HandshakeError::Magic => "magic",
-            HandshakeError::Version { .. } => "protocol",
-            HandshakeError::Key => "key",
-            HandshakeError::Cluster { .. } => "cluster",
-            HandshakeError::Unexpected(_) => "unexpected",
-            HandshakeError::Unassigned => "unassigned",
-            HandshakeError::Refused(_) => "refused",
-            HandshakeError::Evicted => "evicted",
-            HandshakeError::TooManyConnections => "crowded",
-        }
-    }
 }
 
 impl From<std::io::Error> for HandshakeError {

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_util::either::Either;
 
 use super::handshake::{ConnectionPurpose, HandshakeError};
-use super::rejections::Subject;
+use super::rejections::{Subject, warn};
 use super::{FrameSink, NetworkState, PeerEvent, PeerStream, WriteMode};
 
 /// Maximum number of messages, and approximate number of bytes, per write. The backlog for a peer that was unreachable
@@ -79,7 +79,7 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
                     HandshakeError::Frame(error) => tracing::debug!(peer = %to, %error, "cannot connect"),
                     // A new replica has the address. The driver reports this once if it lasts.
                     HandshakeError::Unassigned | HandshakeError::Unexpected(_) => {}
-                    error => shared.warn(Subject::Replica(to), None, error),
+                    error => warn(Subject::Replica(to), error),
                 }
                 if !error.is_silence() {
                     (shared.events)(PeerEvent::Reset { replica: to });

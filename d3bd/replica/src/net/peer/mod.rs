@@ -37,7 +37,7 @@ pub(crate) use call::{call, respond};
 use frame::FrameVersion;
 use handshake::{ConnectionPurpose, HandshakeError, LocalIdentity, VerifiedPeer};
 pub use key::{ClusterKey, KeyTooShort};
-use rejections::{RecentWarnings, Subject};
+use rejections::{Subject, warn};
 
 /// The highest supported peer protocol version. Two replicas use the highest version that both support. Version 2 added
 /// message checksums.
@@ -169,7 +169,6 @@ struct NetworkState {
     incoming_counts: Mutex<BTreeMap<ReplicaId, u64>>,
     /// The latest known chosen configuration.
     configuration: watch::Sender<Option<Configuration>>,
-    warnings: Mutex<RecentWarnings>,
     events: OnEvent,
 }
 
@@ -275,7 +274,6 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         observed: Mutex::default(),
         incoming_counts: Mutex::default(),
         configuration: watch::Sender::new(None),
-        warnings: Mutex::default(),
         events,
     });
     runtime.spawn(accept_all(Arc::clone(&shared), listener, StreamHandlers { on_stream, relays, membership }));
@@ -514,10 +512,6 @@ impl NetworkState {
         *count += 1;
         *count
     }
-
-    fn warn(&self, subject: Subject, address: Option<SocketAddr>, error: &HandshakeError) {
-        self.warnings.lock().expect("mutex poisoned").warn(subject, address, error);
-    }
 }
 
 /// Disables Nagle's algorithm, and enables keepalives and timeouts to detect a dead or stuck peer.
@@ -551,7 +545,7 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, handlers: 
         match listener.accept().await {
             Ok((stream, address)) => {
                 if let Some(gone) = handshakes.evict_if_full() {
-                    shared.warn(Subject::Unauthenticated(gone.ip()), Some(gone), &HandshakeError::Evicted);
+                    warn(Subject::Unauthenticated(gone.ip()), &HandshakeError::Evicted);
                 }
                 let shared = Arc::clone(&shared);
                 let handlers = handlers.clone();
@@ -560,7 +554,7 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, handlers: 
             }
             Err(error) => {
                 // Probably out of file descriptors. Wait for other connections to close.
-                shared.warn(Subject::Unknown, None, &error.into());
+                tracing::warn!(%error, recurring = true, "failed to accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -577,7 +571,7 @@ async fn accept_one(
 ) {
     let remote = Subject::Unauthenticated(address.ip());
     if let Err(error) = prepare(&stream, UNACKNOWLEDGED_MAX) {
-        return shared.warn(remote, Some(address), &error.into());
+        return warn(remote, &error.into());
     }
     // A caller that came through a load balancer learns this replica's own IP address from the response.
     if let Ok(local) = stream.local_addr() {
@@ -592,7 +586,7 @@ async fn accept_one(
     };
     let mut stream = match secured {
         Ok(stream) => stream,
-        Err(error) => return shared.warn(remote, Some(address), &error),
+        Err(error) => return warn(remote, &error),
     };
     // Admit members that this replica has not learned about yet, and joining replicas that have no cluster. The driver
     // decides which of their messages to honor.
@@ -608,7 +602,7 @@ async fn accept_one(
         Err(HandshakeError::Unassigned) => return,
         // The dialer hung up, for example because it expected another replica here. It logs the reason.
         Err(HandshakeError::Frame(frame::FrameError::Io(error))) if error.kind() == ErrorKind::UnexpectedEof => return,
-        Err(error) => return shared.warn(remote, Some(address), &error),
+        Err(error) => return warn(remote, &error),
     };
     let subject = Subject::Replica(peer.replica);
     if purpose == ConnectionPurpose::Messages {
@@ -621,12 +615,12 @@ async fn accept_one(
         ConnectionPurpose::Membership => return drop(handlers.membership.try_send(stream)),
         ConnectionPurpose::Http | ConnectionPurpose::Relay => match permits.try_acquire_owned() {
             Ok(permit) => Some(permit),
-            Err(_) => return shared.warn(subject, Some(address), &HandshakeError::TooManyConnections),
+            Err(_) => return warn(subject, &HandshakeError::TooManyConnections),
         },
     };
     tokio::spawn(async move {
         if let Err(error) = serve_connection(&shared, stream, peer, purpose, &handlers).await {
-            shared.warn(subject, Some(address), &error);
+            warn(subject, &error);
         }
         drop(permit);
     });
