@@ -218,7 +218,7 @@ fn daemon_depends_only_on_replica_layer() {
 
 #[test]
 fn log_blobs_and_peer_are_decoupled() {
-    let above = ["crate::api", "crate::apply", "crate::tasks::event_loop", "crate::start"];
+    let above = ["crate::api", "crate::apply", "crate::event_loop", "crate::start"];
     let modules = ["storage::log", "storage::blobs", "net::peer"];
     for module in modules {
         let directory = format!("d3bd/replica/src/{}", module.replace("::", "/"));

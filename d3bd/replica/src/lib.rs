@@ -18,9 +18,11 @@ mod api;
 mod apply;
 mod backup;
 mod error;
+mod event_loop;
 pub mod membership;
 pub mod metrics;
 mod net;
+mod peer_service;
 mod resources;
 mod settings;
 mod start;
@@ -34,7 +36,6 @@ pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 
-pub use api::fair_share::{Permit, PermitPool};
 pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};
 pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest, TransactionId};
@@ -52,4 +53,5 @@ pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, i
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};
+pub use tasks::fair_share::{Permit, PermitPool};
 pub use workers::{Next, Step, StepFailure, Worker};

@@ -3,6 +3,8 @@
 //! One thread runs the driver's timers (`event_loop`), one writes the log (`log`), and a pool applies entries
 //! (`apply`). Tokio's threads exchange messages and files with peers.
 
+mod catalogue;
+
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -21,34 +23,34 @@ use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
+use crate::api::backup_status::BackupState;
 use crate::api::open_transactions::{Remote, Transactions};
 use crate::api::{Handle, Parts};
 use crate::apply::crash_marker::{self, CrashMarker};
+use crate::apply::repair::{Copier, Repairer};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
-use crate::backup::BackupState;
 use crate::error::ReplicaError;
+use crate::event_loop::effects::EffectRunner;
+use crate::event_loop::replies::Replies;
+use crate::event_loop::{self, EventLoop};
 use crate::membership::enroll::Enroller;
 use crate::membership::{self, MembershipClient, identity};
 use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
-use crate::net::service::PeerService;
 use crate::net::tls::Certificates;
+use crate::peer_service::PeerService;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
 use crate::storage::disk::DiskSpace;
+use crate::storage::events::Events;
 use crate::storage::log::{self, LogError};
 use crate::storage::quarantine;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
-use crate::tasks::event_loop::effects::EffectRunner;
-use crate::tasks::event_loop::events::Events;
-use crate::tasks::event_loop::replies::Replies;
-use crate::tasks::event_loop::{self, EventLoop};
 use crate::tasks::process::{Clock, Stop};
-use crate::tasks::repair::{Copier, Repairer};
 use crate::tasks::throttle::RateLimiter;
 use crate::workers::disk_monitor::{self, DiskPressure};
 use crate::workers::scrub::{self, Scrubber};
@@ -172,7 +174,7 @@ impl OpenReplica {
         let upgrade_marker = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
         let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
         let (mut engine, lost_catalogue) =
-            crate::storage::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
+            catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
         check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
         let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
@@ -741,7 +743,7 @@ fn peer_service(
     rate: &Arc<RateLimiter>,
     copier: Copier,
     backup: &Arc<BackupState>,
-    history: &Arc<crate::tasks::history::SampleRing>,
+    history: &Arc<crate::api::history::SampleRing>,
 ) -> peer::OnStream {
     let published = published.clone();
     let rate = Arc::clone(rate);

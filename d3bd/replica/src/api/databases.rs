@@ -19,10 +19,10 @@ use futures_util::Stream;
 use super::reads::run_cancellable;
 use super::statements::StatementKind;
 use super::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, client, holding};
-use crate::api::fair_share::Permit;
 use crate::error::io_error;
 use crate::storage::copies::TempFile;
 use crate::tasks::blocking::blocking;
+use crate::tasks::fair_share::Permit;
 
 /// Approximate size of one page of changes, in bytes.
 const PAGE_BYTES: usize = 1 << 20;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use d3b::ApiError;
 
 use super::client::current_client;
-use crate::api::fair_share::{Permit, PermitPool};
 use crate::storage::copies::OneAtATime;
+use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// A single client may hold at most half of each [`PermitPool`] pool.
 pub(crate) struct Limits {

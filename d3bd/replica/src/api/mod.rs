@@ -2,9 +2,10 @@
 
 mod access;
 mod admin;
+pub(crate) mod backup_status;
 pub mod client;
 pub(crate) mod databases;
-pub(crate) mod fair_share;
+pub(crate) mod history;
 mod limits;
 pub(crate) mod log;
 mod media;
@@ -42,17 +43,17 @@ use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 
-use crate::api::fair_share::Permit;
 use crate::api::open_transactions::{Remote, Transactions};
+use crate::event_loop::replies::{Replies, UnsentWrite};
+use crate::event_loop::timeline::Timeline;
 use crate::net::peer::{PeerNetwork, PeerStream};
 use crate::net::tls::Certificates;
 use crate::storage::blobs::{BlobPin, BlobStore, Fetcher, Forwarder};
+use crate::storage::events::Events;
 use crate::storage::log::LogReader;
 use crate::tasks::blocking::blocking;
-use crate::tasks::event_loop::events::Events;
-use crate::tasks::event_loop::mailbox::Refused;
-use crate::tasks::event_loop::replies::{Replies, UnsentWrite};
-use crate::tasks::event_loop::timeline::Timeline;
+use crate::tasks::fair_share::Permit;
+use crate::tasks::mailbox::Refused;
 use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequest};
 
 pub use self::metrics::Measurements;
@@ -187,8 +188,8 @@ pub(crate) struct Parts {
     pub(crate) slow: Option<Duration>,
     pub(crate) write_limits: WriteLimits,
     pub(crate) removal: Arc<crate::storage::removal::Removal>,
-    pub(crate) backup: Arc<crate::backup::BackupState>,
-    pub(crate) history: Arc<crate::tasks::history::SampleRing>,
+    pub(crate) backup: Arc<crate::api::backup_status::BackupState>,
+    pub(crate) history: Arc<crate::api::history::SampleRing>,
 }
 
 impl Parts {
@@ -198,7 +199,7 @@ impl Parts {
         Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    pub(crate) fn send(&self, event: crate::tasks::event_loop::events::DriverEvent) -> Result<(), ApiError> {
+    pub(crate) fn send(&self, event: crate::storage::events::DriverEvent) -> Result<(), ApiError> {
         self.events.try_send(event).map_err(|refused| match refused {
             Refused::Full => ApiError::new(Code::Overloaded, "the request queue is full"),
             Refused::Closed => stopping(),

@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 use d3b::{ApiError, BlobReference, Code, Operation, Statement};
 
 use super::{Handle, acquire_permit};
-use crate::api::fair_share::Permit;
 use crate::error::io_error;
 use crate::storage::blobs::BlobWriter;
 use crate::tasks::blocking::{BlockingTask, blocking};
+use crate::tasks::fair_share::Permit;
 
 /// Number of bytes to hash and write at a time.
 const CHUNK_BYTES: usize = 1 << 20;

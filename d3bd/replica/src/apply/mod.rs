@@ -6,6 +6,7 @@ pub(crate) mod crash_marker;
 mod gc;
 pub(crate) mod missing_files;
 mod pool;
+pub(crate) mod repair;
 mod replay;
 pub(crate) mod watchdog;
 
@@ -31,10 +32,10 @@ use crate::metrics;
 use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
 use crate::storage::disk::{self, DiskSpace};
 use crate::storage::entry_blobs::blobs_needed_by;
+use crate::storage::events::Events;
 use crate::storage::log::{LogReader, Reserve};
 use crate::storage::snapshot::PublishedSnapshot;
 use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
-use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::{Clock, Stop};
 use crate::workers::disk_monitor::DiskPressure;
 use checkpoints::Checkpoints;
@@ -133,7 +134,7 @@ impl ApplierWaker {
 /// The components that the applier uses.
 pub(crate) struct ApplierParts {
     pub(crate) engine: Engine,
-    /// False if the engine is an empty placeholder. See [`crate::storage::catalogue`].
+    /// False if the engine is an empty placeholder. See [`crate::start::catalogue`].
     pub(crate) has_catalogue: bool,
     pub(crate) data_dir: PathBuf,
     pub(crate) marks: Arc<CrashMarker>,

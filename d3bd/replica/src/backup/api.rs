@@ -20,9 +20,9 @@ use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stoppi
 use crate::apply::ApplierRequest;
 use crate::backup::download::download;
 use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, StagedFiles, Unpacked};
+use crate::event_loop::replies::UnsentWrite;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};
-use crate::tasks::event_loop::replies::UnsentWrite;
 use d3b_backup::repository::Repository;
 use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_driver::WriteRequest;

@@ -8,7 +8,8 @@ use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry};
 use d3b_backup::restore::RestorePlan;
 use d3b_paxos::types::{Payload, Record};
 
-use super::{SEGMENT_BYTES, Unpacked, records};
+use super::{Unpacked, records};
+use crate::api::backup_status::SEGMENT_BYTES;
 use crate::error::io_error;
 use crate::storage::blobs::{BlobPin, BlobStore};
 

@@ -19,13 +19,11 @@ mod create;
 mod download;
 mod records;
 mod replay;
-mod status;
 mod unpack;
 
 pub(crate) use create::{BackupContext, BackupRequest, CopySink, PreparedBackup, copy_all, prepare};
 pub use replay::RestoreTarget;
 pub(crate) use replay::{RestoredFiles, replay};
-pub(crate) use status::{BackupState, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 pub(crate) use unpack::Unpacked;
 
 use d3b::{ApiError, Code, Digest};

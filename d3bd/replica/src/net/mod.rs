@@ -3,5 +3,4 @@
 pub mod handshakes;
 pub mod http_client;
 pub(crate) mod peer;
-pub(crate) mod service;
 pub mod tls;

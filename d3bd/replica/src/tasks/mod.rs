@@ -1,8 +1,7 @@
-//! The event loop that runs the driver, and the primitives that all threads share.
+//! Primitives for threads and async tasks: blocking work, stopping, mailboxes, permits and rate limits.
 
 pub(crate) mod blocking;
-pub(crate) mod event_loop;
-pub(crate) mod history;
+pub(crate) mod fair_share;
+pub(crate) mod mailbox;
 pub(crate) mod process;
-pub(crate) mod repair;
 pub(crate) mod throttle;

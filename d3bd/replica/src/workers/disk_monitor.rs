@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use d3b_driver::{Blocked, Event};
 
 use crate::storage::disk::DiskSpace;
+use crate::storage::events::Events;
 use crate::storage::log::Reserve;
-use crate::tasks::event_loop::events::Events;
 use crate::tasks::process::Stop;
 use crate::workers::{Next, Worker};
 

@@ -34,9 +34,9 @@ use rusqlite::ffi::SQLITE_BUSY_SNAPSHOT;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::api::fair_share::{Permit, PermitPool};
+use crate::storage::events::Events;
 use crate::tasks::blocking::{blocking, blocking_if};
-use crate::tasks::event_loop::events::Events;
+use crate::tasks::fair_share::{Permit, PermitPool};
 use monitor::WalResets;
 pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, handle_request, unreachable_host};
 use sequences::{Sequences, TransactionRowids};

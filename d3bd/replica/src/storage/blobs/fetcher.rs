@@ -326,7 +326,7 @@ pub(super) mod tests {
     use super::*;
     use crate::api::open_transactions::Transactions;
     use crate::net::peer::PeerStream;
-    use crate::net::service::PeerService;
+    use crate::peer_service::PeerService;
     use crate::tasks::throttle::RateLimiter;
 
     /// Starts a peer that serves `store`. Also returns its connection count.

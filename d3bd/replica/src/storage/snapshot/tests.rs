@@ -22,9 +22,9 @@ use super::install::install_by_steps;
 use super::*;
 use crate::net::peer::PeerStream;
 use crate::storage::blobs::{BlobStore, Connect, Fetcher};
+use crate::storage::events::Events;
 use crate::storage::log::{self, OpenLog};
 use crate::storage::snapshot::exchange::SnapshotFetcher;
-use crate::tasks::event_loop::events::Events;
 use d3b_driver::Event;
 use d3b_driver::entries::chosen_entry;
 
@@ -367,7 +367,7 @@ async fn peer(store: BlobStore) -> Connect {
             let blobs = store.clone();
             let on_served = Arc::new(|_: &Digest| None);
             tokio::spawn(
-                crate::net::service::PeerService {
+                crate::peer_service::PeerService {
                     blobs,
                     on_served,
                     transactions,
@@ -389,7 +389,7 @@ async fn resumes_interrupted_snapshot_fetch() {
     let taken = take_snapshot(source.path(), None);
     let target = replica(3, 2);
     let blobs = open_blobs(target.path());
-    let events = Events::new(100, crate::tasks::event_loop::kind);
+    let events = Events::new(100, crate::event_loop::kind);
     let received = events.clone();
     let fetching = SnapshotFetcher {
         data_dir: target.path().to_owned(),

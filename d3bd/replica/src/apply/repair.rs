@@ -24,9 +24,9 @@ use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::error::with_causes;
 use crate::storage::blobs::{self, BlobStore, Fetcher};
 use crate::storage::copies::{OneAtATime, TempFile};
+use crate::storage::events::Events;
 use crate::storage::quarantine;
 use crate::tasks::blocking::{BlockingTask, blocking};
-use crate::tasks::event_loop::events::Events;
 use crate::tasks::throttle::RateLimiter;
 
 /// Path prefix for copy requests.

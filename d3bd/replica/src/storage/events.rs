@@ -1,7 +1,7 @@
 //! The driver's event type, instantiated with the log's [`Durable`] proof.
 
 use crate::storage::log::Durable;
-use crate::tasks::event_loop::mailbox::Mailbox;
+use crate::tasks::mailbox::Mailbox;
 
 pub(crate) type DriverEvent = d3b_driver::Event<Durable>;
 

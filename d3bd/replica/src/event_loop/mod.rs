@@ -3,8 +3,6 @@
 //! It runs behind a [mailbox], so the thread that sends an event usually also runs the driver.
 
 pub(crate) mod effects;
-pub(crate) mod events;
-pub(crate) mod mailbox;
 pub(crate) mod replies;
 pub(crate) mod timeline;
 
@@ -17,10 +15,10 @@ use d3b_paxos::types::Ticks;
 use tokio::sync::watch;
 
 use crate::apply::watchdog::Watchdog;
+use crate::event_loop::timeline::Reached;
+use crate::storage::events::DriverEvent;
 use crate::storage::log::{Durable, LogReader};
-use crate::tasks::event_loop::events::DriverEvent;
-use crate::tasks::event_loop::mailbox::{After, Handler};
-use crate::tasks::event_loop::timeline::Reached;
+use crate::tasks::mailbox::{After, Handler};
 use crate::tasks::process::{Clock, Stop};
 use effects::EffectRunner;
 

@@ -6,8 +6,8 @@ use d3b::{Outcome, Serial, Slot, Ticket};
 use foldhash::HashMap;
 use tokio::sync::oneshot;
 
-use crate::api::fair_share::Permit;
 use crate::storage::blobs::BlobPin;
+use crate::tasks::fair_share::Permit;
 use d3b_driver::{LockFailure, LockGrant, MemberFailure, SerialCounter, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;

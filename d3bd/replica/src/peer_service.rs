@@ -11,12 +11,12 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::api::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
+use crate::api::history::{HISTORY_PATH, SampleRing};
 use crate::api::open_transactions::{self, Transactions};
-use crate::backup::{BackupState, LOG_PATH, STATUS_PATH};
+use crate::apply::repair::{self, Copier};
 use crate::storage::blobs::{self, BlobStore, OnServed};
 use crate::tasks::blocking::blocking;
-use crate::tasks::history::{HISTORY_PATH, SampleRing};
-use crate::tasks::repair::{self, Copier};
 
 /// Timeout for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);

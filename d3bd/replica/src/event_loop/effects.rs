@@ -10,19 +10,19 @@ use d3b::{BlobReference, ClusterId, ReplicaId};
 use d3b_driver::{Effect, Event};
 use tokio::sync::watch;
 
+use crate::apply::repair::Repairer;
 use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, EngineOrder, Work};
+use crate::event_loop::replies::Replies;
+use crate::event_loop::timeline::Timeline;
 use crate::membership::identity::addresses;
 use crate::net::peer::PeerNetwork;
 use crate::storage::blobs::{BlobStore, Fetcher};
+use crate::storage::events::{DriverEvent, Events};
 use crate::storage::log::{Durable, Log, LogReader};
 use crate::storage::quarantine;
 use crate::storage::snapshot::exchange::{CopyPurpose, SnapshotFetcher};
 use crate::tasks::blocking::blocking;
-use crate::tasks::event_loop::events::{DriverEvent, Events};
-use crate::tasks::event_loop::replies::Replies;
-use crate::tasks::event_loop::timeline::Timeline;
 use crate::tasks::process::Stop;
-use crate::tasks::repair::Repairer;
 
 /// How long a snapshot fetch waits for the local databases to become durable.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
