@@ -218,11 +218,9 @@ fn daemon_depends_only_on_replica_layer() {
 
 #[test]
 fn log_blobs_and_peer_are_decoupled() {
-    let above = ["crate::api", "crate::apply", "crate::event_loop", "crate::start"];
     let modules = ["storage::log", "storage::blobs", "net::peer"];
     for module in modules {
         let directory = format!("d3bd/replica/src/{}", module.replace("::", "/"));
-        check_forbidden_words(&directory, &above, &[]);
         let mut violations = Vec::new();
         for source in rust(&directory) {
             for (number, line) in source.shipped() {
@@ -347,6 +345,33 @@ fn no_import_cycles() {
                 violations.push(format!("{directory}: {module} is part of an import cycle"));
             }
         }
+    }
+    check(violations);
+}
+
+/// The table in the crate's documentation lists its layers from the top down.
+#[test]
+fn replica_imports_point_down() {
+    let docs = std::fs::read_to_string(root().join("d3bd/replica/src/lib.rs")).expect("failed to read lib.rs");
+    let layers: Vec<&str> = docs.lines().filter_map(|line| line.strip_prefix("//! | `")).map(leading_name).collect();
+    let depth = |module: &str| {
+        let found = layers.iter().position(|layer| *layer == leading_name(module));
+        found.unwrap_or_else(|| panic!("add {module} to the table in d3bd/replica/src/lib.rs"))
+    };
+    let mut violations = Vec::new();
+    for (module, imported) in imports("d3bd/replica").iter().filter(|(module, _)| *module != "lib") {
+        let own = depth(module);
+        let above = imported.iter().filter(|other| depth(other) < own);
+        violations.extend(above.map(|other| format!("{module} imports {other}, which is in a higher layer")));
+    }
+    // An import through the crate root would hide its layer.
+    for source in rust("d3bd/replica/src").iter().filter(|source| !source.is_test()) {
+        let code: String = source.shipped().map(|(_, line)| format!("{line}\n")).collect();
+        let is_hidden = |path: &String| {
+            path.strip_prefix("crate::").is_some_and(|rest| !rest.is_empty() && !layers.contains(&leading_name(rest)))
+        };
+        let hidden = paths(&code).into_iter().filter(is_hidden);
+        violations.extend(hidden.map(|path| format!("{}: import {path} from its own module", source.path)));
     }
     check(violations);
 }

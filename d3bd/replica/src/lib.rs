@@ -3,22 +3,33 @@
 //! Open a replica with [`OpenReplica::open`], start it with [`OpenReplica::start`], and send it requests through its
 //! [`Handle`]. The [`offline`] module operates directly on a data directory.
 //!
+//! Each module imports only from those below it in this table.
+//!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `api` | Reads, writes, transactions and administration |
-//! | `storage` | The Paxos log, the blob store, snapshots and disk space |
-//! | `net` | The peer transport and TLS |
+//! | `start` | Opening, wiring and stopping the replica |
+//! | `peer_service` | The HTTP service for peers |
 //! | `membership` | Replica identity: joining, bootstrapping and leaving |
-//! | `apply` | Applying chosen entries, checkpoints and garbage collection |
 //! | `backup` | Backup, restore and continuous backup |
-//! | `tasks` | The event loop |
 //! | `workers` | Background work |
+//! | `api` | Reads, writes, transactions and administration |
+//! | `event_loop` | Running the driver and executing its effects |
+//! | `apply` | Applying chosen entries, checkpoints, repairs and garbage collection |
+//! | `fatal` | Errors that end the replica |
+//! | `storage` | The Paxos log, the blob store, snapshots and disk space |
+//! | `tasks` | Primitives for threads and async tasks |
+//! | `settings` | The replica's settings |
+//! | `net` | The peer transport and TLS |
+//! | `error` | Error conversions for clients and logs |
+//! | `metrics` | Counters and histograms |
+//! | `resources` | Limits on open files and connections |
 
 mod api;
 mod apply;
 mod backup;
 mod error;
 mod event_loop;
+mod fatal;
 pub mod membership;
 pub mod metrics;
 mod net;
@@ -46,7 +57,7 @@ pub use api::{
 pub use backup::RestoreTarget;
 pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
 pub use backup::branches::BranchApi;
-pub use error::ReplicaError;
+pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};

@@ -30,12 +30,13 @@ use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::repair::{Copier, Repairer};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
-use crate::error::ReplicaError;
 use crate::event_loop::effects::EffectRunner;
 use crate::event_loop::replies::Replies;
 use crate::event_loop::{self, EventLoop};
+use crate::fatal::ReplicaError;
 use crate::membership::enroll::Enroller;
 use crate::membership::{self, MembershipClient, identity};
+use crate::net::addresses::addresses;
 use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
 use crate::net::tls::Certificates;
 use crate::peer_service::PeerService;
@@ -43,7 +44,7 @@ use crate::resources::{clients_max, connections_max, raise_file_limit};
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
-use crate::storage::disk::DiskSpace;
+use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
 use crate::storage::log::{self, LogError};
 use crate::storage::quarantine;
@@ -52,7 +53,7 @@ use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapsh
 use crate::storage::snapshot::{self, PublishedSnapshot};
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::throttle::RateLimiter;
-use crate::workers::disk_monitor::{self, DiskPressure};
+use crate::workers::disk_monitor;
 use crate::workers::scrub::{self, Scrubber};
 
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
@@ -287,7 +288,7 @@ impl OpenReplica {
                 listener: peers,
                 peers: configuration.as_ref().map_or_else(
                     || settings.replicas.clone(),
-                    |configuration| identity::addresses(configuration, &settings.given_addresses, settings.id),
+                    |configuration| addresses(configuration, &settings.given_addresses, settings.id),
                 ),
                 key: identity::cluster_key(&settings)?,
                 tls: settings.peer_tls.clone(),

@@ -1,13 +1,16 @@
-//! A replica's view of the continuous backup.
+//! A replica's view of the continuous backup, and the files staged for a restore.
 
+use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
-use d3b::Slot;
 use d3b::api::backup::BackupStatus;
+use d3b::{Digest, Slot};
 use d3b_engine::Readers;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::settings::BackupSettings;
+use crate::storage::blobs::BlobPin;
 use crate::storage::log::LogReader;
 
 /// Peer endpoint that serves [`BackupState::status`] as JSON.
@@ -16,6 +19,14 @@ pub(crate) const STATUS_PATH: &str = "/backup";
 pub(crate) const LOG_PATH: &str = "/backup/log/";
 /// Size of a log segment in bytes, unless a single entry is larger.
 pub(crate) const SEGMENT_BYTES: usize = 4 << 20;
+
+/// Files that a client has uploaded for a restore.
+#[derive(Default)]
+pub(crate) struct StagedFiles {
+    pub files: HashMap<Digest, BlobPin>,
+    /// The task that unpins them after a timeout.
+    pub expiry: Option<AbortOnDropHandle<()>>,
+}
 
 pub(crate) struct BackupState {
     /// `None` if continuous backup is not configured on this replica.

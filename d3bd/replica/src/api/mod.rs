@@ -188,8 +188,8 @@ pub(crate) struct Parts {
     pub(crate) slow: Option<Duration>,
     pub(crate) write_limits: WriteLimits,
     pub(crate) removal: Arc<crate::storage::removal::Removal>,
-    pub(crate) backup: Arc<crate::api::backup_status::BackupState>,
-    pub(crate) history: Arc<crate::api::history::SampleRing>,
+    pub(crate) backup: Arc<backup_status::BackupState>,
+    pub(crate) history: Arc<history::SampleRing>,
 }
 
 impl Parts {
@@ -256,7 +256,7 @@ pub(crate) struct Inner {
     /// The earliest tick at which to notify the driver of another local read.
     local_read_due: AtomicU64,
     pub(crate) limits: Limits,
-    pub(crate) staged: Arc<Mutex<crate::backup::StagedFiles>>,
+    pub(crate) staged: Arc<Mutex<backup_status::StagedFiles>>,
     watchers: Arc<Mutex<EntryWatchers>>,
 }
 

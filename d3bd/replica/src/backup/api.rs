@@ -16,10 +16,11 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::api::backup_status::StagedFiles;
 use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
 use crate::apply::ApplierRequest;
 use crate::backup::download::download;
-use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, StagedFiles, Unpacked};
+use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, Unpacked};
 use crate::event_loop::replies::UnsentWrite;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};

@@ -26,19 +26,10 @@ pub use replay::RestoreTarget;
 pub(crate) use replay::{RestoredFiles, replay};
 pub(crate) use unpack::Unpacked;
 
-use d3b::{ApiError, Code, Digest};
+use d3b::{ApiError, Code};
 use d3b_backup::archive::ArchiveError;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::io_error;
-
-/// Files that a client has uploaded for a restore.
-#[derive(Default)]
-pub(crate) struct StagedFiles {
-    files: std::collections::HashMap<Digest, crate::storage::blobs::BlobPin>,
-    /// The task that unpins them after a timeout.
-    expiry: Option<AbortOnDropHandle<()>>,
-}
 
 /// Converts an archive error to an API error.
 pub(crate) fn archive_error(error: ArchiveError) -> ApiError {

@@ -14,7 +14,7 @@ use crate::apply::repair::Repairer;
 use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, EngineOrder, Work};
 use crate::event_loop::replies::Replies;
 use crate::event_loop::timeline::Timeline;
-use crate::membership::identity::addresses;
+use crate::net::addresses::addresses;
 use crate::net::peer::PeerNetwork;
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::events::{DriverEvent, Events};

@@ -1,6 +1,6 @@
 //! The event loop: feeds batches of events to the driver and executes the resulting effects.
 //!
-//! It runs behind a [mailbox], so the thread that sends an event usually also runs the driver.
+//! It runs behind a [mailbox](crate::tasks::mailbox), so the thread that sends an event usually also runs the driver.
 
 pub(crate) mod effects;
 pub(crate) mod replies;

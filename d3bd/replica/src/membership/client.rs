@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{CHANGE_TIMEOUT, Description, MembershipRequest};
-use crate::error::ReplicaError;
+use crate::fatal::ReplicaError;
 use crate::net::peer::{self, ClusterKey};
 use crate::net::tls::Certificates;
 use crate::settings::ReplicaSettings;

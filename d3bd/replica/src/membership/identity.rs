@@ -1,6 +1,5 @@
 //! Determines a replica's ID, role and peer addresses from its settings and its data directory.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
@@ -10,7 +9,7 @@ use d3b::client::Endpoint;
 use d3b::fs::sync_directory;
 use d3b_paxos::types::Configuration;
 
-use crate::error::ReplicaError;
+use crate::fatal::ReplicaError;
 use crate::net::peer::ClusterKey;
 use crate::settings::{Enrollment, ReplicaSettings, is_wildcard};
 
@@ -170,21 +169,6 @@ fn route_to(listening: SocketAddr, seeds: &[String]) -> SocketAddr {
     let mut routes = seeds.iter().filter_map(local_address).peekable();
     let first = routes.peek().copied();
     routes.find(|ip| !ip.is_loopback()).or(first).map_or(listening, |ip| SocketAddr::new(ip, listening.port()))
-}
-
-/// Returns the addresses of the members that replica `me` connects to, which excludes a member that it replaces.
-/// Addresses set by the operator take precedence, because a replica may have moved.
-pub(crate) fn addresses(
-    configuration: &Configuration,
-    given: &BTreeMap<ReplicaId, String>,
-    me: ReplicaId,
-) -> BTreeMap<ReplicaId, String> {
-    let members = configuration.members.iter();
-    let mut all: BTreeMap<_, _> =
-        members.map(|(id, member)| (*id, given.get(id).unwrap_or(&member.peer).clone())).collect();
-    let own = all.remove(&me);
-    all.retain(|_, address| own.as_ref() != Some(address));
-    all
 }
 
 #[cfg(test)]

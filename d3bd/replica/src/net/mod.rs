@@ -1,5 +1,6 @@
-//! Networking between replicas: the peer transport, its HTTP service, TLS and joining a cluster.
+//! Networking between replicas: the peer transport, its HTTP client and TLS.
 
+pub(crate) mod addresses;
 pub mod handshakes;
 pub mod http_client;
 pub(crate) mod peer;

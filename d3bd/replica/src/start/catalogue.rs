@@ -10,7 +10,7 @@ use d3b_driver::UpgradeMarker;
 use d3b_driver::entries::Needed;
 use d3b_engine::{Engine, Options};
 
-use crate::error::ReplicaError;
+use crate::fatal::ReplicaError;
 use crate::storage::blobs::BlobStore;
 use crate::storage::disk::remove_directory;
 use crate::storage::entry_blobs::blobs_of;

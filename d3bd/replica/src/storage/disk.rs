@@ -5,7 +5,8 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
@@ -94,6 +95,33 @@ pub(crate) fn pause_after_full() {
 /// Returns whether that backoff is still in effect.
 pub(crate) fn is_pausing() -> bool {
     lock(&LAST_FULL).as_ref().is_some_and(|(at, pause, _)| at.elapsed() < *pause)
+}
+
+/// Shared flags for what is waiting for disk space.
+#[derive(Debug, Default)]
+pub(crate) struct DiskPressure {
+    /// No entries are being applied.
+    pub(crate) applies_nothing: AtomicBool,
+    /// The log is retrying a write, so this replica cannot vote.
+    log_waits: Arc<AtomicBool>,
+    /// Some databases are blocked while the others continue.
+    pub(crate) database_waits: AtomicBool,
+}
+
+impl DiskPressure {
+    pub(crate) fn new(log_waits: Arc<AtomicBool>) -> DiskPressure {
+        DiskPressure { log_waits, ..DiskPressure::default() }
+    }
+
+    pub(crate) fn waits(&self) -> Blocked {
+        if self.applies_nothing.load(Ordering::Relaxed) || self.log_waits.load(Ordering::Relaxed) {
+            Blocked::Everything
+        } else if self.database_waits.load(Ordering::Relaxed) {
+            Blocked::Databases
+        } else {
+            Blocked::Nothing
+        }
+    }
 }
 
 /// Free and total space of a file system, in bytes.

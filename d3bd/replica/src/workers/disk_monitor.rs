@@ -3,12 +3,11 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b_driver::{Blocked, Event};
+use d3b_driver::Event;
 
-use crate::storage::disk::DiskSpace;
+use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
 use crate::storage::log::Reserve;
 use crate::tasks::process::Stop;
@@ -19,33 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_IF_SCARCE: Duration = Duration::from_millis(10);
 /// Minimum pause after a poll, as a multiple of its duration. Polls are slow when there are many databases.
 const PAUSE_FACTOR: u32 = 20;
-
-/// Shared flags for what is waiting for disk space.
-#[derive(Debug, Default)]
-pub(crate) struct DiskPressure {
-    /// No entries are being applied.
-    pub(crate) applies_nothing: AtomicBool,
-    /// The log is retrying a write, so this replica cannot vote.
-    log_waits: Arc<AtomicBool>,
-    /// Some databases are blocked while the others continue.
-    pub(crate) database_waits: AtomicBool,
-}
-
-impl DiskPressure {
-    pub(crate) fn new(log_waits: Arc<AtomicBool>) -> DiskPressure {
-        DiskPressure { log_waits, ..DiskPressure::default() }
-    }
-
-    fn waits(&self) -> Blocked {
-        if self.applies_nothing.load(Ordering::Relaxed) || self.log_waits.load(Ordering::Relaxed) {
-            Blocked::Everything
-        } else if self.database_waits.load(Ordering::Relaxed) {
-            Blocked::Databases
-        } else {
-            Blocked::Nothing
-        }
-    }
-}
 
 /// Spawns the monitor thread, which exits when the replica stops. Polls once before returning, so that the first write
 /// has a budget.

@@ -15,7 +15,7 @@ use d3b_backup::media::{MediaCopy, MediaFolder};
 use d3b_driver::Phase;
 
 use crate::api::{Handle, Inner, stopping};
-use crate::error::ReplicaError;
+use crate::fatal::ReplicaError;
 use crate::storage::blobs::{Census, MediaBucket};
 use crate::tasks::blocking::lower_priority;
 use crate::tasks::process::Stop;

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use d3b::{ClusterId, ReplicaId};
-use d3b_driver::PeerMessage;
+use d3b_driver::{DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
 use futures_util::future::BoxFuture;
 use rustix::net::sockopt;
@@ -32,7 +32,6 @@ use tokio_util::either::Either;
 
 use crate::net::handshakes::Handshakes;
 use crate::net::tls::Certificates;
-use crate::storage::log::Durable;
 pub(crate) use call::{call, respond};
 use frame::FrameVersion;
 use handshake::{ConnectionPurpose, HandshakeError, LocalIdentity, VerifiedPeer};
@@ -352,7 +351,7 @@ impl PeerNetwork {
     }
 
     /// Sends messages that depend on a durable log write. `_proof` shows that the write has completed.
-    pub fn send_dependent(&self, _proof: &Durable, messages: Vec<(ReplicaId, PeerMessage)>) {
+    pub fn send_dependent(&self, _proof: &impl DurabilityProof, messages: Vec<(ReplicaId, PeerMessage)>) {
         for (to, message) in messages {
             self.send(to, &message);
         }
