@@ -87,13 +87,17 @@ impl Handle {
         self.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
         let slot = self.read_index(deadline).await?;
-        if !self.status().has_final_role(self.replica()) {
+        let mut status = self.parts().status.clone();
+        let has_role = |now: &DriverStatus| now.has_final_role(self.replica());
+        // The published status can be a few milliseconds older than the read index.
+        let current = status.wait_for(|now| has_role(now) || now.commit >= slot);
+        if !tokio::time::timeout_at(deadline.into(), current).await.is_ok_and(|now| now.is_ok_and(|now| has_role(&now)))
+        {
             return Err(ApiError::new(Code::NotReady, "this replica is a learner and is still catching up")
                 .with_hint("d3bctl cluster status shows its progress"));
         }
         // In a rolling restart, the operator stops the next replica as soon as this one is ready, so this one must be
         // voting by then.
-        let mut status = self.parts().status.clone();
         let serves_reads = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_authoritative);
         let is_known =
             |member: &MemberStatus| member.sqlite.is_some() || self.parts().started.elapsed() > DISCOVERY_TIMEOUT;
