@@ -60,7 +60,7 @@ fn sigterm_transfers_leadership_and_drains_requests() {
 
 /// Runs a daemon that must fail to start, and returns its lowercased stderr.
 #[track_caller]
-fn startup_error(mut command: Command) -> String {
+pub fn startup_error(mut command: Command) -> String {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut process = ChildProcess::spawn(&mut command);
     let status = process.wait_for_exit();
@@ -186,7 +186,7 @@ fn enforce_permissions(command: &mut Command) {
 }
 
 #[test]
-fn startup_errors_name_setting_and_fix() {
+pub fn startup_errors_name_setting_and_fix() {
     let authority = Authority::new();
     let expired = Authority::new();
     expired.replace_node(&["localhost"], SystemTime::now() - Duration::from_secs(60));

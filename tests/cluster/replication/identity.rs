@@ -156,6 +156,20 @@ fn founder_restarts_before_others_join() {
     cluster.replica_mut(1).start_ready();
 }
 
+/// It was first started without `--join`, so it has a cluster of its own and would never join the others.
+#[test]
+fn accidental_cluster_is_refused_even_if_its_address_is_a_seed() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let address = cluster.replica(1).cluster_info().replicas[0].peer.clone();
+    cluster.replica_mut(1).stop();
+    let seeds = format!("{address},127.0.0.1:1");
+    let mut command = d3bd(cluster.directory());
+    command.args(["--listen", "127.0.0.1:0", "--peer-listen", &address, "--join", &seeds, "--data-dir"]);
+    command.arg(&cluster.replica(1).data_dir);
+    let printed = crate::operations::lifecycle::startup_error(command);
+    assert!(printed.contains("belongs to a single-replica cluster"), "{printed}");
+}
+
 #[test]
 fn leave_ignores_address_override_for_default_id() {
     let cluster = Cluster::start();

@@ -118,11 +118,7 @@ pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) 
     // while they added members.
     if formed.members.len() == 1 {
         let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
-        // The first replica of a growing cluster may have the same `peer.join` as the others.
-        let is_seed = |peer| settings.advertise.as_ref() == Some(peer) || settings.join.contains(peer);
-        let is_first =
-            settings.data_dir.join(FOUNDER_FILE).exists() || formed.members.values().any(|it| is_seed(&it.peer));
-        if !settings.join.is_empty() && formed.epoch.0 == 0 && !is_first {
+        if !settings.join.is_empty() && formed.epoch.0 == 0 && !settings.data_dir.join(FOUNDER_FILE).exists() {
             return Err(alone(format!("peer.join points to the cluster at {}", settings.join.join(", "))));
         }
         if non_members.iter().any(|id| **id >= formed.next_id) {
