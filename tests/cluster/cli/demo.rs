@@ -44,6 +44,15 @@ fn demo_survives_leader_failure_and_cleans_up() {
         .collect();
     assert_eq!(pids.len(), 3, "expected three PIDs:\n{printed}");
     assert!(pids.iter().all(|pid| is_alive(*pid)));
+    // tests/compat/demo.py parses these lines.
+    for (id, pid) in (1..).zip(&pids) {
+        let describes = |endpoint: &String| {
+            let line = format!("replica {id} {endpoint} pid {pid}");
+            printed.lines().any(|it| it.split_whitespace().take(5).eq(line.split(' ')))
+        };
+        assert!(endpoints.iter().any(describes), "expected a line for replica {id}:\n{printed}");
+    }
+    assert!((1..=3).any(|id| printed.contains(&format!("replica {id} is the leader"))), "{printed}");
 
     let http = Http::new();
     for endpoint in &endpoints {

@@ -1,33 +1,10 @@
-"""Starts a three-replica cluster, and counts the statements that it receives."""
+"""Counts the statements that a cluster receives."""
 
 import re
-import subprocess
-import tempfile
-import time
 import urllib.error
 import urllib.request
-from contextlib import contextmanager
-from pathlib import Path
 
 TIMEOUT_SECONDS = 120
-
-
-@contextmanager
-def demo_cluster(d3bd):
-    """Yields the replicas' URLs, with the leader first, and the leader's process ID."""
-    with tempfile.NamedTemporaryFile() as log, subprocess.Popen([d3bd, "demo"], stdout=log, stderr=log) as demo:
-        try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while "Ctrl-C" not in (output := Path(log.name).read_text()):
-                assert demo.poll() is None and time.monotonic() < deadline, output
-                time.sleep(0.1)
-            leader = re.search(r"replica (\d) is the leader", output)[1]
-            replicas = re.findall(r"^\s*replica (\d)\s+(http://\S+)\s+pid (\d+)", output, re.MULTILINE)
-            assert len(replicas) == 3, output
-            replicas.sort(key=lambda replica: replica[0] != leader)
-            yield [url for _, url, _ in replicas], replicas[0][2]
-        finally:
-            demo.terminate()
 
 
 def statement_count(endpoints):
