@@ -183,6 +183,8 @@ impl ApplierParts {
 
     /// Deletes unreferenced blobs. Returns `false` if deletion is not allowed right now.
     fn delete_unused(&mut self, sweep: &mut Sweep) -> Result<bool, Failure> {
+        let is_durable = sweep.seen.is_some_and(|seen| seen <= self.retention.durable());
+        assert!(is_durable, "blobs are deleted only after a full pass whose deletions are durable");
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
         sweep.referenced.extend(&files);
         // An unreadable database may reference any blob, and this replica may have the only copy.

@@ -348,6 +348,7 @@ impl Applier {
             let together = crash_history.together(next, *range.slots.end());
             self.unqueued = log.read(next, together, CHUNK_BYTES).map_err(|error| error.to_string())?.into();
         }
+        debug_assert!(self.unqueued.front().is_none_or(|first| first.slot == next), "entries are applied without gaps");
         let end = self.unqueued.back().ok_or_else(|| format!("chosen slot {next} is missing from the log"))?;
         let entry = |record| chosen_entry(record, range.voided.contains(&record.slot));
         if crash_history.suspects(next) {

@@ -176,7 +176,8 @@ impl EffectRunner {
         let fetching = Arc::clone(&self.fetching);
         self.runtime.spawn(async move {
             let result = store_blob(&blobs, &fetcher, from, reference).await;
-            fetching.lock().expect("mutex poisoned").remove(&(from, reference.digest));
+            let was_fetching = fetching.lock().expect("mutex poisoned").remove(&(from, reference.digest));
+            debug_assert!(was_fetching, "only one task fetches an offered blob");
             let _ = events.try_send(Event::BlobFetched { from, reference, result });
         });
         None

@@ -55,7 +55,8 @@ impl Replies {
         let (sender, receiver) = oneshot::channel();
         let mut pending = self.pending();
         if !pending.closed {
-            pending.writes.insert(ticket, ExpectedWrite { sender, _held: held });
+            let earlier = pending.writes.insert(ticket, ExpectedWrite { sender, _held: held });
+            assert!(earlier.is_none(), "two writes with one ticket would get each other's outcome");
         }
         receiver
     }

@@ -39,6 +39,7 @@ impl Handshakes {
 
     /// Registers a pending handshake. Its task must exit when the handshake finishes.
     pub fn add(&mut self, address: SocketAddr, handshake: AbortHandle) {
+        debug_assert!(self.unfinished.len() < self.max, "evict_if_full must be called first");
         self.unfinished.push_back((address, handshake));
     }
 }

@@ -181,6 +181,8 @@ impl PoolState {
             if holder.held == 0 && holder.requests.is_empty() {
                 self.clients.remove(client);
             }
+        } else {
+            debug_assert_eq!(amount, 0, "a client is registered while it holds permits");
         }
     }
 
@@ -207,7 +209,8 @@ impl PoolState {
             && skipped < self.waiting.len()
             && let Some(client) = self.waiting.pop_front()
         {
-            let Some(holder) = self.clients.get_mut(&client) else { continue };
+            let holder = self.clients.get_mut(&client).expect("a waiting client is registered");
+            debug_assert!(!holder.requests.is_empty(), "a client waits only while it has requests");
             while holder.requests.front().is_some_and(|request| request.reply.is_closed()) {
                 holder.requests.pop_front();
             }

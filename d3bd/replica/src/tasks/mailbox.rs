@@ -110,6 +110,7 @@ impl<E: Send + 'static> Mailbox<E> {
         handler: H,
         is_over: impl Fn() -> bool + Send + 'static,
     ) -> std::io::Result<JoinHandle<Option<H>>> {
+        assert!(self.shared.thread.get().is_none(), "a mailbox has only one handler");
         let running = RunningHandler { handler: Box::new(handler), wakes_at: Instant::now() };
         *self.shared.running.lock().expect("no handler has run yet") = Some(running);
         let shared = Arc::clone(&self.shared);
@@ -168,6 +169,7 @@ impl<E: 'static> MailboxState<E> {
 
     fn push(&self, event: E, max: usize) -> Result<(), Refused> {
         let kind = (self.kind)(&event);
+        debug_assert!(kind.is_power_of_two(), "an event kind is a single bit");
         let mut queue = self.queue();
         if queue.closed {
             return Err(Refused::Closed);
@@ -221,6 +223,7 @@ impl<E: 'static> MailboxState<E> {
     fn call_once(&self, running: &mut RunningHandler<E>) -> Instant {
         let burst = {
             let mut queue = self.queue();
+            debug_assert!(queue.events.is_empty() || queue.kinds != 0, "a queued event would never become due");
             if queue.events.len() <= BURST_MAX {
                 queue.kinds = 0;
                 std::mem::take(&mut queue.events)

@@ -255,6 +255,7 @@ impl ScrubRound {
             }
             match log.check(next, end, LOG_BYTES) {
                 LogCheck::Intact { last, bytes } => {
+                    debug_assert!(last <= end, "the check stays within its range");
                     if last < next || !self.speed.read(bytes) || !self.speed.rest() {
                         return;
                     }

@@ -43,7 +43,8 @@ impl QueueReceiver {
 
     fn drain(&mut self) {
         while let Ok(frames) = self.waiting.try_recv() {
-            self.bytes.fetch_sub(frames.len(), Ordering::AcqRel);
+            let queued = self.bytes.fetch_sub(frames.len(), Ordering::AcqRel);
+            debug_assert!(queued >= frames.len(), "frames are counted before they are queued");
         }
     }
 }

@@ -43,6 +43,7 @@ impl ChunkHasher {
 
     /// Only the last chunk may be shorter than [`CHUNK_BYTES`].
     pub(super) fn update(&mut self, chunk: &[u8]) {
+        debug_assert_eq!(self.length(), (self.sums.len() * CHUNK_BYTES) as u64, "an earlier chunk was short");
         self.hasher.update(chunk);
         self.sums.push(xxh3_64(chunk));
     }
@@ -91,6 +92,7 @@ impl ChunkCache {
         {
             state.bytes -= state.sums.remove(&oldest).map_or(0, |sums| entry_bytes(&sums));
         }
+        debug_assert_eq!(state.sums.len(), state.oldest_first.len(), "every cached blob can be evicted");
         Some(sums)
     }
 

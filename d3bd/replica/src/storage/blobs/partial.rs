@@ -84,6 +84,7 @@ impl Partial {
 
     /// Renames an unnamed file to the partial file for `digest`.
     pub(super) fn name(mut self, store: &BlobStore, digest: &Digest) -> io::Result<Partial> {
+        debug_assert!(!self.path.is_named, "only an unnamed file is renamed");
         self.settle()?;
         let path = store.partial_path(digest);
         std::fs::rename(self.path(), &path)?;

@@ -116,6 +116,7 @@ impl PrefetchQueue {
                 let sources = (self.sources)();
                 running.spawn(async move { (fetcher.secure(file.reference, &sources).await, file) });
             }
+            debug_assert!(self.due.len() + running.len() <= self.known.len(), "a file is queued or fetched only once");
             let next = self.due.first_key_value().map(|((at, _), _)| *at);
             let next = next.filter(|_| running.len() < CONCURRENT_MAX);
             tokio::select! {

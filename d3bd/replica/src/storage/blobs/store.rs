@@ -58,6 +58,7 @@ pub struct BlobPin {
 impl Drop for BlobPin {
     fn drop(&mut self) {
         let mut pins = self.shared.pins();
+        debug_assert!(pins.contains_key(&self.digest), "a blob stays pinned until its last pin is dropped");
         if let Some(count) = pins.get_mut(&self.digest) {
             *count -= 1;
             if *count == 0 {

@@ -114,12 +114,14 @@ enum Method {
 impl Check {
     /// Returns the chunk at offset `start` if it is intact.
     fn verify(&mut self, start: u64, chunk: io::Result<Bytes>) -> io::Result<Bytes> {
+        debug_assert!(start.is_multiple_of(CHUNK_BYTES as u64), "blobs are verified in whole chunks");
         let is_intact = match (&chunk, &mut self.method) {
             (Err(error), _) => error.kind() != io::ErrorKind::UnexpectedEof,
             (Ok(bytes), Method::Chunks(sums)) => {
                 sums.get((start / CHUNK_BYTES as u64) as usize) == Some(&xxh3_64(bytes))
             }
             (Ok(bytes), Method::Digest(hasher)) => {
+                debug_assert_eq!(hasher.length(), start, "a digest covers the chunks in order");
                 hasher.update(bytes);
                 hasher.length() < self.blob.size
                     || self.store.chunks().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
@@ -138,6 +140,7 @@ impl FileReader {
     /// Returns the offset and length of the next read. Blobs are read in whole chunks, even if only part of one is
     /// sent.
     fn next_chunk(&self) -> (u64, usize) {
+        debug_assert!(self.ahead.is_none(), "the read-ahead holds the check, so this chunk would be unverified");
         let (start, end) = match &self.check {
             Some(check) => (self.at - self.at % CHUNK_BYTES as u64, check.blob.size.max(self.end)),
             None => (self.at, self.end),
@@ -210,6 +213,7 @@ impl FileReader {
     /// An error ends the stream.
     fn advance(&mut self, chunk: &io::Result<Bytes>) {
         self.at = chunk.as_ref().map_or(self.end, |bytes| self.at + bytes.len() as u64);
+        debug_assert!(self.at <= self.end, "the stream has sent more than the requested range");
     }
 }
 

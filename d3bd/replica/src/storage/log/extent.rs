@@ -49,6 +49,7 @@ pub(super) struct Extent {
 
 impl Extent {
     pub(super) fn add(&mut self, size: RecordSize) {
+        debug_assert!(self.segments.back().is_none_or(|last| last.first < size.slot), "records are added in order");
         self.bytes += size.bytes;
         match self.segments.back_mut() {
             Some(last) if last.records < SEGMENT_RECORDS && last.bytes < SEGMENT_BYTES => {
@@ -68,9 +69,11 @@ impl Extent {
 
     /// Prepends the records that existed at startup.
     pub(super) fn complete(&mut self, mut older: Extent) {
+        assert!(!self.complete, "the older records would be counted twice");
         self.bytes += older.bytes;
         older.segments.append(&mut self.segments);
         self.segments = older.segments;
+        debug_assert!(self.segments.iter().is_sorted_by_key(|segment| segment.first), "the older records come first");
         self.complete = true;
     }
 

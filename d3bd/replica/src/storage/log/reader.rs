@@ -60,6 +60,7 @@ impl RecordCache {
                 newest.bytes -= record.entry.size();
             }
         }
+        debug_assert!(!newest.records.is_empty() || newest.bytes == 0, "an empty cache has no bytes");
     }
 
     /// Adds the sizes of the records that existed at startup.
@@ -98,6 +99,7 @@ impl RecordCache {
             }
             read.push(record.clone());
         }
+        assert!(read.first().is_none_or(|first| first.slot == from), "the cache has no gaps");
         Some(read)
     }
 }
@@ -112,6 +114,7 @@ impl Newest {
                 let first = self.records.front().map_or(record.slot, |first| first.slot);
                 let Some(index) = record.slot.0.checked_sub(first.0) else { return };
                 if let Some(old) = usize::try_from(index).ok().and_then(|index| self.records.get_mut(index)) {
+                    assert_eq!(old.slot, record.slot, "the cache has no gaps");
                     self.bytes = self.bytes - old.entry.size() + record.entry.size();
                     *old = record;
                 }
@@ -125,6 +128,7 @@ impl Newest {
             None if record.slot < self.last => return,
             Some(_) | None => {}
         }
+        assert_eq!(record.slot, self.last, "the cache ends at the last durable slot");
         self.bytes += record.entry.size();
         self.records.push_back(record);
         while self.bytes > CACHE_BYTES && self.records.len() > 1 {

@@ -321,6 +321,7 @@ impl LogThread {
     /// Runs one compaction step.
     fn remove(&mut self) -> Result<(), LogError> {
         let Some(base) = self.cutting else { return Ok(()) };
+        assert!(base <= self.cache.ends().0, "only records below the log base may be deleted");
         match self.store.remove_below(base, CUT_RECORDS, CUT_BYTES)? {
             Some(bytes) => {
                 self.wal.bytes.fetch_add(bytes, Ordering::Relaxed);

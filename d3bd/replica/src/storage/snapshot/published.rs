@@ -58,7 +58,8 @@ pub struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.shared.lock().reserved.remove(&self.number);
+        let reserved = self.shared.lock().reserved.remove(&self.number);
+        debug_assert!(reserved.is_some(), "only its guard ends a reservation");
     }
 }
 
