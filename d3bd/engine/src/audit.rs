@@ -1,5 +1,9 @@
-//! Checks the database directory in small steps after a [quick start](crate::Options::is_quick_start): deletes the
-//! temporary files of earlier processes, and finds databases whose file is missing. Requests do not depend on either.
+//! Checks the database directory in small steps after every start, so that the start itself takes the same time with any
+//! number of databases.
+//!
+//! The audit deletes the temporary files of earlier processes, and opens each database once, to find those whose file is
+//! missing or has [lost commits](crate::database::watermarks). Requests do not depend on it, because every new connection
+//! runs the same checks. It lets the repair of an idle database start while the log still has the lost entries.
 
 use std::fs::{self, ReadDir};
 use std::io;
@@ -14,8 +18,8 @@ use crate::database::watermarks::Watermarks;
 /// Number of directory entries that one step reads.
 const ENTRIES_PER_STEP: usize = 768;
 
-/// Number of databases whose file one step looks for. Each has about three directory entries.
-const DATABASES_PER_STEP: u32 = 256;
+/// Number of databases that one step opens.
+const DATABASES_PER_STEP: u32 = 16;
 
 pub(crate) struct Audit {
     /// `None` once the whole directory has been read.
@@ -57,7 +61,7 @@ impl Audit {
         });
     }
 
-    /// Looks for the files of the next databases. [`Watermarks::is_lost`] reports those that are missing.
+    /// Opens the next databases. [`Watermarks::take_regressed`] returns those that are missing or have lost commits.
     ///
     /// # Errors
     ///
@@ -66,7 +70,11 @@ impl Audit {
         let Some(after) = self.after else { return Ok(()) };
         let ids = catalogue::live_ids_after(|sql| catalogue.own(sql), after, DATABASES_PER_STEP)?;
         self.after = (ids.len() == DATABASES_PER_STEP as usize).then(|| ids.last().copied());
-        ids.into_iter().for_each(|id| _ = watermarks.is_lost(id));
+        for id in ids.into_iter().filter(|id| !watermarks.is_lost(*id)) {
+            if let Err(error) = watermarks.open_reader(id) {
+                tracing::debug!(database = %id, %error, "the audit failed to open a database");
+            }
+        }
         Ok(())
     }
 }

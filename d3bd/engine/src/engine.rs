@@ -61,9 +61,7 @@ pub struct Engine {
     allows_gaps: bool,
     queued: Slot,
     media_unlisted: Cell<u64>,
-    /// Whether media scans still open every database, which also detects those that have regressed.
-    scans_all: Cell<bool>,
-    audit: Option<Audit>,
+    audit: Audit,
     durable: Slot,
     /// Approximate size of the results awaiting [`Engine::publish`], in bytes.
     result_bytes: usize,
@@ -78,7 +76,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Opens the databases in a directory, creating the directory and the catalogue if they are missing.
+    /// Opens the databases in a directory, creating the directory and the catalogue if they are missing. It takes the same
+    /// time with any number of databases: each is checked on first use, or by [`Engine::audit`].
     ///
     /// # Errors
     ///
@@ -88,10 +87,9 @@ impl Engine {
         let io = file_failed(Slot::ZERO, directory);
         let sqlite = failed(Slot::ZERO);
         std::fs::create_dir_all(directory).map_err(io)?;
-        let audit = options.is_quick_start.then(|| Audit::new(directory)).transpose().map_err(io)?;
-        if audit.is_none() {
-            install::clean(directory).map_err(io)?;
-        }
+        let mut audit = Audit::new(directory).map_err(io)?;
+        // The disk may be too full to start.
+        audit.delete_temporary(|_| false);
         replay::recover(directory).map_err(io)?;
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
@@ -99,16 +97,7 @@ impl Engine {
         let durable = catalogue::mark(&catalogue).map_err(sqlite)?;
         let readers = Readers::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());
-        let mut fenced = BTreeMap::new();
-        if audit.is_none() {
-            // The snapshot or backup that this directory came from may have omitted a corrupt database. Databases
-            // created after the durable mark are excluded, because they may not have been built yet.
-            let live = catalogue::live_since(&catalogue, durable).map_err(sqlite)?;
-            let missing = files::without_file(directory, live).map_err(io)?;
-            fenced.extend(missing.into_iter().map(|id| (id, FILE_MISSING.to_owned())));
-        }
-        fenced.extend(catalogue::fenced(&catalogue).map_err(sqlite)?);
-        fenced.into_iter().for_each(|(id, reason)| scheduler.fence(id, reason));
+        catalogue::fenced(&catalogue).map_err(sqlite)?.into_iter().for_each(|(id, reason)| scheduler.fence(id, reason));
         let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
         scheduler.failures.poisoned =
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
@@ -128,7 +117,6 @@ impl Engine {
             allows_gaps: options.replays_backup,
             queued: durable,
             media_unlisted: 0.into(),
-            scans_all: audit.is_none().into(),
             audit,
             durable,
             result_bytes: 0,
@@ -311,40 +299,37 @@ impl Engine {
 
     // Crash recovery.
 
-    /// Runs the next step of the checks that a [quick start](Options::is_quick_start) has skipped. A step takes about a
-    /// millisecond. Returns whether more are left. [`Engine::fence_regressed`] fences the databases that they find.
+    /// Runs the next step of checking the directory after a start, and fences the databases that are missing or have lost
+    /// commits. A snapshot or backup may have omitted a corrupt database. A step takes a few milliseconds. Returns whether
+    /// more are left.
     ///
     /// # Errors
     ///
-    /// Fails if the catalogue cannot be read.
+    /// Fails if the catalogue cannot be read or written.
     pub fn audit(&mut self) -> Result<bool, Fatal> {
         // A cluster restore builds files for databases that have no job of their own.
         let may_delete = !self.load().is_changing_catalogue;
-        let Some(audit) = &mut self.audit else { return Ok(false) };
         let is_busy = |id| {
             let state = self.scheduler.record(id).map(|record| record.state);
             matches!(state, Some(RecordState::Running { .. } | RecordState::Repairing { .. }))
         };
         if may_delete {
-            audit.delete_temporary(is_busy);
+            self.audit.delete_temporary(is_busy);
         }
-        audit.find_lost(&self.router.catalogue, &self.readers.watermarks).map_err(failed(self.queued))?;
-        self.audit.take_if(|audit| audit.is_finished());
-        Ok(self.audit.is_some())
+        self.audit.find_lost(&self.router.catalogue, &self.readers.watermarks).map_err(failed(self.queued))?;
+        self.fence_regressed()?;
+        Ok(!self.audit.is_finished())
     }
 
     /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost
-    /// entries. After a quick start, only the catalogue counts.
+    /// entries. Considers the catalogue, and the first `files_max` files of the directory.
     ///
     /// # Errors
     ///
     /// Fails if the directory cannot be listed.
-    pub fn newest_slot(&self) -> Result<Slot, Fatal> {
+    pub fn newest_slot(&self, files_max: usize) -> Result<Slot, Fatal> {
         let known = self.router.catalogue.state.slot.max(self.queued);
-        if self.audit.is_some() {
-            return Ok(known);
-        }
-        let newest = files::newest_slot(&self.directory, &self.readers.watermarks)
+        let newest = files::newest_slot(&self.directory, &self.readers.watermarks, files_max)
             .map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(known))
     }
@@ -601,11 +586,14 @@ impl Engine {
     }
 
     /// Returns the in-service databases in which a checksum mismatch was detected since the last call, each with a
-    /// description.
+    /// description. A report about the catalogue is kept for [`crate::is_corruption_reported`].
     #[must_use]
     pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
         let served = |found: checksum::Corruption| {
             let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
+            if id == DatabaseId::catalogue() {
+                checksum::report_again(found.clone());
+            }
             (!self.corrupt().contains_key(&id)).then_some((id, found.reason))
         };
         checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
@@ -762,7 +750,6 @@ impl Engine {
         loop {
             let ids = scan.candidates(created_after, after).map_err(failed(self.queued))?;
             if ids.is_empty() {
-                self.scans_all.set(self.scans_all.get() && created_after.is_some());
                 return Ok(None);
             }
             for id in ids {
@@ -789,9 +776,6 @@ impl MediaScan<'_> {
         if let Some(slot) = created_after {
             return catalogue::created_after(catalogue, slot, after, MEDIA_DATABASES);
         }
-        if engine.scans_all.get() {
-            return catalogue::live_ids_after(|sql| catalogue.own(sql), after, MEDIA_DATABASES);
-        }
         let unstored =
             engine.readers.watermarks.unsaved_with_media().into_iter().chain(engine.corrupt().keys().copied());
         let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > after).collect();
@@ -802,8 +786,7 @@ impl MediaScan<'_> {
     fn must_open(&self, id: DatabaseId) -> rusqlite::Result<bool> {
         let engine = self.0;
         // The watermark of a fenced database does not cover its rejected entries.
-        let may_have_media = engine.scans_all.get()
-            || engine.corrupt().contains_key(&id)
+        let may_have_media = engine.corrupt().contains_key(&id)
             || engine.readers.watermarks.get(id)?.is_none_or(|watermark| watermark.may_have_media());
         Ok(may_have_media && catalogue::exists(&engine.router.catalogue, id)?)
     }

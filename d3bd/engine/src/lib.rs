@@ -8,7 +8,7 @@
 //! * `catalogue` tracks which databases exist and who may access them, and creates their files.
 //! * `database` applies entries to one database that is open for writing.
 //! * [`reader`] runs concurrently with the engine: queries, transaction overlays, snapshots and scrubbing.
-//! * `audit` checks the directory in the background after a quick start.
+//! * `audit` checks the directory in the background after a start.
 //! * `entry` and `error` define plain data types.
 //!
 //! The `d3b-sqlite` crate makes SQLite itself deterministic and bounds its resource use.
@@ -38,7 +38,9 @@ pub use d3b_sqlite::patches::ensure_patched_sqlite;
 pub use d3b_sqlite::time_slice::ThreadPriority;
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
 pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
-pub use database::files::{Checkpoint, catalogue_bytes, checkpoint_all, find_catalogue_corruption, find_corruption};
+pub use database::files::{
+    Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption, is_corruption_reported,
+};
 pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
 pub use database::size::{MEDIA_ROW_BYTES, size_of_file};
@@ -86,9 +88,6 @@ pub struct Options {
     /// Whether this is a temporary engine that replays a backup. Its log may omit the entries of other databases, and it
     /// leaves the process-wide memory limit alone.
     pub replays_backup: bool,
-    /// Whether to skip the startup checks that take longer with more databases. A database is then checked on first
-    /// use, and the caller must run [`Engine::audit`].
-    pub is_quick_start: bool,
 }
 
 impl Default for Options {
@@ -102,7 +101,6 @@ impl Default for Options {
             defers_on: None,
             execution: EXECUTION,
             replays_backup: false,
-            is_quick_start: false,
         }
     }
 }

@@ -8,7 +8,6 @@ mod catalogue;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -75,8 +74,9 @@ const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const START_LIFETIME: Ticks = Ticks(600_000);
 /// Maximum number of acknowledged writes in a transaction that is kept open for batching.
 const OPEN_ENTRIES_MAX: usize = 256;
-/// With a smaller catalogue, which has up to a few hundred databases, every start runs all checks.
-const QUICK_START_BYTES_MIN: u64 = 512 << 10;
+/// Maximum number of files that a start inspects for entries beyond the end of the log; enough for 1,000 databases. With
+/// more, a truncated log is also detected by the catalogue and the crash marker.
+const CHECKED_FILES_MAX: usize = 4_096;
 
 /// What the hosting process provides to the replica.
 pub struct Host<'a> {
@@ -169,7 +169,6 @@ impl OpenReplica {
             open_entries_max: OPEN_ENTRIES_MAX,
             defers_on: Some(settings.id),
             execution: execution(),
-            is_quick_start: is_quick_start(&settings.data_dir).map_err(directory)?,
             ..d3b_engine::Options::default()
         };
         let upgrade_marker = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
@@ -177,7 +176,7 @@ impl OpenReplica {
         let (mut engine, lost_catalogue) =
             catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
-        check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
+        check_end(&settings.data_dir, &log, engine.newest_slot(CHECKED_FILES_MAX)?.max(reached))?;
         let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {
@@ -593,16 +592,6 @@ impl RunningReplica {
     }
 }
 
-/// Returns whether to skip the checks that take longer with more databases. They run after a reboot, which may have lost
-/// writes, and when the replica restarts within a process, which it does after finding its catalogue corrupt.
-fn is_quick_start(data_dir: &Path) -> std::io::Result<bool> {
-    static HAS_STARTED: AtomicBool = AtomicBool::new(false);
-    let bytes_min = d3b::test_override("D3B_TEST_QUICK_START_BYTES").unwrap_or(QUICK_START_BYTES_MIN);
-    Ok(!HAS_STARTED.swap(true, Ordering::Relaxed)
-        && d3b_engine::catalogue_bytes(&data_dir.join("databases")) >= bytes_min
-        && crash_marker::is_reliable(data_dir)?)
-}
-
 /// Returns random bytes from the operating system.
 fn random<const N: usize>() -> Result<[u8; N], ReplicaError> {
     let mut bytes = [0; N];
@@ -675,8 +664,11 @@ fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(),
 fn find_stall(marks: &CrashMarker, log: &log::LogReader, engine: &mut Engine) -> Result<Option<Stall>, ReplicaError> {
     let Some(stall) = marks.crash_history().stall() else { return Ok(None) };
     let records = log.read(stall.slot, stall.slot, 0).map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
-    let applied = records.first().map(|record| engine.has_applied(&chosen_entry(record, false))).transpose()?;
-    Ok((applied != Some(true)).then_some(stall))
+    match records.first().map(|record| engine.has_applied(&chosen_entry(record, false))).transpose() {
+        // The running replica receives the report, and restarts to recover its catalogue.
+        Err(d3b_engine::Fatal::Sqlite { source, .. }) if d3b_engine::is_checksum_mismatch(&source) => Ok(Some(stall)),
+        applied => Ok((applied? != Some(true)).then_some(stall)),
+    }
 }
 
 fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, ReplicaError> {

@@ -304,8 +304,8 @@ fn corrupt_catalogue_is_rebuilt_from_peer_or_log() {
 }
 
 #[test]
-fn corruption_is_found_after_quick_start() {
-    let options = ClusterOptions { replicas: 1, ..with_scrubber() }.environment("D3B_TEST_QUICK_START_BYTES", "0");
+fn catalogue_corruption_is_found_after_the_start() {
+    let options = ClusterOptions { replicas: 1, ..with_scrubber() };
     let mut cluster = Cluster::with(options);
     cluster.create_with("busy", "t(x)");
     cluster.replica(1).run("busy", "INSERT INTO t VALUES('precious')");

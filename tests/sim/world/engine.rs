@@ -98,7 +98,9 @@ impl Machine for Real {
             execution,
             ..Options::default()
         };
-        let engine = Engine::open(&directory, options).map_err(|fatal| fatal.to_string())?;
+        let mut engine = Engine::open(&directory, options).map_err(|fatal| fatal.to_string())?;
+        // As in `d3bd`, the first step precedes the first entry. It covers the few databases of a simulation.
+        engine.audit().map_err(|fatal| fatal.to_string())?;
         let synced = std::mem::take(&mut image.synced);
         Ok(Real {
             engine: RefCell::new(engine),

@@ -94,13 +94,6 @@ impl CrashHistory {
         self.stall
     }
 
-    /// Returns whether the previous process started during the given boot, and without suspects. If it has crashed, no
-    /// entry can be a poison entry yet.
-    #[must_use]
-    pub fn is_calm_during(&self, boot: &str) -> bool {
-        self.boot.as_deref() == Some(boot) && self.suspects.is_none()
-    }
-
     /// Returns the last entry that an earlier process may have applied and acknowledged.
     #[must_use]
     pub fn possibly_applied(&self) -> Slot {

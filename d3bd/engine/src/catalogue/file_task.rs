@@ -213,7 +213,7 @@ impl FileTask {
 }
 
 fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<Connection, InstallError> {
-    // After a quick start, it may not have been fenced yet.
+    // The audit may not have fenced it yet.
     if matches!(watermarks.path(id).try_exists(), Ok(false)) {
         return Err(unusable_source(FILE_MISSING));
     }

@@ -226,18 +226,6 @@ pub(crate) fn is_temporary(path: &Path) -> bool {
     [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end))
 }
 
-/// Removes incomplete files left by an earlier process.
-pub(crate) fn clean(directory: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if is_temporary(&path) {
-            // The background deletion thread may have removed it already.
-            if_exists(fs::remove_file(&path))?;
-        }
-    }
-    Ok(())
-}
-
 /// Removes a database file and its sidecar files. The main file goes first, because it must never be opened without
 /// them.
 ///

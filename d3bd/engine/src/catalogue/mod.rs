@@ -667,12 +667,6 @@ pub(crate) fn set_poisoned(
     all.try_for_each(|(slot, id)| insert.execute(params![slot.0, id.to_string()]).map(drop))
 }
 
-/// Returns the existing databases that were created at or before `slot`.
-pub(crate) fn live_since(catalogue: &Database, slot: Slot) -> rusqlite::Result<Vec<DatabaseId>> {
-    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL AND from_slot <= ?";
-    catalogue.own(sql)?.query_map([slot.0], |row| id_of(row, 0))?.collect()
-}
-
 /// Returns the databases that were dropped or replaced in the slot range `(after, upto]`.
 pub(crate) fn ended_between(
     catalogue: &Database,

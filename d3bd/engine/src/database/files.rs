@@ -1,6 +1,5 @@
 //! Database files on disk: listing, syncing and WAL checkpoints.
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -84,10 +83,10 @@ pub fn find_catalogue_corruption(directory: &Path) -> Option<String> {
     find_corruption(&database::path(directory, DatabaseId::catalogue()))
 }
 
-/// The size of the catalogue's main file in `directory`, or 0 if there is none.
+/// Whether this process has found a corrupt page in `directory` that no engine has dealt with. Takes the reports.
 #[must_use]
-pub fn catalogue_bytes(directory: &Path) -> u64 {
-    database::path(directory, DatabaseId::catalogue()).metadata().map_or(0, |file| file.len())
+pub fn is_corruption_reported(directory: &Path) -> bool {
+    !checksum::take_corrupt(directory).is_empty()
 }
 
 /// Checkpoints the WALs in a directory until a deadline. Call it after a clean shutdown. Otherwise any other program that reads a
@@ -111,30 +110,18 @@ pub(crate) fn fenced_rejection(reason: &str) -> Rejection {
     )
 }
 
-/// Filters `databases` down to those that have no file.
-///
-/// # Errors
-///
-/// Fails if the directory cannot be listed.
-pub(crate) fn without_file(directory: &Path, mut databases: Vec<DatabaseId>) -> io::Result<Vec<DatabaseId>> {
-    let files =
-        std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<HashSet<PathBuf>>>()?;
-    databases.retain(|id| !files.contains(&database::path(directory, *id)));
-    Ok(databases)
-}
-
 /// Maximum number of databases that [`newest_slot`] reads. A killed process may leave any number of non-empty WALs.
 const NEWEST_READ_MAX: usize = 64;
 
-/// Returns the highest applied slot among the most recently written databases. Unreadable files are skipped; their next
-/// use reports the corruption.
+/// Returns the highest applied slot of the most recently written databases among the first `files_max` files. Unreadable
+/// files are skipped; their next use reports the corruption.
 ///
 /// # Errors
 ///
 /// Fails if the directory cannot be listed.
-pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
+pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks, files_max: usize) -> io::Result<Slot> {
     let mut written = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
+    for entry in std::fs::read_dir(directory)?.take(files_max) {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let id = name.strip_suffix(".sqlite3-wal").and_then(|id| id.parse::<Digest>().ok()).map(DatabaseId);

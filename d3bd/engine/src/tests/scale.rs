@@ -120,7 +120,7 @@ fn media(lab: &mut Lab) -> Vec<Digest> {
 /// A lab with `count` idle tenants, each with a database, a quota, an account and a token. Only their catalogue rows
 /// exist, so the test also fails if anything opens them.
 fn with_tenants(count: u32) -> Lab {
-    let mut lab = Lab::in_memory(Options { is_quick_start: true, ..Options::default() });
+    let mut lab = Lab::in_memory(Options::default());
     run(&mut lab, None, create_account("zoe", Role::Admin));
     run(&mut lab, None, create_account("model", Role::Reader));
     lab.engine().checkpoint().unwrap();
@@ -249,7 +249,7 @@ fn cached_accounts_follow_every_change() {
 
 #[test]
 fn media_scan_finds_files_before_and_after_checkpoints() {
-    let mut lab = Lab::with_tables(Options { is_quick_start: true, ..Options::default() }, ["shop", "blog"]);
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "blog"]);
     let blob = lab.blob(b"a picture");
     let add = MediaChange::Upload { file_id: file_id("cat"), blob, media_type: "image/png".to_owned() };
     let rename = CatalogueChange::Rename { name: name("shop"), to: name("store"), file_id: file_id("store") };
@@ -272,22 +272,29 @@ fn media_scan_finds_files_before_and_after_checkpoints() {
 }
 
 #[test]
-fn quick_start_finds_missing_and_temporary_files_later() {
-    let mut lab = Lab::with_tables(Options { is_quick_start: true, ..Options::default() }, ["shop", "blog"]);
+fn missing_files_are_found_on_first_use_or_by_the_audit() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "blog"]);
     let ids = [lab.id("shop"), lab.id("blog")];
     lab.engine = None;
     let paths = ids.map(|id| crate::database::path(&lab.databases(), id));
     paths.iter().for_each(|path| fs::remove_file(path).unwrap());
-    let leftover = paths[0].with_extension("vacuum.tmp");
-    fs::write(&leftover, b"half").unwrap();
     lab.restart();
     let engine = lab.engine();
     assert_eq!(engine.readers().describe().schema(&name("shop")).unwrap_err().code, Code::DatabaseFenced);
     engine.fence_regressed().unwrap();
     assert_eq!(engine.corrupt().keys().collect::<Vec<_>>(), [&ids[0]]);
-    assert!(leftover.exists());
     assert!(!engine.audit().unwrap());
-    engine.fence_regressed().unwrap();
     assert_eq!(engine.corrupt().len(), 2);
-    assert!(!leftover.exists());
+}
+
+#[test]
+fn the_audit_deletes_the_temporary_files_that_the_start_has_left() {
+    let mut lab = Lab::in_memory(Options::default());
+    let leftovers: Vec<_> = (0..1_000).map(|n| lab.databases().join(format!("{n}.vacuum.tmp"))).collect();
+    leftovers.iter().for_each(|path| fs::write(path, b"half").unwrap());
+    lab.restart();
+    let left = || leftovers.iter().filter(|path| path.exists()).count();
+    assert!((1..leftovers.len()).contains(&left()), "a start does one step of the work");
+    assert!(!lab.engine().audit().unwrap());
+    assert_eq!(left(), 0);
 }

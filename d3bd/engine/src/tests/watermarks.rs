@@ -196,6 +196,17 @@ fn detects_regression_on_reopen() {
 }
 
 #[test]
+fn the_audit_finds_lost_commits_in_an_idle_database() {
+    let (mut lab, id, path) = filled();
+    crash(&mut lab, &path, truncate_wal);
+    assert!(lab.engine().corrupt().is_empty());
+    assert!(!lab.engine().audit().unwrap());
+    assert!(lab.engine().corrupt().contains_key(&id));
+    replay(&mut lab, id, 1).unwrap();
+    check_healed(&mut lab, ROWS);
+}
+
+#[test]
 fn recovers_from_crash_while_installing_replayed_copy() {
     let (mut lab, id, path) = filled();
     crash(&mut lab, &path, truncate_wal);

@@ -61,13 +61,6 @@ pub(crate) fn reached(data_dir: &Path) -> io::Result<Slot> {
     read(data_dir).map(|previous| previous.reached)
 }
 
-/// Returns whether the previous process left an intact marker since the last reboot, and was not in a crash loop. In
-/// that case no write to the files was lost, and [`reached`] is exact.
-pub(crate) fn is_reliable(data_dir: &Path) -> io::Result<bool> {
-    let history = read(data_dir)?.crash_history;
-    Ok(boot_id().is_some_and(|boot| history.is_calm_during(&boot)))
-}
-
 /// Deletes the marker files. Used when the replica becomes a new cluster that continues from the end of its local log.
 pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
     [FILE, ACKNOWLEDGED].iter().try_for_each(|file| crate::storage::disk::remove_file(&data_dir.join(file)))

@@ -58,7 +58,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to close idle databases, meaning those with no entries applied during the last interval.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// Minimum delay between the steps of [`Engine::audit`].
-const AUDIT_INTERVAL: Duration = Duration::from_millis(500);
+const AUDIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before retrying a blob that no peer could provide.
 const FETCH_RETRY: Duration = Duration::from_millis(500);
 
@@ -191,7 +191,6 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         with_files: BTreeMap::new(),
         round: None,
         is_idle: true,
-        is_catalogue_corrupt: false,
         unmarked: None,
         fetching: None,
         reported_corrupt: BTreeSet::new(),
@@ -224,7 +223,6 @@ struct Applier {
     round: Option<Instant>,
     /// Whether no job is running or ready.
     is_idle: bool,
-    is_catalogue_corrupt: bool,
     /// A suspect entry that an earlier process has already applied. It is not marked again.
     unmarked: Option<Slot>,
     /// Fetches the file that the catalogue is waiting for.
@@ -323,7 +321,7 @@ impl Applier {
         let is_busy = self.sweeps.sweep.is_some() || self.missing_files.is_scanning() || self.fetching.is_some();
         Ok(NextStep::Wait(if self.queue()? || load.results > 0 {
             Duration::ZERO
-        } else if is_busy || load.running + load.suspended > 0 {
+        } else if is_busy || self.next_audit.is_some() || load.running + load.suspended > 0 {
             BUSY_POLL_INTERVAL
         } else {
             IDLE_POLL_INTERVAL
@@ -448,7 +446,7 @@ impl Applier {
         let ApplierParts { engine, marks, stop, .. } = &self.parts;
         self.stage = ApplierStage::Failed;
         engine.interrupt();
-        if self.is_catalogue_corrupt || engine.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
+        if engine.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
             marks.clear(engine.queued());
             tracing::error!(cause = failure.cause, "the catalogue is corrupt; restarting to recover it");
             if !stop.asked() {
@@ -519,7 +517,6 @@ impl Applier {
         self.parts.engine.retry(&self.parts.blobs);
         crate::storage::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
         for (database, reason) in self.parts.engine.take_corrupt() {
-            self.is_catalogue_corrupt |= database == DatabaseId::catalogue();
             self.parts.engine.set_corrupt(database, reason)?;
         }
         // A lone replica cannot repair from a peer, so let stale reads use the pages that are still intact.
@@ -576,7 +573,8 @@ impl Applier {
         {
             parts.events.send(Event::MissingFiles { count, scanned });
         }
-        parts.sweep(&mut self.sweeps)
+        // A sweep must see every unreadable database, because this replica may have the only copy of its blobs.
+        if self.next_audit.is_some() { Ok(()) } else { parts.sweep(&mut self.sweeps) }
     }
 
     /// Executes a request. The sender may no longer be waiting for the reply.

@@ -39,13 +39,12 @@ pub(crate) fn open_engine(
     let failed = |source| ReplicaError::Directory { path: data_dir.to_owned(), source };
     let databases = data_dir.join("databases");
     remove_directory(&data_dir.join(PLACEHOLDER)).map_err(failed)?;
-    // Every read verifies its pages, and the scrubber begins with the catalogue.
-    if options.is_quick_start
+    // Every read verifies its pages, and the scrubber begins with the catalogue, so it is only read in full after a failure.
+    if !d3b_engine::is_corruption_reported(&databases)
         && let Ok(engine) = Engine::open(&databases, options)
     {
         return Ok((engine, None));
     }
-    let options = Options { is_quick_start: false, ..options };
     let Some(reason) = d3b_engine::find_catalogue_corruption(&databases) else {
         return Ok((Engine::open(&databases, options)?, None));
     };

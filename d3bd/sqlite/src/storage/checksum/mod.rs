@@ -27,7 +27,7 @@ use std::path::Path;
 use d3b::{Digest, Hasher};
 use rusqlite::{Connection, ffi};
 
-pub use reports::{Corruption, take_corrupt};
+pub use reports::{Corruption, report_again, take_corrupt};
 pub use sums::path;
 use sums::{Sums, corrupt, is_page_size, read_padded};
 pub(crate) use verifier::{Checksums, Verifier};

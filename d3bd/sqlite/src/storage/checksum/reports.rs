@@ -33,6 +33,13 @@ pub(super) fn report(file: FileIdentity, corruption: Corruption) {
     }
 }
 
+/// Undoes [`take_corrupt`] for one report.
+pub fn report_again(corruption: Corruption) {
+    if let Some(file) = identity(&corruption.path) {
+        report(file, corruption);
+    }
+}
+
 /// Takes the first report for each file in `directory` since the last call. Makes no system call if there are no reports.
 pub fn take_corrupt(directory: &Path) -> Vec<Corruption> {
     let mut taken = Vec::new();
