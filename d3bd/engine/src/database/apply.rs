@@ -251,28 +251,14 @@ pub(crate) fn reject_unknown_database(
     entry: Entry<'_>,
     name: &DatabaseName,
 ) -> rusqlite::Result<Execution> {
-    reject(catalogue, entry, || catalogue::not_found(name))
+    reject(catalogue, entry, catalogue::not_found(name))
 }
 
-/// Rejects a voided entry. The outcome is stored under its idempotency key, so a retry gets the same response.
-pub(crate) fn reject_voided(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
-    reject(database, entry, voided_rejection)
-}
-
-pub(crate) fn voided_rejection() -> Rejection {
-    let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
-    Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
-}
-
-/// Rejects an operation, unless its idempotency key already has an outcome.
-fn reject(
-    database: &mut Database,
-    entry: Entry<'_>,
-    rejection: impl FnOnce() -> Rejection,
-) -> rusqlite::Result<Execution> {
+/// Rejects an operation, unless its idempotency key already has an outcome. A retry gets the same response.
+pub(crate) fn reject(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Execution> {
     let conclusion = match conclude_by_key(database, entry)? {
         Some(conclusion) => conclusion,
-        None => conclude(database, entry, Err(rejection()), "")?,
+        None => conclude(database, entry, Err(rejection), "")?,
     };
     Ok(Execution::Done(conclusion))
 }

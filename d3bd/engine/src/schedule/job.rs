@@ -254,8 +254,7 @@ impl Job {
             self.is_dirty |= !mutant!(PreviousProcessAssumedSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
             // A repair may install a copy that is past a voided keyless write, whose client is still waiting.
-            let is_voided = queued.voided && self.catalogue.is_none();
-            let outcome = outcome.or_else(|| is_voided.then(|| Err(apply::voided_rejection())));
+            let outcome = outcome.or_else(|| queued.void_rejection().map(Err));
             let result = Applied { outcome, executed_at: executed_at.unwrap_or(entry.slot), ..queued.result() };
             self.result_bytes += result_bytes(&result);
             self.results.extend(queued.effect.is_none().then_some(result));
@@ -280,8 +279,8 @@ impl Job {
         database.begin()?;
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
-        } else if queued.voided && !queued.is_voided_by_task() {
-            apply::reject_voided(database, entry)?
+        } else if let Some(rejection) = queued.void_rejection() {
+            apply::reject(database, entry, rejection)?
         } else if let Some(auth_failure) = queued.auth_failure {
             Execution::Done(apply::reject_without_storing(database, entry, auth_failure.into())?)
         } else if let Some(catalogue) = &mut self.catalogue {

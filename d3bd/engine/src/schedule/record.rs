@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
-use d3b::{BlobReference, CatalogueChange, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
+use d3b::{
+    BlobReference, CatalogueChange, Client, Code, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot,
+};
 use d3b_sqlite::time_slice::TimeSlice;
 
 use crate::catalogue::access::AuthFailure;
@@ -271,6 +273,14 @@ impl QueuedEntry {
 
     pub fn operation(&self) -> &Operation {
         &self.command.keyed.operation
+    }
+
+    /// The outcome of a voided entry, unless its file task decides it.
+    pub fn void_rejection(&self) -> Option<Rejection> {
+        (self.voided && !self.is_voided_by_task()).then(|| {
+            let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
+            Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
+        })
     }
 
     pub fn client(&self) -> Client {
