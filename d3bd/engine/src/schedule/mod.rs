@@ -316,7 +316,8 @@ impl Scheduler {
                 DatabaseError::Corrupt(format!("it applied slot {}, which the cluster has voided", applied.slot));
             job.failure = Some(JobFailure { error: error.into(), entry: None });
         }
-        if job.has_failed_sync && !is_catalogue {
+        // A fenced database has no job that could recover from it, and its file will be replaced.
+        if job.has_failed_sync && !is_catalogue && !self.fenced.contains_key(&id) {
             self.failures.unsynced.insert(id, false);
         }
         let state = match job.failure.take() {

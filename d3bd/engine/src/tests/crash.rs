@@ -311,3 +311,20 @@ fn after_a_failed_sync_the_wal_is_checkpointed_and_truncated() {
     assert_eq!(wal.metadata().unwrap().len(), 0, "nothing may depend on the unsynced WAL");
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
 }
+
+#[test]
+fn a_failed_sync_in_a_fenced_database_does_not_hold_back_the_durable_mark() {
+    let mut lab = Lab::with_database("shop");
+    let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
+    lab.open_database(id).checkpoint_on_every_commit().unwrap();
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    let engine = lab.engine.as_mut().unwrap();
+    engine.queue([lab.log.last().unwrap().borrow()]).unwrap();
+    let mut job = engine.next_job().unwrap().unwrap();
+    engine.set_corrupt(id, "found during the job".to_owned()).unwrap();
+    d3b_sqlite::testing::fail_next_sync();
+    job.run(&lab.files);
+    engine.end_job(job).unwrap();
+    assert!(engine.next_job().unwrap().is_none());
+    assert_eq!(engine.checkpoint().unwrap(), engine.queued());
+}
