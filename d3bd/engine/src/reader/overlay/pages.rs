@@ -51,10 +51,10 @@ impl Pages {
     ///
     /// Fails if the database header cannot be read.
     pub fn new(snapshot: Connection) -> rusqlite::Result<Pages> {
+        let page_size = snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
         let mut pages =
-            Pages { snapshot, written: HashMap::new(), page_size: 0, count: 0, schema_version: 0, snapshots: 0 };
+            Pages { snapshot, written: HashMap::new(), page_size, count: 0, schema_version: 0, snapshots: 0 };
         pages.begin()?;
-        pages.page_size = pages.snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
         Ok(pages)
     }
 
@@ -168,5 +168,17 @@ impl Pages {
 impl Drop for Pages {
     fn drop(&mut self) {
         self.truncate(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_that_cannot_begin_is_an_error() {
+        let snapshot = Connection::open_in_memory().unwrap();
+        snapshot.execute_batch("BEGIN").unwrap();
+        assert!(Pages::new(snapshot).is_err());
     }
 }
