@@ -66,20 +66,6 @@ impl IndexDefinition {
         })
     }
 
-    /// Counts the rows that satisfy a partial index's condition. Returns `None` for other indexes, or if the condition
-    /// fails for a row.
-    fn count_selected(&self, connection: &Connection) -> rusqlite::Result<Option<i64>> {
-        let (_, Some(condition)) = self.split() else { return Ok(None) };
-        let sql = format!(
-            "SELECT count(CASE WHEN {condition} THEN 1 END) FROM main.{} NOT INDEXED",
-            quoted_name(&self.table)
-        );
-        match connection.query_row(&sql, [], |row| row.get(0)) {
-            Err(error) if has_code(&error, ErrorCode::Unknown) => Ok(None),
-            counted => counted,
-        }
-    }
-
     /// Rebuilds the index. Returns false if it needs a missing function or collation.
     ///
     /// # Errors
@@ -165,16 +151,12 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     missing::add_collations(copy)?;
     // SAFETY: the connection is open. A null list drops all modules, so no virtual table is checked.
     unsafe { ffi::sqlite3_drop_modules(copy.handle(), std::ptr::null_mut()) };
-    // `integrity_check` does not detect surplus entries in a partial index.
-    let counts = || indexes.iter().map(|index| index.count_selected(copy)).collect::<rusqlite::Result<Vec<_>>>();
-    let own_counts = counts()?;
     // Convert REALs to text with 15 digits, like older versions. Since 3.55, only a test control can change this.
     let digits = ffi::SQLITE_TESTCTRL_FP_DIGITS;
     // SAFETY: the connection is open. This control takes a connection, an integer and a nullable pointer.
     unsafe { ffi::sqlite3_test_control(digits, copy.handle(), 15 as c_int, std::ptr::null_mut::<c_int>()) };
     let other_build = OperationContext { rounds_up: true, ..OperationContext::default() };
-    let other_counts = other_build.run(counts).0?;
-    let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
+    let mut differing = BTreeSet::new();
     let mut check = |argument: &str| {
         let sql = format!("PRAGMA integrity_check({argument})");
         let mut findings = 0;
@@ -206,4 +188,24 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
         Ok(index.name.clone())
     };
     differing.into_iter().map(|at| suspend(&indexes[at])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suspends_partial_indexes_that_would_have_missing_or_surplus_entries() {
+        let copy = Connection::open_in_memory().unwrap();
+        let sine: f64 = copy.query_row("SELECT sin(0.5)", [], |row| row.get(0)).unwrap();
+        copy.execute_batch(
+            "CREATE TABLE t(x, sine);
+             CREATE INDEX surplus ON t(x) WHERE sin(x) <= sine;
+             CREATE INDEX missing ON t(x) WHERE sin(x) > sine;
+             CREATE INDEX stable ON t(x) WHERE sin(x) > 0",
+        )
+        .unwrap();
+        copy.execute("INSERT INTO t VALUES(0.5, ?)", [sine]).unwrap();
+        assert_eq!(suspend(&copy).unwrap(), ["surplus", "missing"]);
+    }
 }
