@@ -28,7 +28,12 @@ struct LocalCopy {
 
 impl LocalCopy {
     /// Creates a copy that is empty, or current if `is_source`.
+    ///
+    /// # Safety
+    ///
+    /// `schema` must be NULL or a C string.
     unsafe fn new(db: &Locked, schema: Text, is_source: bool) -> Result<LocalCopy> {
+        // SAFETY: guaranteed by the caller.
         if !unsafe { is_main(schema) } {
             return Err(Error::unsupported("copying a database other than main"));
         }
@@ -107,7 +112,12 @@ export! {
     };
 }
 
+/// # Safety
+///
+/// Same as `sqlite3_backup_init`.
 unsafe fn start(to: Db, to_schema: Text, from: Db, from_schema: Text) -> Result<BackupHandle> {
+    // SAFETY: the caller guarantees that both connections are open and both names are C strings. The local copies that
+    // replace them stay open in the registry until the backup is finished.
     unsafe {
         let target = to.state().map(|db| LocalCopy::new(&db, to_schema, false)).transpose()?;
         let source = from.state().map(|db| LocalCopy::new(&db, from_schema, true)).transpose()?;

@@ -133,7 +133,11 @@ fn is_unsupported(option: c_int, value: c_int) -> bool {
     }
 }
 
+/// # Safety
+///
+/// `schema` must be NULL or a C string.
 pub(super) unsafe fn is_main(schema: Text) -> bool {
+    // SAFETY: guaranteed by the caller.
     schema.is_null() || unsafe { string(schema) }.eq_ignore_ascii_case("main")
 }
 

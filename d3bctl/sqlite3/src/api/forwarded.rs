@@ -24,17 +24,24 @@ extern "C" fn initialize() {
     resolve();
     install_fork_handlers();
     if let Some(version) = find("sqlite3_version\0") {
+        // SAFETY: in the real SQLite, this symbol is a constant C string, and the library is never unloaded.
         let version = unsafe { CStr::from_ptr(version.cast()) }.to_bytes();
+        // SAFETY: at most 6 of the 7 bytes are written, by the constructor, before the program can read them.
         unsafe { (&raw mut sqlite3_version).cast::<u8>().copy_from(version.as_ptr(), version.len().min(6)) };
     }
 }
 
 /// Passes on the program's `sqlite3_temp_directory`. The real SQLite has its own variable.
+///
+/// A change to NULL is passed on too, because the program may have freed the old string.
 pub(super) fn pass_temp_directory() {
+    static PASSED: AtomicPtr<c_char> = AtomicPtr::new(null_mut());
     let directory = sqlite3_temp_directory.load(Ordering::Relaxed);
-    if !directory.is_null()
+    if PASSED.swap(directory, Ordering::Relaxed) != directory
         && let Some(variable) = find("sqlite3_temp_directory\0")
     {
+        // SAFETY: this symbol is a writable `char *`. It is only written after the program has changed its own
+        // variable, which SQLite forbids while other threads use connections.
         unsafe { variable.cast::<*mut c_char>().write(directory) };
     }
 }

@@ -41,6 +41,7 @@ pub(super) fn install_fork_handlers() {
     extern "C" fn after() {
         let _ = HELD_ACROSS_FORK.try_with(Cell::take);
     }
+    // SAFETY: the handlers cannot unwind, and glibc removes them if this library is unloaded.
     unsafe { libc::pthread_atfork(Some(before), Some(after), Some(after)) };
 }
 
@@ -86,6 +87,8 @@ pub(super) struct Tracing {
 impl Tracing {
     pub fn emit(self, event: c_uint, subject: *mut c_void, detail: *mut c_void) {
         if let Some((_, callback, context)) = self.events.filter(|(mask, ..)| mask & event != 0) {
+            // SAFETY: the program registered this callback with this context, and each caller passes the pointers that
+            // `sqlite3_trace_v2` specifies for its event.
             unsafe { callback(event, context, subject, detail) };
         }
     }
@@ -114,12 +117,14 @@ pub(super) struct Filename(pub Text);
 impl Filename {
     pub fn new(path: &CString) -> Filename {
         let none = c"".as_ptr();
+        // SAFETY: SQLite copies the three C strings, and reads no parameters because their count is 0.
         Filename(unsafe { real!(sqlite3_create_filename(path.as_ptr(), none, none, 0, std::ptr::null_mut())) })
     }
 }
 
 impl Drop for Filename {
     fn drop(&mut self) {
+        // SAFETY: the pointer came from `sqlite3_create_filename`, may be NULL, and is freed only here.
         unsafe { real!(sqlite3_free_filename(self.0)) };
     }
 }
@@ -153,6 +158,8 @@ impl Deref for Locked {
 
 impl Drop for Locked {
     fn drop(&mut self) {
+        // SAFETY: this thread entered the mutex when it created `self`. The connection is only freed after
+        // `release_if_closed` has dropped its lock. SQLite ignores NULL.
         unsafe { real!(sqlite3_mutex_leave(self.linked().mutex)) };
     }
 }
@@ -170,6 +177,8 @@ impl Handle for Db {
 
     fn state(self) -> Option<Locked> {
         let linked = lookup::<_, Linked>(self)?;
+        // SAFETY: a connection is unregistered before it is freed, and the program must not close it during this call,
+        // so its mutex is valid or NULL.
         unsafe { real!(sqlite3_mutex_enter(linked.0.mutex)) };
         Some(Locked(linked))
     }
@@ -193,6 +202,8 @@ impl Handle for Stmt {
     type State = LockedStatement;
 
     fn state(self) -> Option<LockedStatement> {
+        // SAFETY: the handle is NULL or a statement that is not finalized: either this library holds it, or the program
+        // passed it to a function that requires this.
         let db = IS_USED.load(Ordering::Acquire).then(|| unsafe { real!(sqlite3_db_handle(self)) })?.state()?;
         let statement = Rc::clone(db.linked().statements.borrow().get(&self)?);
         Some(LockedStatement { statement, db })
@@ -242,6 +253,8 @@ macro_rules! export {
     (@one $name:ident($($argument:ident: $type:ty),*) -> $result:ty = [$real:pat] $body:expr) => {
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name($($argument: $type),*) -> $result {
+            // SAFETY: the program upholds the contract of SQLite's function of this name, which is all that a body may
+            // rely on. `address` is that function, and has the same signature.
             $crate::api::handles::catch(|| unsafe {
                 let $real = || {
                     let address = $crate::local::library::address!($name);
@@ -256,7 +269,12 @@ macro_rules! export {
 pub(super) use export;
 
 /// Converts terminated UTF-16, or `length` bytes of it if that is not negative.
+///
+/// # Safety
+///
+/// `text` must be NULL, or readable up to its terminator or for `length` bytes.
 pub(super) unsafe fn utf16(text: *const c_void, length: i64) -> String {
+    // SAFETY: the index is below the length, or not past the terminator. The read needs no alignment.
     let unit = |index| unsafe { text.cast::<u16>().add(index).read_unaligned() };
     let count = if text.is_null() { Ok(0) } else { usize::try_from(length) };
     let units: Vec<u16> = match count {

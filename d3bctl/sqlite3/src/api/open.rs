@@ -76,11 +76,17 @@ pub(super) fn release_if_closed(db: Locked) -> impl Sized {
 
 /// Replaces a connection that the real SQLite has just opened, if its file is a marker. That way, the real SQLite interprets
 /// URIs and flags. It does not reject a marker until the first statement.
+///
+/// # Safety
+///
+/// If `opened` is `SQLITE_OK`, `db` must point to a new connection that no other thread knows yet.
 unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
     if opened != ffi::SQLITE_OK {
         return opened;
     }
     pass_temp_directory();
+    // SAFETY: `*db` is open, as the caller guarantees. `filename` is not used after that connection is closed, and `*db`
+    // is then only used if it was reopened.
     unsafe {
         let filename = real!(sqlite3_db_filename(*db, c"main".as_ptr()));
         let path = if filename.is_null() { CString::default() } else { CStr::from_ptr(filename).to_owned() };

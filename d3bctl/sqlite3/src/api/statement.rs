@@ -193,11 +193,20 @@ origins! {
 }
 
 /// Calls one of the UTF-16 accessors, for which `libsqlite3_sys` has no declarations.
+///
+/// # Safety
+///
+/// `function` must take a value and return `R`, and `value` must be valid.
 unsafe fn call_on_value<R>(function: *mut c_void, value: SqlValue) -> R {
+    // SAFETY: guaranteed by the caller.
     unsafe { std::mem::transmute::<*mut c_void, unsafe extern "C" fn(SqlValue) -> R>(function)(value) }
 }
 
+/// # Safety
+///
+/// `value` must be valid.
 unsafe fn value_text16(value: SqlValue) -> Wide {
+    // SAFETY: that function returns a pointer, and the caller guarantees the value.
     unsafe { call_on_value(address!(sqlite3_value_text16), value) }
 }
 
@@ -213,16 +222,23 @@ fn metadata<T>(
 }
 
 /// Writes to an optional output parameter.
+///
+/// # Safety
+///
+/// `out` must be NULL or valid for writes.
 pub(super) unsafe fn store<T>(out: *mut T, value: T) {
     if !out.is_null() {
+        // SAFETY: it is not NULL, so the caller guarantees that it is valid.
         unsafe { out.write(value) };
     }
 }
 
 /// Copies bytes to memory that the program frees with `sqlite3_free`.
 pub(super) fn allocate<T>(bytes: &[u8]) -> *mut T {
+    // SAFETY: SQLite accepts any size, and returns NULL on failure.
     let copy = unsafe { real!(sqlite3_malloc64(bytes.len() as u64)) };
     if !copy.is_null() {
+        // SAFETY: `copy` is a new allocation of this length.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), copy.cast(), bytes.len()) };
     }
     copy.cast()
@@ -238,19 +254,29 @@ pub(super) fn prepare(db: &Locked, text: &[u8], flags: c_uint) -> Result<(Stmt, 
 }
 
 /// Sets the outputs of a `sqlite3_prepare` function, and returns its result code and the number of bytes that it has used.
+///
+/// # Safety
+///
+/// `out` must be NULL or valid for writes.
 unsafe fn prepare_into(db: &Locked, text: &[u8], flags: c_uint, out: *mut Stmt) -> (c_int, usize) {
     let (handle, used, outcome) = match prepare(db, text, flags) {
         Ok((handle, used)) => (handle, used, Ok(())),
         Err(error) => (null_mut(), text.len(), Err(error)),
     };
+    // SAFETY: guaranteed by the caller.
     unsafe { store(out, handle) };
     (db.report(outcome), used)
 }
 
+/// # Safety
+///
+/// Same as `sqlite3_prepare_v3`.
 unsafe fn prepare_utf8(db: &Locked, sql: Text, length: c_int, flags: c_uint, out: *mut Stmt, tail: *mut Text) -> c_int {
     if sql.is_null() {
         return db.report(Err(Error::new(ffi::SQLITE_MISUSE, "bad parameter or other API misuse")));
     }
+    // SAFETY: `sql` is readable up to its terminator or for `length` bytes, and `used` is within that. The outputs are NULL
+    // or writable.
     unsafe {
         let length = libc::strnlen(sql, usize::try_from(length).unwrap_or(c_int::MAX as usize));
         let (code, used) = prepare_into(db, std::slice::from_raw_parts(sql.cast(), length), flags, out);
@@ -259,6 +285,9 @@ unsafe fn prepare_utf8(db: &Locked, sql: Text, length: c_int, flags: c_uint, out
     }
 }
 
+/// # Safety
+///
+/// Same as `sqlite3_prepare16_v3`.
 unsafe fn prepare_utf16(
     db: &Locked,
     sql: Wide,
@@ -267,8 +296,12 @@ unsafe fn prepare_utf16(
     out: *mut Stmt,
     tail: *mut Wide,
 ) -> c_int {
+    // SAFETY: `sql` is readable up to its terminator or for `length` bytes, whichever comes first. The conversion keeps the
+    // number of code units, so the tail is within that. The outputs are NULL or writable.
     unsafe {
-        let text = utf16(sql, length.into());
+        let units_max = if sql.is_null() { 0 } else { usize::try_from(length).unwrap_or(c_int::MAX as usize) / 2 };
+        let units = (0..units_max).take_while(|at| sql.cast::<u16>().add(*at).read_unaligned() != 0).count();
+        let text = utf16(sql, 2 * units as i64);
         let (code, used) = prepare_into(db, text.as_bytes(), flags, out);
         store(tail, sql.byte_add(2 * text[..used].encode_utf16().count()));
         code
@@ -287,6 +320,7 @@ fn step(it: &LockedStatement) -> Result<bool> {
         it.started.set(Some(Instant::now()));
         linked.tracing.get().emit(ffi::SQLITE_TRACE_STMT, it.handle.cast(), it.sql.as_ptr().cast_mut().cast());
         if let Some((callback, context)) = linked.tracing.get().legacy {
+            // SAFETY: the program registered this callback with this context, and the C string outlives the call.
             unsafe { callback(context, it.expanded_sql().as_ref().unwrap_or(&it.sql).as_ptr()) };
         }
     }
@@ -303,6 +337,7 @@ fn finish(it: &LockedStatement) {
     let Some(started) = it.started.take() else { return };
     let mut nanoseconds = started.elapsed().as_nanos() as u64;
     if let Some((callback, context)) = it.db.linked().tracing.get().profile {
+        // SAFETY: the program registered this callback with this context, and `it` keeps the C string alive.
         unsafe { callback(context, it.sql.as_ptr(), nanoseconds) };
     }
     it.db.linked().tracing.get().emit(ffi::SQLITE_TRACE_PROFILE, it.handle.cast(), (&raw mut nanoseconds).cast());
@@ -320,6 +355,7 @@ pub(super) fn finalize(it: LockedStatement) {
     drop(statement);
     db.linked().statements.borrow_mut().remove(&handle);
     let _state = release_if_closed(db);
+    // SAFETY: the handle was live, and has just left the connection's statements, so it is finalized only once.
     unsafe { real!(sqlite3_finalize(handle)) };
 }
 
@@ -347,30 +383,46 @@ fn checked(length: u64) -> Result<usize> {
     }
 }
 
+/// # Safety
+///
+/// `data` must be NULL or readable for `length` bytes.
 unsafe fn blob_value(data: *const u8, length: u64) -> Result<Value> {
     if data.is_null() {
         return Ok(Value::Null);
     }
+    // SAFETY: guaranteed by the caller. The checked length is below `isize::MAX`.
     Ok(Value::Blob(unsafe { std::slice::from_raw_parts(data, checked(length)?) }.to_vec()))
 }
 
 /// Copies text. It is terminated if `length`, in bytes, is negative.
+///
+/// # Safety
+///
+/// `text` must be NULL, or readable up to its terminator or for `length` bytes.
 unsafe fn text_value(text: Wide, length: i64, encoding: c_int) -> Result<Value> {
     if text.is_null() {
         return Ok(Value::Null);
     }
     let count = checked(length.max(0) as u64)?;
+    // SAFETY: `text` is not NULL, and the caller guarantees `count` bytes.
     let bytes = || unsafe { std::slice::from_raw_parts(text.cast::<u8>(), count) };
     Ok(Value::Text(match encoding {
+        // SAFETY: guaranteed by the caller.
         ffi::SQLITE_UTF16 | ffi::SQLITE_UTF16LE => unsafe { utf16(text, length) },
         ffi::SQLITE_UTF16BE => return Err(Error::unsupported("big-endian UTF-16")),
+        // SAFETY: `text` is not NULL, and a negative length means that it is terminated.
         _ if length < 0 => utf8(unsafe { CStr::from_ptr(text.cast()) }.to_bytes())?.to_owned(),
         _ => utf8(bytes())?.to_owned(),
     }))
 }
 
 /// Runs each statement in `sql`, and passes each row's values and column names to `row`.
+///
+/// # Safety
+///
+/// `sql` must be NULL or a C string.
 unsafe fn exec(db: &Locked, sql: Text, mut row: impl FnMut(Vec<Text>, Vec<Text>) -> Result<()>) -> Result<()> {
+    // SAFETY: guaranteed by the caller.
     let mut rest = if sql.is_null() { &[] } else { unsafe { CStr::from_ptr(sql) }.to_bytes() };
     while !rest.is_empty() {
         let (handle, used) = prepare(db, rest, 0)?;
@@ -379,7 +431,9 @@ unsafe fn exec(db: &Locked, sql: Text, mut row: impl FnMut(Vec<Text>, Vec<Text>)
         let mut run = || {
             while step(&it)? {
                 let columns = || 0..it.row_length().unwrap_or(0) as c_int;
+                // SAFETY: the statement is only finalized below, and the column is in its current row.
                 let values = columns().map(|column| unsafe { sqlite3_column_text(handle, column) }.cast()).collect();
+                // SAFETY: as above.
                 row(values, columns().map(|column| unsafe { sqlite3_column_name(handle, column) }).collect())?;
             }
             Ok(())
@@ -397,10 +451,14 @@ fn terminated(strings: &mut Vec<Text>) -> *mut Text {
     strings.as_mut_ptr()
 }
 
+/// # Safety
+///
+/// `message` must be NULL or valid for writes.
 unsafe fn report_with_message(db: &Locked, outcome: Result<()>, message: *mut *mut c_char) -> c_int {
     if !message.is_null() {
         let copy =
             outcome.as_ref().err().map_or(null_mut(), |error| allocate(format!("{}\0", error.message).as_bytes()));
+        // SAFETY: guaranteed by the caller.
         unsafe { store(message, copy) };
     }
     db.report(outcome)
@@ -416,6 +474,9 @@ struct Table {
 }
 
 impl Table {
+    /// # Safety
+    ///
+    /// Each value and name must be NULL or a C string.
     unsafe fn push(&mut self, values: &[Text], names: &[Text]) -> Result<()> {
         let header = if self.cells.is_empty() { names } else { &[] };
         if header.is_empty() && values.len() != self.columns {
@@ -426,6 +487,7 @@ impl Table {
         }
         self.columns = values.len();
         for cell in header.iter().chain(values) {
+            // SAFETY: guaranteed by the caller.
             let copy = (!cell.is_null()).then(|| unsafe { CStr::from_ptr(*cell) }.to_owned());
             self.cells.push(copy.as_ref().map_or(null(), |copy| copy.as_ptr()));
             self.strings.extend(copy);

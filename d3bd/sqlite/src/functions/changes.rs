@@ -64,6 +64,7 @@ unsafe fn client_data(connection: *mut ffi::sqlite3, name: &CStr) -> i64 {
 unsafe fn last(connection: *mut ffi::sqlite3) -> i64 {
     // SAFETY: guaranteed by the caller.
     match unsafe { ffi::sqlite3_changes64(connection) } {
+        // SAFETY: the connection is open, as above.
         0 => unsafe { client_data(connection, LAST) },
         counted => counted,
     }
