@@ -407,6 +407,7 @@ impl Engine {
     ///
     /// Fails if the catalogue or its directory cannot be synced.
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
+        assert!(checkpoint.number < self.checkpoints, "the checkpoint was started by another engine");
         checkpoint.run();
         checkpoint.synced.transpose()?;
         self.readers.watermarks.end_sync(&checkpoint.unsynced);
@@ -437,6 +438,10 @@ impl Engine {
             self.durable <= slot && slot <= self.queued,
             "invalid durable mark change from {} to {slot}",
             self.durable
+        );
+        assert!(
+            slot == self.durable || self.scheduler.failures.unsynced.is_empty(),
+            "the durable mark must wait for databases with a failed sync"
         );
         if self.load().is_changing_catalogue {
             self.has_pending_cleanup = true;
@@ -665,6 +670,8 @@ impl Engine {
         if !exists || !is_repairable {
             return Ok(None);
         }
+        let is_open = self.scheduler.record(id).and_then(DatabaseRecord::open_since).is_some();
+        assert!(!is_open, "the writer must be closed before its file is replaced");
         self.scheduler.change(id, |record| record.state = RecordState::Repairing { after });
         Ok(Some(after))
     }

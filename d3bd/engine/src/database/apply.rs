@@ -393,6 +393,7 @@ pub(crate) fn atomically<T>(
     deferred_foreign_keys: bool,
     work: impl FnOnce(&mut Database) -> Result<T, OperationError>,
 ) -> Result<T, OperationError> {
+    debug_assert!(database.in_transaction(), "releasing an outermost savepoint would commit without the slot");
     database.set_counters(entry.counters)?;
     database.touched_schema = false;
     database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_operation")?;

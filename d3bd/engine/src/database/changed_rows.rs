@@ -73,6 +73,7 @@ impl Changes {
     /// Returns the encoded bytes and how many of them count toward retention. The fields that serde skips are appended
     /// last and not counted, so older versions can decode the bytes and retain the same changes.
     pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
+        debug_assert!(self.rows.iter().all(|row| row.rowids.is_some()), "decoding matches rows and rowids by position");
         let bytes = postcard::to_allocvec(self).expect("serializing to a Vec cannot fail");
         let counted = bytes.len();
         let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
@@ -281,6 +282,7 @@ impl Collector {
     /// Returns the changes, if any. Omits tables without known columns: dropped tables and shadow tables.
     pub fn finish(self) -> Option<Changes> {
         let mut changes = self.changes;
+        debug_assert!(!changes.left_out || changes.rows.is_empty(), "rows are left out entirely or not at all");
         let tables = &changes.tables;
         changes.rows.retain(|row| !tables[row.table].columns.is_empty());
         let has_any = !changes.rows.is_empty() || changes.schema || changes.left_out || !changes.incomplete.is_empty();

@@ -128,6 +128,7 @@ impl Definitions {
 
 /// Stores an entry's changes and removes the oldest ones beyond the retention limit.
 pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) -> rusqlite::Result<()> {
+    debug_assert!(database.keeps_changes, "a first row would enable the feed");
     let (bytes, counted) = changes.encode();
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1";
     let before: u64 = database.own(sql)?.query_row([], |row| row.get(0))?;

@@ -375,6 +375,8 @@ impl Database {
         if self.guard.has_preempted() {
             return Err(sqlite_failure(ffi::SQLITE_INTERRUPT, None));
         }
+        assert!(!self.has_ended(), "the slot must not be stored after SQLite has rolled back its effects");
+        assert!(self.committed.slot <= self.state.slot, "a commit must not lower the slot");
         if self.file.is_some() && self.media_count.get().is_none() {
             let sql = "/*d3b*/SELECT count(*) FROM (SELECT 1 FROM sqlite_d3b_media LIMIT ?)";
             let count: u64 = self.own(sql)?.query_row([MEDIA_COUNTED_MAX], |row| row.get(0))?;
@@ -400,6 +402,7 @@ impl Database {
         if keys_late {
             mutants::restore_keys(&self.connection)?;
         }
+        debug_assert!(self.connection.is_autocommit(), "the watermark must only cover committed state");
         self.in_transaction = false;
         self.committed = self.state;
         if let Some(watermarks) = &self.watermarks {
@@ -419,6 +422,7 @@ impl Database {
     ///
     /// Fails if `write` fails, or if the transaction cannot be started, committed or synced.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        debug_assert!(!self.in_transaction, "local state must not commit together with an entry");
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
         if let Err(error) = write().and_then(|()| self.run_own("/*d3b*/COMMIT")) {
             if !self.connection.is_autocommit() {
@@ -456,6 +460,7 @@ impl Database {
     ///
     /// Fails if the schema or the change feed setting cannot be reloaded.
     pub fn forget_transaction(&mut self) -> rusqlite::Result<()> {
+        debug_assert!(self.connection.is_autocommit(), "SQLite has ended the transaction");
         self.in_transaction = false;
         self.state = self.committed;
         self.keys_expire_at = None;
@@ -490,6 +495,7 @@ impl Database {
     ///
     /// Fails if the row cannot be read.
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
+        debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
         let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations, \
                    row_bytes, schema_bytes, media_bytes, admitted_bytes FROM sqlite_d3b_state";
         let (state, is_concurrent, reservations, size) = self.own(sql)?.query_row([], |row| {
@@ -758,6 +764,7 @@ impl Database {
     ///
     /// Returns `SQLITE_BUSY` if a reader blocks the checkpoint. Also fails if the checkpoint or an fsync fails.
     pub fn flush(&self) -> rusqlite::Result<()> {
+        debug_assert!(!self.in_transaction, "an open transaction would keep the WAL from being truncated");
         let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
         let failure = |code, text: String| sqlite_failure(code, Some(text));
         if is_busy {

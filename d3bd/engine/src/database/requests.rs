@@ -257,6 +257,11 @@ pub(crate) fn store(
     outcome: &Outcome,
     fingerprint: Fingerprint,
 ) -> rusqlite::Result<()> {
+    debug_assert_eq!(
+        (database.state.slot, database.state.fingerprint),
+        (entry.slot, fingerprint),
+        "an outcome is stored with the state that it produced"
+    );
     let Entry { slot, time_ms, keyed, .. } = entry;
     expire(database, mutants::wall_clock_if(mutant!(KeysExpireByWallClock), time_ms))?;
     if entry.has_serial || outcome.is_err() && mutant!(RejectionsNotStored) {

@@ -260,6 +260,7 @@ fn collect_rows(
     columns: &[String],
     budget: &mut u64,
 ) -> Result<Vec<Vec<Value>>, OperationError> {
+    assert!(!guard.is_internal(), "SQLite may prepare a user statement again while it runs");
     let mut collected = Vec::new();
     let mut rows = prepared.raw_query();
     loop {

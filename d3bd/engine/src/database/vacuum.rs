@@ -38,6 +38,7 @@ pub(crate) fn is_requested(id: DatabaseId, operation: &Operation) -> bool {
 
 /// Applies a VACUUM, which must be the first entry of the open transaction. If it succeeds, it is committed.
 pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) -> Result<Conclusion, DatabaseError> {
+    debug_assert!(is_requested(database.id, &entry.keyed.operation), "only a lone VACUUM may replace the file");
     if let Some(conclusion) = apply::conclude_by_key(database, entry)? {
         return Ok(conclusion);
     }

@@ -246,7 +246,8 @@ impl Watermarks {
 
     /// Records a commit.
     pub fn raise(&self, id: DatabaseId, state: State, summary: Option<Summary>) {
-        self.lock().unsaved.insert(id, Watermark { summary, ..state.into() });
+        let previous = self.lock().unsaved.insert(id, Watermark { summary, ..state.into() });
+        debug_assert!(previous.is_none_or(|it| it.slot <= state.slot), "only a repair may lower a watermark");
     }
 
     /// Like [`Watermarks::get`], for a caller that has just read the `stored` watermark from the catalogue.
@@ -320,6 +321,7 @@ impl Watermarks {
     ///
     /// Fails if the catalogue cannot be written.
     pub fn store(&self, catalogue: &Database) -> rusqlite::Result<()> {
+        debug_assert!(!catalogue.connection.is_autocommit(), "watermarks commit together with the durable mark");
         let synced = self.lock().synced.clone();
         let mut insert = catalogue.own(
             "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint, summary) VALUES(?, ?, ?, ?)",

@@ -152,6 +152,7 @@ impl Pool {
             state = self.freed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
         state.open += 1;
+        debug_assert!(state.open <= self.connections_max, "the pool is bounded");
         let epoch = state.epoch;
         drop(state);
         // From here on, dropping the lease releases the pool slot.
@@ -217,6 +218,7 @@ impl PoolState {
             !idle.is_empty()
         });
         self.open -= closed;
+        debug_assert!(self.idle.values().map(Vec::len).sum::<usize>() <= self.open, "idle connections count as open");
     }
 }
 

@@ -167,6 +167,7 @@ impl CommitProgress {
     }
 
     pub(crate) fn set_queued(&self, slot: Slot) {
+        debug_assert!(self.queued() <= slot, "the queued slot must not decrease");
         self.queued.store(slot.0, Ordering::Release);
     }
 
@@ -189,6 +190,11 @@ impl CommitProgress {
     pub(crate) fn publish(&self, overview: Overview, update: impl FnOnce(&mut Lags)) {
         let mut lags = self.lock();
         debug_assert!(lags.overview.committed <= overview.committed, "the committed slot must not decrease");
+        debug_assert!(lags.overview.reported <= overview.reported, "the reported slot must not decrease");
+        debug_assert!(
+            [overview.served, overview.soon].iter().all(|slot| (overview.committed..=overview.reported).contains(slot)),
+            "ignoring databases can only raise the committed slot, and never past the reported one"
+        );
         update(&mut lags);
         lags.overview = overview;
         self.committed.store(overview.committed.0, Ordering::Release);

@@ -218,6 +218,7 @@ fn send_rows(
     sink: &mut dyn RowSink,
     begin: impl FnOnce(&rusqlite::Statement<'_>, &mut dyn RowSink) -> Result<(), OperationError>,
 ) -> Result<(), OperationError> {
+    assert!(!guard.is_internal(), "SQLite may prepare a user statement again while it runs");
     prepared.reset_status(StatementStatus::VmStep);
     let mut rows = prepared.raw_query();
     let mut begin = Some(begin);

@@ -158,6 +158,11 @@ impl Job {
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {
+        debug_assert_eq!(
+            self.catalogue.is_some(),
+            self.id == DatabaseId::catalogue(),
+            "only the router starts catalogue jobs"
+        );
         // Entries that were acknowledged and then rolled back are committed on their own, so that readers see them
         // promptly.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
@@ -250,6 +255,7 @@ impl Job {
         let queued = &mut entries[*executed];
         let entry = queued.entry();
         if entry.slot <= database.state.slot {
+            assert_eq!(*executed, 0, "skipping an entry would forget uncommitted ones");
             // An earlier process applied the entry, and may have crashed before syncing it.
             self.is_dirty |= !mutant!(PreviousProcessAssumedSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
@@ -399,6 +405,8 @@ impl Job {
     }
 
     fn forget_executed(&mut self) {
+        let is_open = self.backlog.database.as_ref().is_some_and(|database| database.in_transaction());
+        assert!(!is_open, "entries stay queued until they are committed");
         let executed = self.backlog.entries.drain(..std::mem::take(&mut self.backlog.executed));
         self.committed_bytes += executed.map(|entry| entry.bytes).sum::<usize>();
     }

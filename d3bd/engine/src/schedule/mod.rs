@@ -161,6 +161,7 @@ impl Scheduler {
             && (record.first().is_some() || self.failures.unsynced.contains_key(&id))
         {
             record.state = RecordState::Ready;
+            debug_assert!(!self.ready.contains(&id), "a database waits for a job only once");
             self.ready.push_back(id);
         }
         match (record.state, record.first()) {
@@ -276,6 +277,7 @@ impl Scheduler {
 
     /// Starts a job for a record.
     pub fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
+        debug_assert!(!self.fenced.contains_key(&id), "a fenced database has no jobs");
         let record = &self.records[&id];
         let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
         if ending != Ending::Close && (must_commit || self.bytes >= OPEN_BYTES_MAX) {
@@ -309,6 +311,8 @@ impl Scheduler {
     /// Fails if the catalogue has failed.
     pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
+        assert!(self.running.iter().any(|(running, _)| *running == id), "the job was started by another engine");
+        debug_assert!(job.results.is_sorted_by_key(|applied| applied.slot), "a job applies entries in slot order");
         let is_catalogue = id == DatabaseId::catalogue();
         let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
         if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {
@@ -597,7 +601,8 @@ pub struct EngineLoad {
 /// Moves a database in an index from one key to another.
 fn move_key<K: Ord>(index: &mut BTreeMap<K, DatabaseId>, keys: std::ops::Range<Option<K>>, id: DatabaseId) {
     if keys.start != keys.end {
-        keys.start.and_then(|key| index.remove(&key));
+        let removed = keys.start.map(|key| index.remove(&key));
+        debug_assert!(removed.is_none_or(|removed| removed == Some(id)), "the index matches the records");
         let other = keys.end.and_then(|key| index.insert(key, id));
         debug_assert_eq!(other, None, "each index key maps to one database");
     }

@@ -154,6 +154,9 @@ impl DatabaseRecord {
     }
 
     pub fn take_back(&mut self, mut backlog: Backlog) {
+        debug_assert_eq!(self.backlog.executed, 0, "only the job executes entries");
+        let boundary = backlog.entries.back().zip(self.backlog.entries.front());
+        assert!(boundary.is_none_or(|(lent, new)| lent.slot < new.slot), "new entries follow those of the job");
         backlog.entries.append(&mut self.backlog.entries);
         self.backlog = backlog;
     }

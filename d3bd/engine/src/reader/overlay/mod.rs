@@ -223,6 +223,7 @@ impl Overlay {
     /// this replica has applied them.
     #[must_use]
     pub fn after(mut self, predecessors: &[(Slot, Bytes)], time_max: Duration) -> Option<Overlay> {
+        debug_assert!(self.transaction.steps.is_empty(), "predecessors precede all statements");
         self.predecessors = predecessors.iter().filter(|(slot, _)| *slot > self.began()).cloned().collect();
         let started_at = Instant::now();
         let is_applied = self.apply_predecessors(time_max);
@@ -441,6 +442,7 @@ impl Overlay {
         may_block: bool,
     ) -> StepResult {
         let info = statement.sql.info();
+        debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
         let mut step = TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
@@ -517,6 +519,7 @@ impl Overlay {
     }
 
     fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
+        debug_assert!(self.transaction.steps.is_empty(), "a replay precedes all new statements");
         let started_at = Instant::now();
         let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
         let execution = self.execution;

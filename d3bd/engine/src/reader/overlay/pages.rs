@@ -64,6 +64,7 @@ impl Pages {
     ///
     /// Fails if the database header cannot be read.
     pub fn begin(&mut self) -> rusqlite::Result<bool> {
+        debug_assert!(self.written.is_empty(), "pages of an earlier transaction must not be visible");
         self.snapshot.prepare_cached("BEGIN")?.execute([])?;
         let version = self.snapshot.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
         if std::mem::replace(&mut self.schema_version, version) != version && self.snapshots > 0 {
@@ -136,7 +137,8 @@ impl Pages {
     ///
     /// Returns [`Full`] if the page would exceed the per-overlay or process-wide memory limit.
     pub fn write(&mut self, offset: usize, from: &[u8]) -> Result<(), Full> {
-        let (page, _) = self.locate(offset);
+        let (page, within) = self.locate(offset);
+        debug_assert_eq!((within, from.len()), (0, self.page_size), "SQLite writes whole pages");
         if let Some(written) = self.written.get_mut(&page) {
             written.copy_from_slice(from);
             return Ok(());
