@@ -647,7 +647,8 @@ pub struct Restore {
     /// Databases that were not restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<CorruptDatabase>,
-    /// Databases that were restored from a copy that the backup marks as corrupt. Their rows may be wrong.
+    /// Databases that were restored from a copy that the backup marks as corrupt, or despite a fingerprint mismatch. Their
+    /// rows may be wrong.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified: Vec<CorruptDatabase>,
 }

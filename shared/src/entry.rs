@@ -93,6 +93,27 @@ impl Applied {
     pub fn nothing(slot: Slot) -> Applied {
         Applied { slot, origin: None, database: None, outcome: None, executed_at: slot, fingerprint: None }
     }
+
+    /// Returns the database that [`Applied::fingerprint`] belongs to. The catalogue handles entries for unknown databases.
+    #[must_use]
+    pub fn stored_in(&self) -> DatabaseId {
+        self.database.unwrap_or_else(DatabaseId::catalogue)
+    }
+
+    /// Returns the state that the entry produced, or `None` if it was not executed.
+    #[must_use]
+    pub fn state(&self) -> Option<RecordedState> {
+        self.fingerprint.map(|fingerprint| RecordedState { database: self.stored_in(), fingerprint })
+    }
+}
+
+/// The state that an entry produced. Backups record it, so that a replay can be checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedState {
+    /// The database that applied the entry.
+    pub database: DatabaseId,
+    /// Its fingerprint after the entry.
+    pub fingerprint: [u8; 16],
 }
 
 /// An entry that a replica repeatedly fails to apply. Only its database is out of service there.

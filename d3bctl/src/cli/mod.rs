@@ -258,6 +258,9 @@ pub struct RestoreArguments {
     /// New name for the restored database; with --db, an --as that follows the word restore is an alias
     #[arg(long = "new-name", value_name = "NEW", requires = "db")]
     pub name: Option<String>,
+    /// Restore a database even if replaying the log does not reproduce its recorded fingerprint
+    #[arg(long)]
+    pub accept_mismatch: bool,
     #[command(flatten)]
     pub options: StoreOptions,
 }

@@ -11,6 +11,9 @@
 //! database stores its last applied slot and skips earlier entries, names are resolved as of the entry's slot, and a
 //! database file is either missing or complete. All databases therefore converge to the same state.
 
+pub(crate) mod local_repair;
+pub(crate) mod replay;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,10 +39,10 @@ use crate::reader::snapshot::SnapshotSource;
 use crate::schedule::failure::Promise;
 use crate::schedule::job::{Job, PENDING_RESULT_BYTES_MAX};
 use crate::schedule::record::{DatabaseRecord, RecordState};
-use crate::schedule::replay::{self, Replay};
 use crate::schedule::router::Router;
 use crate::schedule::{EngineLoad, Scheduler};
 use crate::{Blobs, Options};
+use local_repair::LocalRepair;
 
 /// Number of database IDs that a media scan reads per batch.
 const MEDIA_DATABASES: u32 = 64;
@@ -90,7 +93,7 @@ impl Engine {
         let mut audit = Audit::new(directory).map_err(io)?;
         // The disk may be too full to start.
         audit.delete_temporary(|_| false);
-        replay::recover(directory).map_err(io)?;
+        local_repair::recover(directory).map_err(io)?;
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
             .map_err(|error| database_failed(error, Slot::ZERO, id))?;
@@ -103,7 +106,7 @@ impl Engine {
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
         readers.progress().set_queued(durable);
         scheduler.publish(durable);
-        if !options.replays_backup {
+        if !options.is_replay {
             // Half the budget, because SQLite does not count allocator overhead, statement caches or the engine's records.
             // SAFETY: SQLite only stores the number.
             unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
@@ -114,7 +117,7 @@ impl Engine {
             router: Router::new(catalogue).map_err(sqlite)?,
             readers,
             execution: options.execution,
-            allows_gaps: options.replays_backup,
+            allows_gaps: options.is_replay,
             queued: durable,
             media_unlisted: 0.into(),
             audit,
@@ -645,10 +648,9 @@ impl Engine {
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn begin_replay(&mut self, id: DatabaseId) -> Result<Option<Replay>, Fatal> {
-        let replay = Replay::new(id, self.queued, self.durable, &self.router, &self.scheduler);
-        let Some(replay) = replay.map_err(failed(self.queued))? else { return Ok(None) };
-        Ok(self.begin_repair(id)?.map(|_| replay))
+    pub fn begin_replay(&mut self, id: DatabaseId) -> Result<Option<LocalRepair>, Fatal> {
+        let Some(repair) = LocalRepair::new(self, id).map_err(failed(self.queued))? else { return Ok(None) };
+        Ok(self.begin_repair(id)?.map(|_| repair))
     }
 
     /// Starts repairing an out-of-service database; its entries are held back from now on. Returns the slot up to which

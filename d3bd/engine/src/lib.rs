@@ -45,13 +45,14 @@ pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
 pub use database::size::{MEDIA_ROW_BYTES, size_of_file};
 pub use engine::Engine;
+pub use engine::local_repair::LocalRepair;
+pub use engine::replay::{Replay, ReplayError};
 pub use entry::ApplyResult;
 pub use error::Fatal;
 pub use reader::snapshot::{SnapshotError, SnapshotSource};
 pub use reader::{Readers, overlay, release, scrub, snapshot};
-pub use schedule::EngineLoad;
 pub use schedule::job::Job;
-pub use schedule::replay::{Replay, ReplayError};
+pub use schedule::{EngineLoad, ReplayScope};
 
 /// The newest execution version (version of the SQL semantics) that this build supports. Leaders record it in entries.
 ///
@@ -85,9 +86,9 @@ pub struct Options {
     /// The newest execution version that the engine applies. Upgrade tests set it to [`EXECUTION`] + 1, which differs
     /// in one rule.
     pub execution: u32,
-    /// Whether this is a temporary engine that replays a backup. Its log may omit the entries of other databases, and it
+    /// Whether this is the temporary engine of a [`Replay`]. Its log may omit the entries of other databases, and it
     /// leaves the process-wide memory limit alone.
-    pub replays_backup: bool,
+    pub is_replay: bool,
 }
 
 impl Default for Options {
@@ -100,7 +101,7 @@ impl Default for Options {
             open_entries_max: 0,
             defers_on: None,
             execution: EXECUTION,
-            replays_backup: false,
+            is_replay: false,
         }
     }
 }

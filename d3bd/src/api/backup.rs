@@ -130,6 +130,9 @@ struct RestoreQuery {
     /// Instead of a body: read the database from this cluster's continuous backup
     #[serde(default)]
     own: Flag,
+    /// Restore a database even if replaying the log does not reproduce its recorded fingerprint
+    #[serde(default)]
+    accept_mismatch: Flag,
 }
 
 async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response> {
@@ -154,7 +157,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         (None, true) => RestoreSource::Own,
         (None, false) => RestoreSource::Archive { more: query.log.0 },
     };
-    let target = RestoreTarget { point: restore_point, database };
+    let target = RestoreTarget { point: restore_point, database, accepts_mismatch: query.accept_mismatch.0 };
     let key = ctx.idempotency_key()?;
     let mut writer = ctx.handle().backups().begin_restore(target, source, key.as_ref(), ctx.deadline()).await?;
     let mut body = ctx.take_body();

@@ -9,7 +9,7 @@
 //! CLUSTER/readers/FROM-TIME.SIZE                           lease: a restore is reading snapshot FROM
 //! ```
 //!
-//! **A name always denotes the same content.** Every entry was chosen by consensus, so a deposed uploader can only
+//! **A name always denotes the same entries.** Every entry was chosen by consensus, so a deposed uploader can only
 //! duplicate what its successor writes. No conditional writes are needed, which matters because half of the S3 servers
 //! ignore them.
 //!
@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::archive::Header;
 use bytes::Bytes;
+use d3b::entry::RecordedState;
 use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 use serde::{Deserialize, Serialize};
 
@@ -100,6 +101,8 @@ pub struct LoggedEntry {
     /// The files the entry references, tagged with its slot.
     pub files: Vec<BackupFile>,
     pub scope: EntryScope,
+    /// The state that the entry produced, if the uploader still knew it.
+    pub recorded: Option<RecordedState>,
 }
 
 /// The databases that an entry can affect.
@@ -139,6 +142,11 @@ impl EntryScope {
 impl LoggedEntry {
     pub fn hash(&self) -> u64 {
         numbers_of(&Digest::of(&self.bytes))[0]
+    }
+
+    /// Encodes the entry for a [log part](crate::archive::log_part).
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_extend(&self.recorded, self.bytes.to_vec()).expect("serializing to a Vec cannot fail")
     }
 }
 

@@ -296,7 +296,7 @@ fn related_names(repository: &Repository, segments: &[SegmentName], db: &str) ->
 }
 
 /// The names of the databases that a restore must replay; `None` for all.
-pub struct Selection(Option<BTreeSet<String>>);
+pub struct Selection(pub Option<BTreeSet<String>>);
 
 impl Selection {
     fn has(&self, name: &str) -> bool {
@@ -307,8 +307,14 @@ impl Selection {
         file.db.as_deref().is_none_or(|db| self.has(db))
     }
 
-    /// Returns true if an entry can change one of the databases.
-    pub fn includes(&self, scope: &EntryScope) -> bool {
+    /// Returns true if the replay must apply an entry. It applies every catalogue change, because the outcome of one may depend
+    /// on any other: a branch, for example, inherits the quota of its source.
+    pub fn needs_entry(&self, scope: &EntryScope) -> bool {
+        scope.bits() & EntryScope::CATALOGUE_BIT != 0 || self.includes(scope)
+    }
+
+    /// Returns true if an entry can change the files of one of the databases.
+    fn includes(&self, scope: &EntryScope) -> bool {
         match scope {
             EntryScope::Nothing => false,
             EntryScope::Database(name) | EntryScope::Name(name) | EntryScope::Rename([name, _]) => self.has(name),

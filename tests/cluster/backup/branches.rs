@@ -154,6 +154,79 @@ fn branch_does_not_read_segments_of_other_databases() {
 }
 
 #[test]
+fn replay_applies_the_quota_that_a_branch_inherited() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    let count = |db: &str| replica.value(db, "SELECT count(*) FROM t");
+    ctl(&cluster, 0, "quota --default --size 5000");
+    for (plan, size) in [("large", 1_000_000), ("small", 2_500)] {
+        let tenant = format!("tenant-{plan}");
+        cluster.create_with(plan, "t(x)");
+        ctl(&cluster, 0, &format!("quota {plan} --size {size}"));
+        ctl(&cluster, 0, &format!("branch {plan} {tenant}"));
+        for _ in 0..8 {
+            replica.try_sql(&tenant, "INSERT INTO t VALUES(zeroblob(1000))", json!([]));
+        }
+        let before = count(&tenant);
+        assert_eq!(before, if plan == "large" { 8 } else { 2 });
+        let slot = replica.try_sql(&tenant, "DELETE FROM t", json!([])).expect(200).slot() - 1;
+        ctl(&cluster, 0, &format!("branch {tenant} {tenant}-past --at-slot {slot}"));
+        ctl(&cluster, 0, &format!("rollback {tenant} --yes --at-slot {slot}"));
+        assert_eq!([count(&tenant), count(&format!("{tenant}-past"))], [before.clone(), before]);
+    }
+}
+
+/// Changes the last fingerprint that the backup has recorded for a database.
+fn falsify_fingerprint(bucket: &TestBucket, replica: &TestReplica, db: &str) {
+    let info = replica.get(&format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>();
+    let fingerprint = u128::from_str_radix(&info.fingerprint, 16).expect("expected hex digits").to_be_bytes();
+    for path in bucket.objects("/log/") {
+        let object = std::fs::read(&path).expect("file I/O failed");
+        let (encryption, compressed) = object.split_last().expect("expected an object");
+        let mut segment = zstd::decode_all(compressed).expect("zstd failed");
+        let Some(at) = segment.windows(16).position(|bytes| bytes == fingerprint) else { continue };
+        segment[at] ^= 1;
+        let mut object = zstd::bulk::compress(&segment, 1).expect("zstd failed");
+        object.push(*encryption);
+        std::fs::remove_file(&path).expect("file I/O failed");
+        return std::fs::write(path.with_extension(object.len().to_string()), object).expect("file I/O failed");
+    }
+    panic!("the backup has no fingerprint for {db}");
+}
+
+#[test]
+fn fingerprint_mismatch_fails_only_its_database() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    cluster.create_with("good", "t(x)");
+    cluster.create_with("bad", "t(x)");
+    insert(replica, "bad", 1);
+    let earlier = insert(replica, "good", 1);
+    let last = insert(replica, "bad", 2);
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(last));
+    falsify_fingerprint(&bucket, replica, "bad");
+
+    let url = bucket.url();
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    assert!(ctl(&fresh, 9, &format!("restore {url}")).contains("database bad was omitted"));
+    assert_eq!(rows(fresh.replica(1), "good"), "1");
+    assert!(ctl(&fresh, 9, &format!("restore {url} --db bad")).contains("--accept-mismatch"));
+    fresh.replica(1).get("/v1/db/bad").expect_error(Code::DatabaseNotFound);
+    assert!(ctl(&fresh, 9, &format!("restore {url} --db bad --accept-mismatch")).contains("rows may be wrong"));
+    assert_eq!(rows(fresh.replica(1), "bad"), "1,2");
+
+    insert(replica, "bad", 3);
+    let refused = ctl(&cluster, 9, &format!("rollback bad --yes --at-slot {last}"));
+    assert!(refused.contains(&format!("fingerprint recorded at slot {last}")), "{refused}");
+    assert_eq!(rows(replica, "bad"), "1,2,3");
+    ctl(&cluster, 0, &format!("branch good copy --at-slot {last}"));
+    ctl(&cluster, 0, &format!("rollback bad --yes --at-slot {earlier}"));
+    assert_eq!(rows(replica, "bad"), "1");
+}
+
+#[test]
 fn owner_reaches_only_own_past() {
     let bucket = TestBucket::new();
     let auth = AuthCluster::on(with_backup(&bucket));

@@ -328,7 +328,7 @@ fn copy_from_before_repair_is_not_reused_or_trusted() {
     ctl(&cluster, 0, &format!("restore {url} --db db --as new"));
     assert_eq!(rows(&cluster, "new"), "right");
     let output = ctl(&cluster, 9, &format!("restore {url} --db db --as old --to-slot {before_repair}"));
-    assert!(output.contains("restored from a corrupt copy"), "{output}");
+    assert!(output.contains("its rows may be wrong"), "{output}");
 }
 
 #[test]

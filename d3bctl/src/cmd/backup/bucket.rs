@@ -217,7 +217,7 @@ pub(super) fn stage(
     } else {
         request.parameter("staged", Stager { session, client: &client, repository: &repository }.send(&plan)?)
     };
-    let request = session.change(request.optional("db", db.as_ref()).optional("as", name.as_ref()), CATALOGUE);
+    let request = session.change(super::with_target(request, arguments), CATALOGUE);
     Ok(Some((client, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
 }
 
@@ -267,7 +267,7 @@ impl Stager<'_> {
         let mut records = Vec::new();
         let mut first = header.from + 1;
         let files = plan.read_log(|last, entry| {
-            records.extend_from_slice(&entry.bytes);
+            records.extend(entry.encode());
             progress.add(1);
             if records.len() >= LOG_BYTES || last == plan.slot {
                 log.push((LogRange { first, last }, self.put_bytes(archive::log_part(last + 1 - first, &records))?));
@@ -333,7 +333,7 @@ pub(super) fn report_left_out(databases: &[CorruptDatabase]) -> Result<()> {
     for CorruptDatabase { name, problem, .. } in databases {
         print_error(&format!("database {name} was omitted: {problem}"));
     }
-    let cause = format!("corrupt databases omitted: {}; everything else is complete", databases.len());
+    let cause = format!("databases omitted: {}; everything else is complete", databases.len());
     let hint = "see DATABASE CORRUPTION in d3b-recovery(7)";
     if databases.is_empty() { Ok(()) } else { Err(Exit::Integrity.with_hint(cause, hint)) }
 }

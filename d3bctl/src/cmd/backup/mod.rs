@@ -128,14 +128,21 @@ impl Read for Tee<'_> {
     }
 }
 
+/// Adds the parameters that do not depend on the kind of backup.
+fn with_target(request: Request, arguments: &RestoreArguments) -> Request {
+    let RestoreArguments { db, name, accept_mismatch, .. } = arguments;
+    let request = request.optional("db", db.as_ref()).optional("as", name.as_ref());
+    request.optional("accept_mismatch", accept_mismatch.then_some(true))
+}
+
 fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>> {
-    let RestoreArguments { file, to_slot, to_time, log, db, name, .. } = arguments;
+    let RestoreArguments { file, to_slot, to_time, log, .. } = arguments;
     let mut body = InputFile::open(file)?.into_body();
     for later in log {
         body = body.then(InputFile::open(later)?.into_body());
     }
     let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
-    request = request.optional("db", db.as_ref()).optional("as", name.as_ref());
+    request = with_target(request, arguments);
     let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];
     if !log.is_empty() {
         request = request.parameter("log", "true");
@@ -184,7 +191,7 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
          them";
     report_credentials("skipped", &restored.skipped, advice);
     for api::CorruptDatabase { name, problem, .. } in &restored.unverified {
-        print_error(&format!("database {name} was restored from a corrupt copy: {problem}"));
+        print_error(&format!("database {name} was restored, but its rows may be wrong: {problem}"));
     }
     report_left_out(&restored.left_out)?;
     check_no_corrupt_copies(restored.unverified.len())
@@ -194,7 +201,7 @@ fn check_no_corrupt_copies(count: usize) -> Result<()> {
     if count == 0 {
         return Ok(());
     }
-    let cause = format!("corrupt copies whose rows may be wrong: {count}");
+    let cause = format!("databases whose rows may be wrong: {count}");
     Err(Exit::Integrity.with_hint(cause, "see DATABASE CORRUPTION in d3b-recovery(7)"))
 }
 

@@ -155,15 +155,11 @@ impl<'c> CurrentQuotas<'c> {
 
 /// The settings of one name, in slot order.
 #[derive(Debug, Default)]
-pub(crate) struct QuotaHistory(Vec<(Slot, Option<i64>)>);
+struct QuotaHistory(Vec<(Slot, Option<i64>)>);
 
 impl QuotaHistory {
     /// Loads the settings of a database, or of the cluster default.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn load(catalogue: &Database, db: Option<&DatabaseName>) -> rusqlite::Result<QuotaHistory> {
+    fn load(catalogue: &Database, db: Option<&DatabaseName>) -> rusqlite::Result<QuotaHistory> {
         catalogue
             .own("/*d3b*/SELECT slot, size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot")?
             .query_map([db.map_or(DEFAULT, DatabaseName::as_str)], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?
@@ -172,7 +168,7 @@ impl QuotaHistory {
     }
 
     /// Returns the limit for the entry at `slot`, in bytes.
-    pub fn limit_at(&self, slot: Slot, default: &QuotaHistory) -> Option<u64> {
+    fn limit_at(&self, slot: Slot, default: &QuotaHistory) -> Option<u64> {
         let size = |history: &QuotaHistory| history.0.iter().rfind(|(set_at, _)| *set_at < slot)?.1;
         limit(size(self).or_else(|| size(default)))
     }

@@ -72,13 +72,7 @@ impl Revoked {
         Ok(Some(AuthFailure::NameReleased))
     }
 
-    /// Returns the verdict of [`Revoked::authorize`] and [`Revoked::check_name`] for an earlier entry.
-    pub fn recall(&self, entry: Entry<'_>) -> Option<AuthFailure> {
-        let has_expired = entry.author.is_some_and(|author| author.proof.has_expired(entry.time_ms));
-        if has_expired { Some(AuthFailure::Unknown) } else { self.denied.get(&entry.slot).copied() }
-    }
-
-    /// Whether [`Revoked::recall`] is accurate for all entries after `slot`.
+    /// Whether the verdicts are still known for all entries after `slot`.
     pub fn is_complete_after(&self, slot: Slot) -> bool {
         self.denied.len() < RETAINED_DENIALS || self.denied.keys().next().is_some_and(|oldest| *oldest <= slot)
     }

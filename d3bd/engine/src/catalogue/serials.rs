@@ -98,17 +98,12 @@ impl Serials {
         }
     }
 
-    /// Whether a previously processed entry was a duplicate.
-    pub fn was_duplicate(&self, slot: Slot) -> bool {
-        self.duplicates.contains(&slot)
-    }
-
-    /// The slots for which [`Serials::was_duplicate`] is true.
+    /// The slots that were duplicates.
     pub fn into_duplicates(self) -> BTreeSet<Slot> {
         self.duplicates
     }
 
-    /// Whether [`Serials::was_duplicate`] is accurate for all entries after `slot`.
+    /// Whether the verdicts are still known for all entries after `slot`.
     pub fn is_complete_after(&self, slot: Slot) -> bool {
         self.duplicates.len() < RETAINED_DUPLICATES || self.duplicates.first().is_some_and(|oldest| *oldest <= slot)
     }

@@ -224,14 +224,7 @@ impl Watermarks {
         let mut catalogue = lock(&self.catalogue);
         let (connection, guard) = match catalogue.take() {
             Some(open) => open,
-            None => {
-                let path = self.path(DatabaseId::catalogue());
-                // The scratch directory of a replay has no catalogue.
-                if !path.exists() {
-                    return Ok(None);
-                }
-                connection::open_reader(&path)?
-            }
+            None => connection::open_reader(&self.path(DatabaseId::catalogue()))?,
         };
         guard.set(Mode::Internal);
         let found = connection.prepare_cached(sql)?.query_row([id.to_string()], read).optional()?;

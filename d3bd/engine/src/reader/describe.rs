@@ -2,6 +2,7 @@
 
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
+use d3b::entry::RecordedState;
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{connection, missing};
@@ -303,13 +304,19 @@ impl Describer<'_> {
     ///
     /// Fails if a database cannot be read.
     pub fn outcome_at(&self, db: &DatabaseName, slot: Slot) -> Result<Option<(String, Fingerprint)>, Rejection> {
-        if let Some((code, fingerprint)) = self.0.shared.outcomes.at(slot) {
-            return Ok(Some((code.to_owned(), fingerprint)));
+        if let Some((code, state)) = self.0.shared.outcomes.at(slot) {
+            return Ok(Some((code.to_owned(), Fingerprint(state.fingerprint))));
         }
         self.find_request(db, |connection, _| {
             let sql = "/*d3b*/SELECT code, fingerprint FROM sqlite_d3b_requests WHERE slot = ?";
             Ok(connection.own(sql)?.query_row([slot.0], |row| Ok((row.get(0)?, row.get(1)?))).optional()?)
         })
+    }
+
+    /// Returns the state that the entry at a slot produced, if this process has executed it recently. Does not block.
+    #[must_use]
+    pub fn recorded(&self, slot: Slot) -> Option<RecordedState> {
+        self.0.shared.outcomes.at(slot).map(|(_, state)| state)
     }
 
     /// Looks for a request in a database, then in the catalogue.

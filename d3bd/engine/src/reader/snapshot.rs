@@ -170,6 +170,11 @@ impl SnapshotSource {
         self.computes_digests = true;
     }
 
+    /// Lowers the durable mark in the copy of the catalogue, so that an engine that opens it applies the log after `slot`.
+    pub(crate) fn rewind(&mut self, slot: Slot) {
+        self.slot = self.slot.min(slot);
+    }
+
     #[must_use]
     pub fn accepts_corrupt(&self) -> bool {
         self.accepts_corrupt

@@ -18,7 +18,6 @@ pub(crate) mod failure;
 mod handover;
 pub(crate) mod job;
 pub(crate) mod record;
-pub(crate) mod replay;
 pub(crate) mod router;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -70,9 +69,19 @@ const EAGER_AFTER_READ_MS: u64 = 1_000;
 /// The same after a slow job. More slow jobs are likely to follow, and a read should not wait for several of them.
 const EAGER_AFTER_SLOW_MS: u64 = 10_000;
 
+/// The databases that an engine builds. It always applies every catalogue change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplayScope {
+    All,
+    /// The databases that have one of these names. With one name of a rename, it must contain the other too.
+    Names(BTreeSet<String>),
+    Database(DatabaseId),
+}
+
 /// The records of all active databases, with indexes over them.
 pub(crate) struct Scheduler {
-    options: Options,
+    pub options: Options,
+    pub scope: ReplayScope,
     directory: Arc<Path>,
     readers: Readers,
     /// The databases that are open, have entries, or are under repair.
@@ -112,6 +121,7 @@ impl Scheduler {
     pub fn new(directory: &Path, options: Options, readers: Readers) -> Scheduler {
         Scheduler {
             options,
+            scope: ReplayScope::All,
             directory: directory.into(),
             readers,
             records: HashMap::default(),
@@ -184,23 +194,29 @@ impl Scheduler {
         result
     }
 
-    /// Appends an entry to a database's queue.
+    /// Appends an entry to a database's queue, unless the database is out of scope.
     pub fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
+        let is_catalogue = id == DatabaseId::catalogue();
+        let is_in_scope = match &self.scope {
+            ReplayScope::All => true,
+            ReplayScope::Names(names) => names.contains(entry.name().as_str()),
+            ReplayScope::Database(only) => id == *only,
+        };
+        if !is_in_scope && !is_catalogue {
+            self.awaited.remove(&entry.slot);
+            let skipped = entry.result();
+            self.results.push(entry.task.map_or(skipped, |task| task.result));
+            return;
+        }
         self.now_ms = self.now_ms.max(entry.time_ms);
         let slot = entry.slot;
         let now_ms = self.now_ms;
-        let is_catalogue = id == DatabaseId::catalogue();
         let is_from_other_replica = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
         let has_free_space = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
         let may_defer = is_from_other_replica && !is_catalogue && entry.is_plain && has_free_space;
         let may_defer = may_defer && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
-            let name = || match &entry.task {
-                Some(task) => task.name.clone(),
-                None if is_catalogue => DatabaseName::catalogue(),
-                None => entry.operation().database(),
-            };
-            record.name.get_or_insert_with(name);
+            record.name.get_or_insert_with(|| if is_catalogue { DatabaseName::catalogue() } else { entry.name() });
             let is_due = !may_defer || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
             // The router schedules catalogue jobs.
             record.is_due |= is_due && !is_catalogue;

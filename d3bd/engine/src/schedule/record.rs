@@ -286,6 +286,11 @@ impl QueuedEntry {
         })
     }
 
+    /// The name that its database has at its slot.
+    pub fn name(&self) -> DatabaseName {
+        self.task.as_ref().map_or_else(|| self.operation().database(), |task| task.name.clone())
+    }
+
     pub fn client(&self) -> Client {
         self.command.author.as_ref().map_or(Client::Host, |author| Client::of(&author.identity, author.address))
     }

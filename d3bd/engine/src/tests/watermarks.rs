@@ -41,12 +41,16 @@ fn delete_wal(path: &Path) {
     fs::remove_file(log_path(path)).unwrap();
 }
 
+pub(super) fn entries_from(lab: &Lab, first: Slot) -> Vec<ChosenEntry<'_>> {
+    lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow).collect()
+}
+
 /// Replays a database from a log that starts at `base`.
 pub(super) fn replay(lab: &mut Lab, id: DatabaseId, base: u64) -> Result<(), ReplayError> {
     assert_eq!(lab.engine().fence_regressed().unwrap(), [id]);
     let mut replay = lab.engine().begin_replay(id).unwrap().unwrap();
     let copy = replay.start(Slot(base), &mut |_| Ok(())).and_then(|first| {
-        replay.apply(lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow), &lab.files)?;
+        replay.apply(&entries_from(lab, first), &lab.files)?;
         replay.finish()
     });
     let repaired = lab.engine().end_repair(id, replay.last(), copy.as_deref().ok()).unwrap();
@@ -214,7 +218,7 @@ fn recovers_from_crash_while_installing_replayed_copy() {
     lab.engine().fence_regressed().unwrap();
     let mut interrupted = lab.engine().begin_replay(id).unwrap().unwrap();
     let first = interrupted.start(Slot(1), &mut |_| Ok(())).unwrap();
-    interrupted.apply(lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow), &lab.files).unwrap();
+    interrupted.apply(&entries_from(&lab, first), &lab.files).unwrap();
     interrupted.finish().unwrap();
     fs::remove_file(&path).unwrap();
     drop(interrupted);

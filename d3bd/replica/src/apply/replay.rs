@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use d3b::backoff::Backoff;
 use d3b::{DatabaseId, Slot};
 use d3b_driver::entries::chosen_entry;
-use d3b_engine::{Fatal, Replay};
+use d3b_engine::{Fatal, LocalRepair};
 
 use super::{ApplierParts, ApplierWaker, CHUNK_BYTES};
 use crate::error::with_causes;
@@ -35,7 +35,7 @@ struct RunningReplay {
     database: DatabaseId,
     last: Slot,
     /// The finished copy, with the replay that owns its directory.
-    result: Receiver<Result<(PathBuf, Replay), String>>,
+    result: Receiver<Result<(PathBuf, LocalRepair), String>>,
 }
 
 impl Replays {
@@ -73,7 +73,7 @@ impl Replays {
     }
 }
 
-fn spawn(database: DatabaseId, mut replay: Replay, parts: &ApplierParts, waker: ApplierWaker) -> RunningReplay {
+fn spawn(database: DatabaseId, mut replay: LocalRepair, parts: &ApplierParts, waker: ApplierWaker) -> RunningReplay {
     let last = replay.last();
     let base = parts.retention.base();
     let reservation = parts.published.reserve(base);
@@ -108,7 +108,7 @@ struct LogSource {
 }
 
 impl LogSource {
-    fn feed(&self, replay: &mut Replay) -> Result<PathBuf, Box<dyn std::error::Error>> {
+    fn feed(&self, replay: &mut LocalRepair) -> Result<PathBuf, Box<dyn std::error::Error>> {
         let unlimited = RateLimiter::new(0);
         let mut pace = copies::pace(&self.blobs, &unlimited, || self.stop.asked());
         let mut next = replay.start(self.base, &mut pace)?;
@@ -117,7 +117,7 @@ impl LogSource {
             let records = self.log.records(next, replay.last(), CHUNK_BYTES)?;
             next = records.last().ok_or_else(|| format!("slot {next} is missing from the log"))?.slot.next();
             let entries = records.iter().map(|record| chosen_entry(record, self.voided.contains(&record.slot)));
-            replay.apply(entries, &self.blobs)?;
+            replay.apply(&entries.collect::<Vec<_>>(), &self.blobs)?;
         }
         Ok(replay.finish()?)
     }

@@ -170,7 +170,7 @@ pub struct RestoreResponse {
     pub revived: CredentialList,
     /// The backup's credentials that were not restored.
     pub skipped: CredentialList,
-    /// Databases that were restored from a copy that the backup marks as corrupt.
+    /// Databases that were restored from a copy that the backup marks as corrupt, or despite a fingerprint mismatch.
     pub unverified: Vec<CorruptDatabase>,
 }
 
@@ -212,7 +212,7 @@ impl BackupApi<'_> {
             let context = backup::BackupContext {
                 log: &parts.log,
                 blobs: &parts.blobs,
-                applied: &|| parts.readers.progress().queued(),
+                readers: &parts.readers,
                 abandoned: &|| abandoned.is_closed(),
             };
             let fetch = |blob| runtime.block_on(parts.fetcher.secure(blob, &others)).map_err(|error| error.to_string());

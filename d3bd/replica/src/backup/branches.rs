@@ -336,10 +336,12 @@ impl BranchApi<'_> {
             })
             .await?;
         let unpacked = backups.download(plan).await.map_err(hide_store)?;
-        let target = RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)) };
+        let target =
+            RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
         let restored = self.on_copy_thread(deadline, move |_, blobs| replay(&unpacked, &target, blobs)).await?;
         let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
-            let detail = format!("the backup has no intact copy of database {} at {}", self.db, describe(point));
+            let problem = restored.left_out.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
+            let detail = format!("database {} cannot be restored to {}: {problem}", self.db, describe(point));
             return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was changed; try another time"));
         };
         let time_ms = if let RestorePoint::Time(time_ms) = point { time_ms } else { restored.time_ms };

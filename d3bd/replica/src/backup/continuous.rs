@@ -20,6 +20,7 @@ use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, Snapsho
 use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
 use d3b_driver::Phase;
 use d3b_driver::entries::{Needed, operation_on_files};
+use d3b_engine::reader::Demand;
 use d3b_paxos::types::{Ballot, Payload, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -223,6 +224,9 @@ impl Term {
             none => none.insert(Shipper::resume(&self.repository, self)?),
         };
         let upto = self.range().1;
+        // A deferred entry has no fingerprint yet. A slow one is uploaded without it, and its database's next entry covers both.
+        let handle = self.handle.clone();
+        drop(self.call(async move { handle.wait(Demand::Quick(None), Slot(upto), Instant::now() + TICK).await })?);
         while shipper.shipped < upto {
             let is_cut = shipper.shipped < last_unavailable(self);
             let borrowed = is_cut.then(|| self.call(borrow(self.handle.clone(), shipper.shipped))).transpose()?;
@@ -325,7 +329,8 @@ impl Term {
         // Replicas may have accepted the entry at different ballots.
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
         let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
-        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope: scope_of(&record) })
+        let recorded = self.handle.parts().readers.describe().recorded(record.slot);
+        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope: scope_of(&record), recorded })
     }
 }
 
@@ -421,7 +426,7 @@ impl DatabaseSource for Term {
         let context = BackupContext {
             log: &parts.log,
             blobs: &parts.blobs,
-            applied: &|| self.handle.newest_slot(),
+            readers: &parts.readers,
             abandoned: &|| self.has_ended(),
         };
         let header = backup::copy_all(&mut source, request, &context, &mut BucketSink::new(upload, &self.handle));

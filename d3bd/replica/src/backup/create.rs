@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use d3b::api::CorruptDatabase;
 use d3b::{ApiError, BlobReference, Code, Digest, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
-use d3b_engine::SnapshotError;
 use d3b_engine::snapshot::Copied;
+use d3b_engine::{Readers, SnapshotError};
 
 use super::records;
 use crate::error::io_error;
@@ -39,8 +39,7 @@ pub(crate) struct BackupRequest {
 pub(crate) struct BackupContext<'a> {
     pub(crate) log: &'a LogReader,
     pub(crate) blobs: &'a BlobStore,
-    /// Returns the highest slot that any database copy can contain so far.
-    pub(crate) applied: &'a dyn Fn() -> Slot,
+    pub(crate) readers: &'a Readers,
     /// Returns whether the client has disconnected.
     pub(crate) abandoned: &'a dyn Fn() -> bool,
 }
@@ -53,6 +52,7 @@ pub(crate) struct PreparedBackup {
     _backup: BackupSource,
     log: LogReader,
     blobs: BlobStore,
+    readers: Readers,
 }
 
 /// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
@@ -112,7 +112,7 @@ pub(crate) fn prepare(
     let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
     let log = context.log.clone();
     let blobs = context.blobs.clone();
-    Ok(PreparedBackup { header, files, _pins: pins, _backup: backup, log, blobs })
+    Ok(PreparedBackup { header, files, _pins: pins, _backup: backup, log, blobs, readers: context.readers.clone() })
 }
 
 fn internal(detail: String) -> ApiError {
@@ -190,7 +190,7 @@ pub(crate) fn copy_all(
     }
     // No copy contains an entry above `slot`, and the log holds every entry up to there.
     let from = source.slot();
-    let slot = (context.applied)();
+    let slot = context.readers.progress().queued();
     let time_at = |slot: Slot| {
         let slot = slot.max(context.log.base());
         let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
@@ -310,7 +310,8 @@ impl PreparedBackup {
             let Some(end) = records.last().map(|record| record.slot) else {
                 return Err(io::Error::other(format!("slot {next} is missing from the log")));
             };
-            writer.log(next.0, end.0, &records::encode(&records))?;
+            let recorded: Vec<_> = records.iter().map(|record| self.readers.describe().recorded(record.slot)).collect();
+            writer.log(next.0, end.0, &records::encode(&records.into_iter().zip(recorded).collect::<Vec<_>>()))?;
             next = end.next();
         }
         writer.finish()?.flush()

@@ -1,11 +1,13 @@
-//! Downloads one database's part of this cluster's continuous backup: its copy, its files and its log entries.
+//! Downloads one database's part of this cluster's continuous backup: its copy, its files, its log entries and all
+//! catalogue changes.
 
 use std::collections::BTreeSet;
 
-use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Operation, Slot, command};
+use d3b::{ApiError, BlobReference, Code, Slot};
 use d3b_backup::archive::{LogRange, StagedRestore};
-use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry};
+use d3b_backup::repository::{BackupFile, LoggedEntry};
 use d3b_backup::restore::RestorePlan;
+use d3b_engine::ReplayScope;
 use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
@@ -33,15 +35,17 @@ pub(super) fn download(
     let mut first = header.from + 1;
     let visit = |slot: u64, entry: &LoggedEntry| -> Result<(), ApiError> {
         let is_last = slot == plan.slot;
-        let role = match skipped {
-            None => EntryRole::Executed,
-            Some(skipped) if skipped.contains(&Slot(slot)) => EntryRole::Omitted,
-            Some(_) if plan.selection.includes(&entry.scope) => EntryRole::Executed,
-            Some(_) if matches!(entry.scope, EntryScope::Name(_) | EntryScope::Rename(_)) => EntryRole::KeyOnly,
-            Some(_) => EntryRole::Omitted,
-        };
-        if role != EntryRole::Omitted || is_last {
-            part.push(reduce(entry, role)?);
+        let is_needed =
+            skipped.is_none_or(|skipped| !skipped.contains(&Slot(slot)) && plan.selection.needs_entry(&entry.scope));
+        if is_needed || is_last {
+            let mut record: Record = postcard::from_bytes(&entry.bytes).map_err(|error| {
+                ApiError::new(Code::DigestMismatch, format!("malformed entry in the backup: {error}"))
+            })?;
+            if !is_needed {
+                // It only supplies the slot and time of the restore point.
+                record.entry.payload = Payload::Noop;
+            }
+            part.push((record, entry.recorded));
             part_bytes += entry.bytes.len();
         }
         if part_bytes >= SEGMENT_BYTES || is_last {
@@ -60,37 +64,9 @@ pub(super) fn download(
     header.slot = plan.slot;
     header.blobs = files.iter().map(|file| file.blob.into()).collect();
     let mut unpacked = Unpacked::from_list(StagedRestore { header, log, voided: plan.voided.clone() }, store)?;
-    unpacked.is_sparse = skipped.is_some();
+    unpacked.scope = plan.selection.0.clone().map_or(ReplayScope::All, ReplayScope::Names);
     drop(pins);
     Ok(unpacked)
-}
-
-/// What the replay needs of an entry.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum EntryRole {
-    Executed,
-    /// A catalogue change of another database. It matters only because a later change that reuses its key is rejected.
-    KeyOnly,
-    Omitted,
-}
-
-/// Decodes an entry, and removes what the replay does not need.
-fn reduce(entry: &LoggedEntry, role: EntryRole) -> Result<Record, ApiError> {
-    let malformed =
-        |cause: String| ApiError::new(Code::DigestMismatch, format!("malformed entry in the backup: {cause}"));
-    let mut record: Record = postcard::from_bytes(&entry.bytes).map_err(|error| malformed(error.to_string()))?;
-    match (role, &record.entry.payload) {
-        (EntryRole::KeyOnly, Payload::Command(bytes)) => {
-            let mut decoded = command::decode(bytes).map_err(|error| malformed(error.to_string()))?;
-            // This change is rejected, and stored under the same key.
-            let change = CatalogueChange::Delete { name: DatabaseName::catalogue(), discard_keys: true };
-            decoded.keyed.operation = Operation::Catalogue(change);
-            record.entry.payload = Payload::Command(command::encode(&decoded).into());
-        }
-        (EntryRole::Omitted, _) => record.entry.payload = Payload::Noop,
-        (EntryRole::Executed | EntryRole::KeyOnly, _) => {}
-    }
-    Ok(record)
 }
 
 /// Copies a file to the blob store, unless it is already there.

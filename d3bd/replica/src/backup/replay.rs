@@ -1,4 +1,4 @@
-//! Brings an archive's databases to a common slot by applying the archived log with a temporary engine.
+//! Brings an archive's databases to a common slot by applying the archived log, see [`Replay`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use d3b::access::Accounts;
 use d3b::api::CorruptDatabase;
-use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
 use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Slot};
 use d3b_engine::snapshot::leave_out;
-use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable, checksum};
-use d3b_paxos::types::{Payload, Record};
+use d3b_engine::{
+    Blobs as _, CheckError, Fatal, Options, Replay, ReplayError, ReplayScope, SnapshotError, check_restorable, checksum,
+};
+use d3b_paxos::types::Payload;
 
-use super::{Unpacked, records};
+use super::Unpacked;
+use super::records::{self, ArchivedRecord};
 use crate::error::io_error;
 use crate::storage::blobs::{BlobPin, BlobStore};
 use d3b_driver::entries::chosen_entry;
@@ -24,6 +26,8 @@ pub struct RestoreTarget {
     pub point: RestorePoint,
     /// Restore only this database, as `(name in the backup, new name)`.
     pub database: Option<(DatabaseName, DatabaseName)>,
+    /// Whether to restore a database even if the replay does not reproduce its recorded fingerprint.
+    pub accepts_mismatch: bool,
 }
 
 /// The restored files, stored as blobs and all at the same slot.
@@ -39,7 +43,7 @@ pub(crate) struct RestoredFiles {
     pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
     pub(crate) left_out: Vec<CorruptDatabase>,
-    /// Databases that are restored from a copy that the backup marks as corrupt.
+    /// Databases that are restored from a copy that the backup marks as corrupt, or despite a fingerprint mismatch.
     pub(crate) unverified: Vec<CorruptDatabase>,
     /// Pins the manifest and every file against garbage collection.
     pub(crate) pins: Vec<BlobPin>,
@@ -50,7 +54,7 @@ pub(crate) struct RestoredFiles {
 /// # Errors
 ///
 /// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
-/// full.
+/// full. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::left_out`].
 pub(crate) fn replay(
     unpacked: &Unpacked,
     target: &RestoreTarget,
@@ -62,21 +66,26 @@ pub(crate) fn replay(
     // corruption.
     let _quiet =
         target.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
-    let options = d3b_engine::Options { replays_backup: true, ..d3b_engine::Options::default() };
-    let mut engine = Engine::open(&unpacked.databases(), options).map_err(unusable)?;
-    if engine.resume_after().0 != unpacked.header.from {
+    let mut replay =
+        Replay::open(&unpacked.databases(), unpacked.scope.clone(), Options::default()).map_err(unusable)?;
+    if replay.engine.resume_after().0 != unpacked.header.from {
         return Err(corrupt("the catalogue's slot does not match the header"));
     }
     let voided = log.voided()?;
-    log.each(slot, &mut |records| apply(&mut engine, records, &voided, unpacked))?;
-    if engine.applied() != slot {
+    log.each(slot, &mut |records| {
+        let entries: Vec<_> = records.iter().map(|(it, _)| chosen_entry(it, voided.contains(&it.slot))).collect();
+        let recorded = |slot| records[records.binary_search_by_key(&slot, |(it, _)| it.slot).ok()?].1;
+        replay.apply(&entries, recorded, unpacked).map_err(not_replayed)
+    })?;
+    if replay.engine.applied() != slot {
         return Err(corrupt("the log has gaps"));
     }
     let only = target.database.as_ref().map(|(name, _)| name);
-    let described = only.map(|name| engine.readers().describe().database(name)).transpose().map_err(|rejection| {
-        ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
-    })?;
-    let restored = Collector { unpacked, store, pins: Vec::new() }.collect(engine, only, slot, time_ms)?;
+    let described =
+        only.map(|name| replay.engine.readers().describe().database(name)).transpose().map_err(|rejection| {
+            ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
+        })?;
+    let restored = Collector { unpacked, store, pins: Vec::new() }.collect(replay, target, slot, time_ms)?;
     Ok(RestoredFiles { owner: described.map(|database| database.owner).unwrap_or_default(), ..restored })
 }
 
@@ -101,41 +110,22 @@ fn unusable(fatal: Fatal) -> ApiError {
     }
 }
 
-fn apply(
-    engine: &mut Engine,
-    records: &[Record],
-    voided: &BTreeSet<Slot>,
-    unpacked: &Unpacked,
-) -> Result<(), ApiError> {
-    let last = records.last().map_or(engine.applied(), |record| record.slot);
-    while engine.applied() < last {
-        let queued = engine.queued();
-        let rest = records.iter().filter(|record| record.slot > queued);
-        let entries: Vec<ChosenEntry<'_>> =
-            rest.map(|record| chosen_entry(record, voided.contains(&record.slot))).collect();
-        let progress = engine.apply(&entries, unpacked).map_err(unusable)?;
-        if engine.load().waiting_for_space > 0 {
-            return Err(ApiError::new(Code::DiskFull, "not enough disk space for the backup's databases")
-                .with_hint("nothing was restored; free up disk space on this replica; see d3b-recovery(7)"));
+fn not_replayed(error: ReplayError) -> ApiError {
+    let detail = format!("cannot replay the backup's log: {error}");
+    match error {
+        ReplayError::Apply(fatal) => unusable(fatal),
+        ReplayError::DiskFull => ApiError::new(Code::DiskFull, detail)
+            .with_hint("nothing was restored; free up disk space on this replica; see d3b-recovery(7)"),
+        ReplayError::MissingFile(slot, _) => {
+            ApiError::new(Code::NotFound, detail).with_hint(format!("slots up to {} can be restored", slot.previous()))
         }
-        if engine.load().suspended > 0 {
-            let detail = match engine.failed_entries().first() {
-                Some(entry) => format!("slot {} of the backup's log cannot be applied", entry.slot),
-                None => "cannot write a database from the backup".to_owned(),
-            };
-            return Err(ApiError::new(Code::Internal, detail)
-                .with_hint("nothing was restored; see this replica's log for the cause, or restore an earlier slot"));
-        }
-        if let Some((slot, blob)) = progress.needs_blob {
-            let detail = format!(
-                "slot {slot} requires a file that is not in any archive ({} bytes, SHA-256 {})",
-                blob.size, blob.digest
-            );
-            return Err(ApiError::new(Code::NotFound, detail)
-                .with_hint(format!("slots up to {} can be restored", slot.previous())));
-        }
+        _ => ApiError::new(Code::Internal, detail)
+            .with_hint("nothing was restored; see this replica's log for the cause, or restore an earlier slot"),
     }
-    Ok(())
+}
+
+fn describe_mismatch(slot: Slot) -> String {
+    format!("{}; an admin can accept the result with d3bctl restore --accept-mismatch", ReplayError::Mismatch(slot))
 }
 
 /// The log of the unpacked archives.
@@ -145,7 +135,11 @@ struct ArchivedLog<'a> {
 
 impl ArchivedLog<'_> {
     /// Calls `visit` with batches of the records that the database copies may be missing, in order, up to `upto`.
-    fn each(&self, upto: Slot, visit: &mut dyn FnMut(&[Record]) -> Result<(), ApiError>) -> Result<(), ApiError> {
+    fn each(
+        &self,
+        upto: Slot,
+        visit: &mut dyn FnMut(&[ArchivedRecord]) -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
         let mut next = self.unpacked.header.from + 1;
         for (first, (last, path)) in &self.unpacked.log {
             if *last < next || *first > upto.0 {
@@ -155,9 +149,9 @@ impl ArchivedLog<'_> {
                 return Err(corrupt("the log has gaps"));
             }
             let bytes = std::fs::read(path).map_err(io_error)?;
-            let mut records =
-                records::decode(&bytes, *first, *last, self.unpacked.is_sparse).map_err(|reason| corrupt(&reason))?;
-            records.retain(|record| (next..=upto.0).contains(&record.slot.0));
+            let is_sparse = self.unpacked.scope != ReplayScope::All;
+            let mut records = records::decode(&bytes, *first, *last, is_sparse).map_err(|reason| corrupt(&reason))?;
+            records.retain(|(record, _)| (next..=upto.0).contains(&record.slot.0));
             visit(&records)?;
             next = last + 1;
         }
@@ -169,7 +163,7 @@ impl ArchivedLog<'_> {
     fn voided(&self) -> Result<BTreeSet<Slot>, ApiError> {
         let mut voided: BTreeSet<Slot> = self.unpacked.voided.iter().copied().map(Slot).collect();
         self.each(self.last(), &mut |records| {
-            for record in records {
+            for (record, _) in records {
                 if let Payload::Configuration(configuration) = &record.entry.payload {
                     voided.extend(configuration.voided.slots());
                 }
@@ -215,7 +209,7 @@ impl ArchivedLog<'_> {
         };
         visit(Slot(header.from), header.from_ms);
         self.each(upto, &mut |records| {
-            records.iter().for_each(|record| visit(record.slot, record.entry.stamp.time_ms));
+            records.iter().for_each(|(record, _)| visit(record.slot, record.entry.stamp.time_ms));
             Ok(())
         })?;
         let end_ms = time_ms.max(self.unpacked.taken_ms);
@@ -248,11 +242,20 @@ struct Collector<'a> {
 impl Collector<'_> {
     fn collect(
         mut self,
-        mut engine: Engine,
-        only: Option<&DatabaseName>,
+        replay: Replay,
+        target: &RestoreTarget,
         slot: Slot,
         time_ms: u64,
     ) -> Result<RestoredFiles, ApiError> {
+        let Replay { mut engine, mismatches } = replay;
+        let only = target.database.as_ref().map(|(name, _)| name);
+        let refused =
+            |id| mismatches.get(&id).filter(|_| !target.accepts_mismatch).map(|slot| describe_mismatch(*slot));
+        // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
+        if let Some(problem) = refused(DatabaseId::catalogue()).filter(|_| only.is_none()) {
+            let detail = format!("the catalogue cannot be restored: {problem}");
+            return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
+        }
         let accounts = engine.readers().accounts()?;
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         // No connection may be open when a file is moved.
@@ -285,8 +288,9 @@ impl Collector<'_> {
             if unchanged.is_some() {
                 checksum::rename(&working, &path).map_err(io_error)?;
             }
-            let problem = match copied {
-                Ok(_) => match check_restorable(&path, one.id()) {
+            let problem = match (copied, refused(one.id())) {
+                (Ok(_), Some(mismatch)) => mismatch,
+                (Ok(_), None) => match check_restorable(&path, one.id()) {
                     Ok(()) => {
                         d3b_engine::media_of_file(&path, &mut |file| _ = media.insert(file.digest, file))
                             .map_err(|error| corrupt(&error.to_string()))?;
@@ -303,8 +307,8 @@ impl Collector<'_> {
                     Err(CheckError::Rejected(rejection)) => rejection.detail,
                     Err(local) => return Err(local.into_rejection().into()),
                 },
-                Err(corrupt @ SnapshotError::Corrupt { .. }) => corrupt.to_string(),
-                Err(error) => return Err(copy_error(error)),
+                (Err(corrupt @ SnapshotError::Corrupt { .. }), _) => corrupt.to_string(),
+                (Err(error), _) => return Err(copy_error(error)),
             };
             let name = one.name().to_string();
             // The backup may have recorded a more specific reason.
@@ -335,7 +339,14 @@ impl Collector<'_> {
         let marked = self.unpacked.header.databases.iter().filter_map(|it| {
             Some(CorruptDatabase { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
         });
-        let unverified = marked.filter(|it| is_restored(&it.id)).collect();
+        let catalogue_name = DatabaseName::catalogue();
+        let restored = databases.iter().map(|it| (it.id, &it.name));
+        let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
+        let accepted = restored.filter_map(|(id, name)| {
+            let problem = ReplayError::Mismatch(*mismatches.get(&id)?).to_string();
+            Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
+        });
+        let unverified = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
         let (reference, pin) = self.store.put(&manifest.encode()).map_err(io_error)?;

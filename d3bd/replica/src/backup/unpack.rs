@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use d3b::{ApiError, Code, DatabaseId, Digest};
 use d3b_backup::archive::{self, Header, Part, StagedRestore, Visitor};
+use d3b_engine::ReplayScope;
 
 use super::archive_error;
 use crate::error::io_error;
@@ -27,8 +28,8 @@ pub(crate) struct Unpacked {
     blobs: BTreeSet<Digest>,
     /// Slots voided by entries past the end of this log.
     pub(crate) voided: Vec<u64>,
-    /// Whether the log omits entries that cannot affect the database to restore.
-    pub(crate) is_sparse: bool,
+    /// The log may omit the writes to other databases.
+    pub(crate) scope: ReplayScope,
     /// The files of a [`StagedRestore`], which are in the blob store.
     staged: BTreeMap<Digest, BlobPin>,
 }
@@ -56,7 +57,7 @@ impl Unpacked {
             log,
             blobs,
             voided: Vec::new(),
-            is_sparse: false,
+            scope: ReplayScope::All,
             staged: BTreeMap::new(),
         })
     }
@@ -111,7 +112,7 @@ impl Unpacked {
             log,
             blobs,
             voided,
-            is_sparse: false,
+            scope: ReplayScope::All,
             staged,
         })
     }

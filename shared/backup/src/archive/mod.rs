@@ -160,7 +160,8 @@ pub struct StagedRestore {
 /// The version byte at the start of every log part.
 pub const LOG_VERSION: u8 = 1;
 
-/// Builds a log part from `count` concatenated postcard-encoded records.
+/// Builds a log part from `count` concatenated entries. Each is a record and an optional
+/// [`RecordedState`](d3b::entry::RecordedState), encoded with postcard.
 pub fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
     [&postcard::to_extend(&count, vec![LOG_VERSION]).expect("serializing an integer cannot fail"), records].concat()
 }

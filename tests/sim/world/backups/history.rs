@@ -68,7 +68,13 @@ impl AgreedLog {
         self.states.push(state);
         let file = media_of(media).map(|blob| BackupFile { blob, tag, db: Some(NAMES[db].to_owned()), is_media: true });
         let scope = EntryScope::Database(NAMES[db].to_owned());
-        self.entries.push(LoggedEntry { time_ms, bytes: bytes.into(), files: file.into_iter().collect(), scope });
+        self.entries.push(LoggedEntry {
+            time_ms,
+            bytes: bytes.into(),
+            files: file.into_iter().collect(),
+            scope,
+            recorded: None,
+        });
     }
 
     /// The content of a media file, if the log or a database refers to it.

@@ -1,0 +1,120 @@
+//! Replays a log on copies of databases, for restores, branches, rollbacks and [local repairs](super::local_repair).
+//!
+//! A replay is crash recovery in another directory: a temporary engine opens a copy of the catalogue, and applies the entries after
+//! its durable mark. Every entry therefore sees the accounts, names and quotas that it saw originally, even if the replay builds
+//! only some of the databases.
+//!
+//! The results are compared with the fingerprints that were recorded when the entries were first applied. A fingerprint covers all
+//! earlier entries of its database, so the last comparison for each database decides.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use d3b::entry::{Applied, ChosenEntry, RecordedState};
+use d3b::{BlobReference, DatabaseId, Slot};
+
+use super::Engine;
+use crate::error::{DatabaseError, Fatal};
+use crate::reader::snapshot::SnapshotError;
+use crate::schedule::ReplayScope;
+use crate::{Blobs, Options};
+
+/// Why a replay or a local repair failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplayError {
+    #[error("the log no longer has the entries after slot {0}")]
+    Compacted(Slot),
+    #[error("the replay does not reproduce the fingerprint recorded at slot {0}")]
+    Mismatch(Slot),
+    #[error("slot {0} cannot be applied")]
+    Failed(Slot),
+    #[error("slot {0} requires a file that is missing ({size} bytes, SHA-256 {digest})", size = .1.size, digest = .1.digest)]
+    MissingFile(Slot, BlobReference),
+    #[error("not enough disk space to replay the log")]
+    DiskFull,
+    #[error("the database is corrupt: {0}")]
+    Corrupt(String),
+    #[error(transparent)]
+    Copy(#[from] SnapshotError),
+    #[error(transparent)]
+    Apply(#[from] Fatal),
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<DatabaseError> for ReplayError {
+    fn from(error: DatabaseError) -> ReplayError {
+        match error {
+            DatabaseError::Corrupt(reason) => ReplayError::Corrupt(reason),
+            DatabaseError::Failed(error) => ReplayError::Sqlite(error),
+        }
+    }
+}
+
+/// A temporary engine. Its methods block, and need a stack of [`STACK_BYTES`](crate::STACK_BYTES).
+#[derive(Debug)]
+pub struct Replay {
+    pub engine: Engine,
+    /// The databases whose state differs from the recorded one, each with the first slot that differed.
+    pub mismatches: BTreeMap<DatabaseId, Slot>,
+}
+
+impl Replay {
+    /// Opens the copies in a directory, which must include the catalogue.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Engine::open`].
+    pub fn open(directory: &Path, scope: ReplayScope, options: Options) -> Result<Replay, Fatal> {
+        let options = Options { is_replay: true, open_entries_max: 0, defers_on: None, ..options };
+        let mut engine = Engine::open(directory, options)?;
+        engine.scheduler.scope = scope;
+        Ok(Replay { engine, mismatches: BTreeMap::new() })
+    }
+
+    /// Applies and commits the next entries, which must be in slot order. Writes outside the scope may be omitted. `recorded` returns
+    /// the state that the entry at a slot produced originally, if it is known.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database.
+    pub fn apply(
+        &mut self,
+        entries: &[ChosenEntry<'_>],
+        recorded: impl Fn(Slot) -> Option<RecordedState>,
+        blobs: &dyn Blobs,
+    ) -> Result<(), ReplayError> {
+        while entries.last().is_some_and(|last| self.engine.applied() < last.slot) {
+            let queued = entries.partition_point(|entry| entry.slot <= self.engine.queued());
+            let progress = self.engine.apply(&entries[queued..], blobs)?;
+            let load = self.engine.load();
+            if load.waiting_for_space > 0 {
+                return Err(ReplayError::DiskFull);
+            }
+            if let Some((slot, blob)) = progress.needs_blob {
+                return Err(ReplayError::MissingFile(slot, blob));
+            }
+            if load.suspended > 0 || progress.applied.is_empty() {
+                let failed = self.engine.failed_entries().first().map(|entry| entry.slot);
+                return Err(ReplayError::Failed(failed.unwrap_or(self.engine.applied().next())));
+            }
+            for applied in &progress.applied {
+                recorded(applied.slot).into_iter().for_each(|recorded| self.compare(applied, recorded));
+            }
+        }
+        debug_assert_eq!(self.engine.committed(), self.engine.queued(), "a replay defers nothing");
+        Ok(())
+    }
+
+    fn compare(&mut self, applied: &Applied, recorded: RecordedState) {
+        if applied.state() == Some(recorded) {
+            self.mismatches.remove(&recorded.database);
+        } else if applied.fingerprint.is_some() || applied.stored_in() != recorded.database {
+            self.mismatches.entry(recorded.database).or_insert(applied.slot);
+            self.mismatches.entry(applied.stored_in()).or_insert(applied.slot);
+        }
+    }
+}
