@@ -1,4 +1,4 @@
-//! Lineage: what users regard as one database, although each rename, rollback and replacement gives it a new ID.
+//! Lineage: what users regard as one database, although each rollback and replacement gives it a new ID.
 //!
 //! An owner may restore only states of this lineage. An earlier database with the same name may have been another tenant's.
 

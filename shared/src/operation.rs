@@ -175,7 +175,7 @@ pub enum CatalogueChange {
         /// Where the copy comes from.
         origin: Box<RestoreOrigin>,
     },
-    /// Moves a database to another name, under a new ID. Fails with `exists` if that name is taken.
+    /// Gives a database another name. Fails with `exists` if that name is taken.
     Rename {
         /// The current name.
         name: DatabaseName,

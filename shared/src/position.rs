@@ -1,8 +1,8 @@
 //! Positions: what clients see of a database's slots.
 //!
 //! Slots belong to one log, so a restored cluster uses the same numbers again. A position therefore belongs to a
-//! *history*, like a PostgreSQL timeline. Creating, replacing, renaming or restoring a database starts a new one, and so does
-//! `d3bd recover`.
+//! *history*, like a PostgreSQL timeline. Creating, replacing or restoring a database starts a new one, and so does
+//! `d3bd recover`. A rename does not.
 //!
 //! For clients that keep only the number, the positions of a restored database start at an offset taken from the clock.
 //! That puts them after those of the source, which the restored cluster cannot know.
@@ -31,12 +31,12 @@ pub struct History {
     pub id: Option<HistoryId>,
     /// Converts between slots and positions.
     pub offset: PositionOffset,
-    /// The slot that started the history.
+    /// The slot that gave the database its name.
     pub start: Slot,
 }
 
 impl History {
-    /// The history of the database that slot `start` created.
+    /// The history of a database that has had its name since slot `start`.
     #[must_use]
     pub fn new(cluster: ClusterId, database: DatabaseId, start: Slot) -> History {
         History { id: Some(HistoryId::new(cluster, database)), offset: database.offset(), start }

@@ -112,6 +112,10 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     let to = to.map(|to| history.offset.slot(Position(to)));
     // Read once before streaming starts, so that unavailable changes result in an error status.
     handle.databases().changes(db.clone(), next, deadline).await?;
+    // A renamed database retains earlier changes, but the client may have been following another one under this name.
+    if let Some(from) = from.filter(|from| from.history.is_none() && next <= history.start) {
+        return Err(positions.foreign(from, history));
+    }
     // The database may have been created since the lookup.
     let history = if history.id.is_some() { history } else { positions.history().await? };
     let memory = ctx.shared.result_memory.clone();
@@ -202,12 +206,12 @@ impl Lines for Feed {
 }
 
 impl Feed {
-    /// Fails if the database has been replaced since the stream started.
+    /// Fails if the database has been replaced or renamed since the stream started.
     async fn check_history(&self) -> Result<()> {
         if (PositionApi { handle: &self.handle, db: &self.db }).history().await? == self.history {
             return Ok(());
         }
-        Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced", self.db))
+        Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced or renamed", self.db))
             .with_hint("reread the tables, then start a new stream"))
     }
 

@@ -160,8 +160,7 @@ fn restart_with(original: &StoredSink, own: SinkProgress, stored: &StoredSink) -
     if stored.progress.next > own.next {
         return Some(stored.progress.clone());
     }
-    let is_same =
-        (original.source, original.is_paused, &original.target) == (stored.source, stored.is_paused, &stored.target);
+    let is_same = *original == StoredSink { progress: original.progress.clone(), ..stored.clone() };
     (!is_same).then_some(own)
 }
 

@@ -264,9 +264,11 @@ fn sink_follows_renamed_database() {
     let cluster = shop(1);
     let hook = TestWebhook::new(Behavior::Accepts);
     add(&cluster, &hook.url, &[]);
+    cluster.replica(1).run("shop", "INSERT INTO t(n) VALUES(1)");
+    hook.wait_for_ops(&["insert"]);
     d3bctl(&cluster, &["rename", "shop", "store"]);
-    cluster.replica(1).run("store", "INSERT INTO t(n) VALUES(1)");
-    hook.wait_for_ops(&["gap", "insert"]);
+    cluster.replica(1).run("store", "DELETE FROM t");
+    hook.wait_for_ops(&["insert", "delete"]);
 }
 
 #[test]

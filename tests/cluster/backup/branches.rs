@@ -79,6 +79,32 @@ fn branch_and_rename_reach_every_replica() {
 }
 
 #[test]
+fn rename_keeps_the_history_but_ends_subscriptions() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    for db in ["shop", "next"] {
+        cluster.create_with(db, "t(x)");
+        replica.put(&format!("/v1/db/{db}/changes"), b"").expect(200);
+    }
+    let shape = replica.get("/v1/db/next/shape?table=t&offset=now").expect(200);
+    let written = replica.try_sql("next", "INSERT INTO t VALUES(1)", json!([])).expect(200);
+    let slot = written.slot();
+    let history = written.header("d3b-history").expect("expected a history");
+    ctl(&cluster, 0, "rename shop old");
+    ctl(&cluster, 0, "rename next shop");
+
+    // A position alone may come from the database that had the name before.
+    let changes = format!("/v1/db/shop/changes?from={slot}&to={slot}");
+    replica.get(&changes).expect_error(Code::SlotCompacted);
+    assert!(replica.get(&format!("{changes}&history={history}")).expect(200).text().contains("insert"));
+    replica.get(&format!("/v1/db/shop?level=at-least&slot={slot}&history={history}")).expect(200);
+
+    ctl(&cluster, 0, "rename shop next");
+    let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| shape.header(name).expect(name));
+    replica.get(&format!("/v1/db/next/shape?table=t&offset={offset}&handle={handle}&live=true")).expect(409);
+}
+
+#[test]
 fn rollback_and_restore_cross_renames() {
     let bucket = TestBucket::new();
     let mut cluster = with_backup(&bucket);

@@ -119,7 +119,7 @@ pub fn need(operation: &Operation) -> Need {
             CatalogueChange::Upload { blob: Some(blob), .. }
             | CatalogueChange::RawUpload { blob, .. }
             | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
-            // A restore or rename has already checked that its files fit.
+            // A restore has already checked that its files fit.
             CatalogueChange::Upload { blob: None, .. }
             | CatalogueChange::Restore { .. }
             | CatalogueChange::Rename { .. } => Need::Write,

@@ -104,12 +104,13 @@ impl CatalogueWork {
     }
 }
 
-/// Updates the catalogue rows to create, replace or drop a database.
+/// Updates the catalogue rows to create, replace, rename or drop a database.
 fn change_rows(catalogue: &mut Database, entry: Entry<'_>, change: &CatalogueChange) -> Result<Execution, ApplyError> {
     // Replacing or dropping a database frees space, so only a new database is checked against the write budget.
     let result = apply::atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
         let changed = super::change(catalogue, entry, change)?;
-        if let Some(budget) = entry.budget.filter(|it| changed.replaced.is_none() && it.bytes < NEW_DATABASE_BYTES) {
+        let is_new = changed.replaced.is_none() && !matches!(change, CatalogueChange::Rename { .. });
+        if let Some(budget) = entry.budget.filter(|it| is_new && it.bytes < NEW_DATABASE_BYTES) {
             let detail = format!("not enough free space for a new database: the disks have {}", ByteSize(budget.bytes));
             return Err(Rejection::new(Code::DiskFull, detail).with_hint("free some space, or drop a database").into());
         }

@@ -1,9 +1,10 @@
-//! The slow half of a catalogue change: building the file of a new database, or saving the idempotency keys of a
-//! dropped one. A rename does both: it saves the keys under the old name, then copies the file.
+//! The slow half of a catalogue change: building the file of a new database, or saving the idempotency keys of a name that a
+//! drop or a rename has released.
 //!
 //! The catalogue decides the outcome of a change from its own rows and commits it immediately. The file work then runs
 //! as a [`FileTask`] in a separate queue, after the previous database with that name has applied its entries, so only
-//! requests for that name are blocked. The client receives its response when the task has finished.
+//! requests for that name are blocked. A rename's task runs in the queue of its database, between the entries for the two
+//! names. The client receives its response when the task has finished.
 //!
 //! If building a file crashes every replica, the cluster voids the entry even though the catalogue has committed it.
 //! The new database then keeps the contents of the one it replaces, or stays empty.
@@ -20,7 +21,7 @@ use rusqlite::Connection;
 
 use super::install::{self, Plan};
 use crate::Blobs;
-use crate::database::inheritance::{self, ExportStatus, KeyExport, UnappliedWrite};
+use crate::database::inheritance::{self, KeyExport, UnappliedWrite};
 use crate::database::watermarks::Watermarks;
 use crate::database::{FILE_MISSING, changes, media};
 use crate::entry::Entry;
@@ -34,12 +35,23 @@ pub(crate) struct FileTask {
     pub inheritance: Inheritance,
     pub kind: TaskKind,
     pub is_voided: bool,
+    pub stage: TaskStage,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TaskKind {
     Create,
-    /// The export starts with the first job.
-    Drop(Option<Box<KeyExport>>),
+    Drop,
+    Rename,
+}
+
+pub(crate) enum TaskStage {
+    /// Waiting for earlier work on its name, see [`crate::schedule::handover`].
+    Blocked,
+    Started,
+    Exporting(Box<KeyExport>),
+    /// The keys of the released name are saved, or lost on this replica.
+    Exported,
 }
 
 /// State that the next database with the same name inherits: idempotency keys and, after a replacement, media and the
@@ -64,12 +76,12 @@ pub(crate) enum TaskProgress {
     Finished,
     /// The uploaded file must be fetched from a peer first.
     NeedsBlob(BlobReference),
-    /// A batch of keys must be stored in the catalogue first.
-    HasKeys,
+    /// The engine must unblock the task, or store a batch of keys in the catalogue.
+    Waiting,
 }
 
 impl FileTask {
-    /// Runs the next step. `id` is the database to create, and `entry` the catalogue change.
+    /// Runs the next step. `id` is the database to create or rename, and `entry` the catalogue change.
     ///
     /// # Errors
     /// A local failure, or [`InstallError::Unusable`] if the database cannot be created on this replica at all.
@@ -81,47 +93,44 @@ impl FileTask {
         entry: Entry<'_>,
         blobs: &dyn Blobs,
     ) -> Result<TaskProgress, InstallError> {
-        let TaskKind::Drop(export) = &mut self.kind else {
-            return match self.create(directory, watermarks, id, entry, blobs) {
+        match (&self.stage, self.kind) {
+            (TaskStage::Blocked, _) => Ok(TaskProgress::Waiting),
+            (TaskStage::Exported, _) => Ok(TaskProgress::Finished),
+            (_, TaskKind::Drop | TaskKind::Rename) => self.export(watermarks, entry).map(|()| TaskProgress::Waiting),
+            (_, TaskKind::Create) => match self.create(directory, watermarks, id, entry, blobs) {
                 Err(InstallError::Corrupt(blob)) => {
                     tracing::error!(digest = %blob.digest, "uploaded file is corrupt on this disk; fetching it from a peer");
                     blobs.set_aside(&blob.digest);
                     Ok(TaskProgress::NeedsBlob(blob))
                 }
                 progress => progress,
-            };
-        };
-        // After a failure the export starts over, which only stores some keys twice.
-        let mut current = match export.take() {
-            Some(current) if current.is_finished() && entry.keyed.operation.new_name().is_some() => {
-                self.kind = TaskKind::Create;
-                return self.run(directory, watermarks, id, entry, blobs);
-            }
-            Some(current) if current.is_finished() => return Ok(TaskProgress::Finished),
-            Some(current) => current,
-            None => Box::new(match (&entry.keyed.operation, &self.inheritance.source) {
-                (Operation::Catalogue(CatalogueChange::Delete { discard_keys: true, .. }), _) => {
-                    KeyExport::empty(ExportStatus::Discarded, entry)
-                }
-                _ if self.is_voided => KeyExport::empty(ExportStatus::Discarded, entry),
-                (_, InheritanceSource::Lost(reason)) => return Err(unusable_source(reason)),
-                (_, InheritanceSource::DroppedKeys) => KeyExport::new(None, &self.inheritance.unapplied, entry)?,
-                (_, InheritanceSource::Database(source)) => {
-                    KeyExport::new(Some(open(watermarks, *source)?), &self.inheritance.unapplied, entry)?
-                }
-            }),
-        };
-        current.read_batch()?;
-        *export = Some(current);
-        Ok(TaskProgress::HasKeys)
+            },
+        }
     }
 
-    /// The key export of a drop, once it has started.
-    pub fn export(&mut self) -> Option<&mut KeyExport> {
-        match &mut self.kind {
-            TaskKind::Drop(export) => export.as_deref_mut(),
-            TaskKind::Create => None,
+    /// Reads the next batch of keys. After a failure the export starts over, which only stores some keys twice.
+    fn export(&mut self, watermarks: &Watermarks, entry: Entry<'_>) -> Result<(), InstallError> {
+        let Inheritance { source, unapplied } = &self.inheritance;
+        let discards_keys = self.is_voided
+            || matches!(
+                entry.keyed.operation,
+                Operation::Catalogue(CatalogueChange::Delete { discard_keys: true, .. })
+            );
+        let mut export = match (std::mem::replace(&mut self.stage, TaskStage::Started), source) {
+            (TaskStage::Exporting(export), _) => export,
+            _ if discards_keys => Box::new(KeyExport::discarded(entry)),
+            (_, InheritanceSource::Lost(reason)) => return Err(unusable_source(reason)),
+            (_, InheritanceSource::DroppedKeys) => Box::new(KeyExport::new(None, unapplied, entry)?),
+            (_, InheritanceSource::Database(id)) => {
+                Box::new(KeyExport::new(Some(open(watermarks, *id)?), unapplied, entry)?)
+            }
+        };
+        // A job that was interrupted has left its batch behind.
+        if export.batch.is_none() {
+            export.read_batch()?;
         }
+        self.stage = TaskStage::Exporting(export);
+        Ok(())
     }
 
     fn create(
@@ -151,16 +160,8 @@ impl FileTask {
                 "its idempotency keys were lost; if no peer repairs this, drop the database again",
             ));
         }
-        let copy_pages = |to: &Path| self.copy_source(&from, id, to);
-        if operation.new_name().is_some() {
-            // Lost keys of an earlier database with the new name are not checked for. They must not cost this one its rows.
-            let catalogue = open(watermarks, DatabaseId::catalogue())?;
-            let add_keys = |to: &Connection| inheritance::copy_dropped_keys(&catalogue, &self.name, to, entry);
-            install::install_unchanged(directory, id, entry.slot, copy_pages, &add_keys)?;
-            return Ok(TaskProgress::Finished);
-        }
         if self.is_voided && is_replacement {
-            install::install_unchanged(directory, id, entry.slot, copy_pages, &|_| Ok(()))?;
+            install::install_unchanged(directory, id, entry.slot, |to| self.copy_source(&from, id, to))?;
             return Ok(TaskProgress::Finished);
         }
         let inherit = |to: &Connection| self.inherit(&from, entry, to);

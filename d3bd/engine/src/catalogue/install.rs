@@ -121,21 +121,19 @@ pub(crate) fn install_copy(
 }
 
 /// Creates a database with the same contents as the one it replaces, unless it already exists. `copy_pages` writes the
-/// copy, and `finish` makes further changes to it.
+/// copy.
 pub(crate) fn install_unchanged(
     directory: &Path,
     id: DatabaseId,
     created: Slot,
     copy_pages: impl FnOnce(&Path) -> Result<(), InstallError>,
-    finish: &dyn Fn(&Connection) -> rusqlite::Result<()>,
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
         copy_pages(building)?;
         write(building, |connection| {
-            let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2";
+            let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
             connection.execute(sql, params![id.to_string(), created.0])?;
-            changes::restart(connection, created)?;
-            finish(connection)
+            changes::restart(connection, created)
         })
     })
 }
@@ -160,10 +158,10 @@ pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
 /// the earlier log.
 fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fingerprint) -> rusqlite::Result<()> {
     connection.execute(
-        "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2, fingerprint = ?3",
+        "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2, fingerprint = ?3",
         params![id.to_string(), created.0, fingerprint],
     )?;
-    connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?", [requests::EARLIER_LOG])?;
+    connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?, imported = NULL", [requests::EARLIER_LOG])?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
     // The backup may have been written by a different SQLite version.
     indexes::rebuild(connection)?;

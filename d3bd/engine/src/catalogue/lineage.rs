@@ -1,19 +1,24 @@
 //! Renames and rollbacks, and the [`Lineage`] that they preserve.
 //!
-//! A database ID has one name and one history for its whole life. Both operations therefore end the current database and
-//! create a successor, whose file a [`FileTask`](super::file_task::FileTask) builds.
+//! A database keeps its ID, file and history for life, so a rename only changes rows. A rollback starts a new history: it ends the
+//! current database and creates a successor, whose file a [`FileTask`](super::file_task::FileTask) builds.
 //!
-//! `sqlite_d3b_lineage` has a row for each existing database that is a branch or a successor. `parent` is the root of the
-//! lineage that a branch was copied from.
+//! `sqlite_d3b_lineage` has a row for each existing database that is a branch or a successor, or has been renamed. `parent` is the
+//! root of the lineage that a branch was copied from.
 
 use d3b::lineage::{FormerName, Lineage, Parent};
 use d3b::{Code, DatabaseId, DatabaseName, FileId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use rusqlite::{CachedStatement, OptionalExtension as _, Row, params};
 
-use super::{Changed, access, check_reserved, id_of, live, new_id, not_found, quotas, record_created, released, sinks};
+use super::{
+    Changed, access, check_reserved, id_of, live, new_id, not_found, quotas, record_created, release_name, sinks,
+};
 use crate::database::Database;
 use crate::entry::Entry;
+
+/// Number of renames per database that are retained below the durable mark, for local repairs.
+const RETAINED_RENAMES: u32 = 1024;
 
 /// An existing database with its lineage.
 #[derive(Debug, Clone)]
@@ -56,7 +61,7 @@ pub(super) fn of_branch(id: DatabaseId, parent: &Parent, entry: Entry<'_>) -> Li
 
 pub(super) fn store(catalogue: &Database, id: DatabaseId, lineage: &Lineage) -> rusqlite::Result<()> {
     let parent = lineage.parent.as_ref().map(|parent| parent.root.to_string());
-    let sql = "/*d3b*/INSERT INTO sqlite_d3b_lineage(id, parent, lineage) VALUES(?, ?, ?)";
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_lineage(id, parent, lineage) VALUES(?, ?, ?)";
     catalogue.own(sql)?.execute(params![id.to_string(), parent, access::encode(lineage)]).map(drop)
 }
 
@@ -76,7 +81,10 @@ pub(super) fn roll_back(
         let detail = format!("database {name} was replaced while its rollback was being prepared");
         return Err(Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; try again").into());
     }
-    let id = add_successor(catalogue, entry, name, name, &current)?;
+    let id = new_id(name, entry.keyed.key.as_str(), entry.slot).with_offset(expected.offset());
+    catalogue.own("/*d3b*/UPDATE tables SET id = ? WHERE name = ?")?.execute([&id.to_string(), name.as_str()])?;
+    record_created(catalogue, name, id, Some(expected), entry.slot)?;
+    store(catalogue, id, &current.lineage)?;
     Ok(Changed { id, name: name.clone(), replaced: Some(expected), result: None })
 }
 
@@ -95,13 +103,34 @@ pub(super) fn rename(
         return Err(rejection.with_hint("nothing was changed; choose another name").into());
     }
     current.lineage.add_former_name(FormerName { name: name.clone(), until: entry.slot, until_ms: entry.time_ms });
-    let id = add_successor(catalogue, entry, name, to, &current)?;
-    catalogue.own("/*d3b*/UPDATE tables SET fileid = ? WHERE name = ?")?.execute([file_id.as_str(), to.as_str()])?;
+    store(catalogue, current.id, &current.lineage)?;
+    record_renamed(catalogue, current.id, to, entry.slot)?;
+    let sql = "/*d3b*/UPDATE tables SET name = ?, fileid = ? WHERE name = ?";
+    catalogue.own(sql)?.execute([to.as_str(), file_id.as_str(), name.as_str()])?;
     sinks::note_renamed(catalogue, name, to)?;
-    released::record(catalogue, entry, name)?;
     quotas::inherit(catalogue, entry, name, to)?;
-    quotas::release(catalogue, entry, name)?;
-    Ok(Changed { id, name: to.clone(), replaced: None, result: None })
+    release_name(catalogue, entry, name)?;
+    Ok(Changed { id: current.id, name: to.clone(), replaced: None, result: None })
+}
+
+fn record_renamed(catalogue: &Database, id: DatabaseId, to: &DatabaseName, slot: Slot) -> rusqlite::Result<()> {
+    let id = id.to_string();
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_former_names(until_slot, named_slot, id, name) \
+               SELECT ?, named_slot, id, name FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
+    let renamed = catalogue.own(sql)?.execute(params![slot.0, id])?;
+    debug_assert_eq!(renamed, 1, "only an existing database can be renamed");
+    let sql = "/*d3b*/UPDATE sqlite_d3b_history SET name = ?, named_slot = ? WHERE id = ?";
+    catalogue.own(sql)?.execute(params![to.as_str(), slot.0, id])?;
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_former_names WHERE id = ?1 AND until_slot <= \
+               (SELECT until_slot FROM sqlite_d3b_former_names WHERE id = ?1 \
+               AND until_slot <= (SELECT slot FROM sqlite_d3b_mark) ORDER BY until_slot DESC LIMIT 1 OFFSET ?2)";
+    catalogue.own(sql)?.execute(params![id, RETAINED_RENAMES]).map(drop)
+}
+
+/// Whether every name that a database has had after `slot` is still known.
+pub(crate) fn knows_names_after(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/SELECT count(*) < ? FROM sqlite_d3b_former_names WHERE id = ? AND until_slot > ?";
+    catalogue.own(sql)?.query_row(params![RETAINED_RENAMES, id.to_string(), slot.0], |row| row.get(0))
 }
 
 /// Looks up a database that the entry's author may replace.
@@ -110,20 +139,4 @@ fn find_owned(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> Re
     let current = find(|sql| catalogue.own(sql), name)?.ok_or_else(|| not_found(name))?;
     access::check_may_replace(catalogue, entry.author, name, Some(&current.owner))?;
     Ok(current)
-}
-
-/// Ends the database `name`, and hands its owner, creation time and lineage to a new one called `to`.
-fn add_successor(
-    catalogue: &Database,
-    entry: Entry<'_>,
-    name: &DatabaseName,
-    to: &DatabaseName,
-    current: &LiveDatabase,
-) -> rusqlite::Result<DatabaseId> {
-    let id = new_id(to, entry.keyed.key.as_str(), entry.slot).with_offset(current.id.offset());
-    let sql = "/*d3b*/UPDATE tables SET id = ?, name = ? WHERE name = ?";
-    catalogue.own(sql)?.execute(params![id.to_string(), to.as_str(), name.as_str()])?;
-    record_created(catalogue, to, id, Some(current.id), entry.slot)?;
-    store(catalogue, id, &current.lineage)?;
-    Ok(id)
 }

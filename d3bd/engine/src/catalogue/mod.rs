@@ -39,15 +39,16 @@ use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::database::watermarks::ADD_WITH_MEDIA;
 use crate::database::{Database, create_reserved};
-use crate::database::{requests, statement};
+use crate::database::{inheritance, requests, statement};
 use crate::entry::Entry;
 
 /// The catalogue's tables, in addition to the internal tables that every database has.
 ///
-/// * `sqlite_d3b_history` maps names to databases over time. `from_slot` is the slot that created the database;
-///   `until_slot` is the slot that dropped or replaced it, or NULL while it exists. A dropped database's row is removed
-///   after its file. Indexes are declared as UNIQUE constraints, because SQLite rejects CREATE INDEX on tables whose
-///   names start with `sqlite_`.
+/// * `sqlite_d3b_history` has a row for each database. `from_slot` is the slot that created it, and `named_slot` the slot
+///   that gave it its latest `name`. `until_slot` is the slot that dropped or replaced it, or NULL while it exists. A dropped
+///   database's row is removed after its file. Indexes are declared as UNIQUE constraints, because SQLite rejects CREATE
+///   INDEX on tables whose names start with `sqlite_`.
+/// * `sqlite_d3b_former_names` has a row for each rename of those databases, at `until_slot`.
 /// * `sqlite_d3b_lineage`: see [`crate::catalogue::lineage`].
 /// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
@@ -55,7 +56,7 @@ use crate::entry::Entry;
 ///   durable mark at the time they were fenced.
 /// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
 /// * `sqlite_d3b_with_media`: the databases that may have media files, according to those watermarks.
-/// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
+/// * `sqlite_d3b_dropped_requests`: the idempotency keys of released names, see [`crate::database::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`]. `is_admin` is set for an admin of all
 ///   databases. `sqlite_d3b_account_count` has the number of accounts, because `count(*)` reads the whole table.
@@ -83,11 +84,20 @@ const TABLES: &str = "
         id TEXT PRIMARY KEY,
         name TEXT NOT NULL,
         from_slot INTEGER NOT NULL,
+        named_slot INTEGER NOT NULL,
         until_slot INTEGER,
-        UNIQUE(name, from_slot),
+        UNIQUE(name, named_slot),
         UNIQUE(until_slot, id),
         UNIQUE(from_slot, id)
     ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_former_names(
+        until_slot INTEGER PRIMARY KEY,
+        named_slot INTEGER NOT NULL,
+        id TEXT NOT NULL,
+        name TEXT NOT NULL,
+        UNIQUE(name, until_slot),
+        UNIQUE(id, until_slot)
+    );
     CREATE TABLE sqlite_d3b_lineage(
         id TEXT PRIMARY KEY,
         parent TEXT,
@@ -197,7 +207,7 @@ pub(crate) fn is_own(sql: &str) -> bool {
 /// The result of applying a change to the catalogue rows.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Changed {
-    /// The database that was created or dropped.
+    /// The database that was created, renamed or dropped.
     pub id: DatabaseId,
     pub name: DatabaseName,
     /// The database that previously had the name.
@@ -216,8 +226,10 @@ pub(crate) fn resolve(
     name: &DatabaseName,
     at: Slot,
 ) -> rusqlite::Result<Option<(DatabaseId, Lifetime)>> {
-    let sql = "/*d3b*/SELECT id, from_slot, until_slot FROM sqlite_d3b_history \
-               WHERE name = ?1 AND from_slot < ?2 AND (until_slot IS NULL OR until_slot > ?2)";
+    let sql = "/*d3b*/SELECT id, named_slot, until_slot FROM sqlite_d3b_history \
+               WHERE name = ?1 AND named_slot < ?2 AND (until_slot IS NULL OR until_slot > ?2) \
+               UNION ALL SELECT id, named_slot, until_slot FROM sqlite_d3b_former_names \
+               WHERE name = ?1 AND named_slot < ?2 AND until_slot > ?2";
     catalogue
         .own(sql)?
         .query_row(params![name.as_str(), at.0], |row| {
@@ -231,9 +243,9 @@ pub(crate) fn resolve(
 /// catalogue changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lifetime {
-    /// The slot that created the database.
+    /// The slot that created the database or gave it the name.
     from: Slot,
-    /// The slot that dropped or replaced it.
+    /// The slot that dropped, replaced or renamed it.
     until: Option<Slot>,
 }
 
@@ -249,27 +261,24 @@ pub(crate) fn ended_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Opt
     catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
 }
 
-/// Returns the database that the operation at `slot` created. Cluster restores are not considered.
+/// Returns the database that the entry at `slot` renamed, with its old name.
+pub(crate) fn renamed_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
+    let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_former_names WHERE until_slot = ?";
+    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
+}
+
+/// Returns the database that the operation at `slot` created, with its first name. Cluster restores are not considered.
 pub(crate) fn created_by(
     catalogue: &Database,
     slot: Slot,
     operation: &Operation,
 ) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
-    match operation {
-        Operation::Catalogue(
-            CatalogueChange::Upload { name, .. }
-            | CatalogueChange::RestoreDatabase { name, .. }
-            | CatalogueChange::Rename { to: name, .. },
-        ) => {
-            let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE name = ? AND from_slot = ?";
-            catalogue.own(sql)?.query_row(params![name.as_str(), slot.0], id_and_name).optional()
-        }
-        Operation::Catalogue(CatalogueChange::RawUpload { .. }) => {
-            let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE from_slot = ?";
-            catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
-        }
-        _ => Ok(None),
+    if matches!(operation, Operation::Catalogue(CatalogueChange::Restore { .. })) {
+        return Ok(None);
     }
+    let sql = "/*d3b*/SELECT id, coalesce((SELECT name FROM sqlite_d3b_former_names WHERE id = h.id ORDER BY until_slot), name) \
+               FROM sqlite_d3b_history AS h WHERE from_slot = ?";
+    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
 }
 
 fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, DatabaseName)> {
@@ -355,8 +364,7 @@ pub(crate) fn change(
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             record_dropped(catalogue, id, slot)?;
             sinks::note_dropped(catalogue, name, slot)?;
-            released::record(catalogue, entry, name)?;
-            quotas::release(catalogue, entry, name)?;
+            release_name(catalogue, entry, name)?;
             Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
         }
         CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
@@ -402,17 +410,24 @@ fn record_created(
     }
     catalogue.own(ADD_WITH_MEDIA)?.execute([id.to_string()])?;
     catalogue
-        .own("/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, until_slot) VALUES(?, ?, ?, NULL)")?
+        .own("/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, named_slot) VALUES(?1, ?2, ?3, ?3)")?
         .execute(params![id.to_string(), name.as_str(), slot.0])
         .map(|_| ())
 }
 
 fn record_dropped(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
     lineage::remove(catalogue, id)?;
-    catalogue
-        .own("/*d3b*/UPDATE sqlite_d3b_history SET until_slot = ? WHERE id = ?")?
-        .execute(params![slot.0, id.to_string()])
-        .map(|_| ())
+    let sql = "/*d3b*/UPDATE sqlite_d3b_history SET until_slot = ? WHERE id = ? AND until_slot IS NULL";
+    let ended = catalogue.own(sql)?.execute(params![slot.0, id.to_string()])?;
+    debug_assert_eq!(ended, 1, "only an existing database can be dropped or replaced");
+    Ok(())
+}
+
+/// Records that a drop or a rename has left a name without a database.
+fn release_name(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> rusqlite::Result<()> {
+    released::record(catalogue, entry, name)?;
+    quotas::release(catalogue, entry, name)?;
+    inheritance::begin_export(catalogue, name, entry)
 }
 
 /// Fails if the catalogue has any database or user. Dropped databases are ignored, because each replica removes their
@@ -572,8 +587,7 @@ fn raw_delete(
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
     record_dropped(catalogue, id, slot)?;
     sinks::note_dropped(catalogue, &name, slot)?;
-    released::record(catalogue, entry, &name)?;
-    quotas::release(catalogue, entry, &name)?;
+    release_name(catalogue, entry, &name)?;
     Ok(Changed { id, name, replaced: Some(id), result: Some(result) })
 }
 
@@ -722,12 +736,14 @@ pub(crate) fn in_snapshot(
 /// Removes a database from a copy of the catalogue.
 pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<()> {
     copy.execute("DELETE FROM tables WHERE id = ?", [id.to_string()])?;
+    copy.execute("DELETE FROM sqlite_d3b_former_names WHERE id = ?", [id.to_string()])?;
     copy.execute("DELETE FROM sqlite_d3b_history WHERE id = ?", [id.to_string()]).map(|_| ())
 }
 
 /// Removes the rows of a dropped database whose files have been deleted, in the open transaction.
 pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_former_names WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_with_media WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_watermarks WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())

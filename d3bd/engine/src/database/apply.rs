@@ -303,6 +303,21 @@ pub(crate) fn conclude(
     Ok(Conclusion { outcome, executed_at: entry.slot, fingerprint })
 }
 
+/// Applies a rename that the catalogue has committed, in the open transaction. The database inherits the idempotency keys of its new
+/// name. If this replica has lost some of them, that must not cost the database its rows.
+pub(crate) fn take_name(
+    database: &mut Database,
+    catalogue: &rusqlite::Connection,
+    name: &DatabaseName,
+    entry: Entry<'_>,
+) -> rusqlite::Result<()> {
+    database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([entry.slot.0])?;
+    super::inheritance::copy_dropped_keys(catalogue, name, &database.connection, entry)?;
+    database.keys_expire_at = None;
+    database.state.named = entry.slot;
+    advance(database, entry.slot, "ok", "rename").map(drop)
+}
+
 /// Advances the database state to `slot` and returns the new fingerprint.
 fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rusqlite::Result<Fingerprint> {
     let mut schema = None;

@@ -1,13 +1,13 @@
 //! Carries idempotency keys over to the next database with the same name, so that a retried request is not executed twice.
 //!
 //! A replacement copies the keys and their stored results into the new file. A drop moves the keys to the catalogue, without
-//! their results, because the next database may have another owner. A rename is a drop for the old name, and keeps the
-//! keys in the file.
+//! their results, because the next database may have another owner. A rename is a drop for the old name. It also
+//! keeps the keys in the file, and adds those of the new name.
 //!
 //! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
 //!
-//! Each drop ends with a marker row that says whether this replica has all keys, see [`ExportStatus`].
+//! Each drop or rename has a marker row that says whether this replica has all keys, see [`ExportStatus`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
 use d3b::{Code, DatabaseName, MediaChange, Operation, Slot, mutant};
@@ -34,8 +34,11 @@ const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
 /// The key of a marker row. Clients cannot use it.
 const MARKER: &str = "\ndrop";
 
-const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
-                      VALUES(?, ?, ?, ?, ?, ?, ?)";
+const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint, imported) \
+                      VALUES(?, ?, ?, ?, ?, ?, ?, ?)";
+
+/// Selects the keys that a database had at slot `?1`. During recovery, a renamed database may already have later ones.
+const KEYS_AS_OF: &str = "FROM sqlite_d3b_requests WHERE slot < ?1 AND coalesce(imported, 0) < ?1";
 
 /// A row of `sqlite_d3b_requests` without its stored result.
 #[derive(Debug, Clone)]
@@ -75,10 +78,16 @@ impl KeyRow {
         })
     }
 
-    /// Returns whether a row was inserted.
-    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8]) -> rusqlite::Result<bool> {
+    fn marker(status: ExportStatus, entry: Entry<'_>) -> KeyRow {
+        KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(entry) }
+    }
+
+    /// Copies the row into a database at slot `imported`. Returns whether it was inserted.
+    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8], imported: Slot) -> rusqlite::Result<bool> {
         let KeyRow { slot, key, request, time_ms, code, fingerprint } = self;
-        statement.execute(params![slot, key, request, time_ms, code, result, fingerprint]).map(|rows| rows > 0)
+        statement
+            .execute(params![slot, key, request, time_ms, code, result, fingerprint, imported.0])
+            .map(|rows| rows > 0)
     }
 }
 
@@ -122,9 +131,9 @@ impl UnappliedWrite {
 
 /// How the keys of a dropped database were saved on this replica.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ExportStatus {
+enum ExportStatus {
     Complete,
-    /// A local failure lost some keys. The next database with the name must come from a peer, or this replica could execute a
+    /// The export has not finished, or a local failure ended it. The next database with the name must come from a peer, or this replica could execute a
     /// retried request that the others recognize as a duplicate.
     Incomplete,
     /// The drop discards the keys on every replica.
@@ -177,9 +186,8 @@ impl Cutoffs {
         // The catalogue writes each page twice: to its WAL and to its file.
         let mut left = (budget.bytes / 2).max(INHERITED_BYTES_MIN);
         let mut first_excess = |size: &str| -> rusqlite::Result<i64> {
-            let mut sizes =
-                from.prepare(&format!("SELECT slot, {size} FROM sqlite_d3b_requests ORDER BY slot DESC"))?;
-            let mut rows = sizes.query([])?;
+            let mut sizes = from.prepare(&format!("SELECT slot, {size} {KEYS_AS_OF} ORDER BY slot DESC"))?;
+            let mut rows = sizes.query([entry.slot.0])?;
             while let Some(row) = rows.next()? {
                 let Some(rest) = left.checked_sub(row.get(1)?) else { return row.get(0) };
                 left = rest;
@@ -210,12 +218,12 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     let dropped = requests::dropped_result();
     let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
     while let Some(row) = rows.next()? {
-        KeyRow::read(row)?.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped))?;
+        KeyRow::read(row)?.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
     }
     Ok(())
 }
 
-/// Copies the keys of dropped databases named `name` into the database that `entry` creates. If a key was used more
+/// Copies the keys of dropped databases named `name` into the database that `entry` gives that name. If a key was used more
 /// than once, the last use wins. Keys that the database already has are kept.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
@@ -234,7 +242,7 @@ pub(crate) fn copy_dropped_keys(
     let dropped = requests::dropped_result();
     let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
     let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
-    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped).map(drop))
+    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped, entry.slot).map(drop))
 }
 
 /// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
@@ -247,7 +255,7 @@ pub(crate) fn add_unapplied(
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     for UnappliedWrite { key, effect } in writes {
         // If the key already exists, the write was a duplicate.
-        if !key.insert(&mut insert, &requests::dropped_result())? {
+        if !key.insert(&mut insert, &requests::dropped_result(), created)? {
             continue;
         }
         match effect {
@@ -261,7 +269,13 @@ pub(crate) fn add_unapplied(
     Ok(())
 }
 
-/// Reads the keys of a dropped database in batches. The last batch is the marker row.
+/// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
+/// [`KeyExport`] from finishing, that marker remains.
+pub(crate) fn begin_export(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
+    insert_dropped_keys(catalogue, name, &[KeyRow::marker(ExportStatus::Incomplete, entry)])
+}
+
+/// Reads the keys of a dropped or renamed database in batches. The last batch is the marker row.
 pub(crate) struct KeyExport {
     /// `None` once all of its keys have been read.
     source: Option<Connection>,
@@ -288,12 +302,13 @@ impl KeyExport {
             None => i64::MIN,
         };
         let unapplied = unapplied.iter().map(|write| write.key.clone()).collect();
-        Ok(KeyExport { source, after, unapplied, ..KeyExport::empty(ExportStatus::Complete, drop) })
+        let marker = KeyRow::marker(ExportStatus::Complete, drop);
+        Ok(KeyExport { source, after, unapplied, marker, is_finished: false, batch: None })
     }
 
     /// An export that consists only of its marker row.
-    pub fn empty(status: ExportStatus, drop: Entry<'_>) -> KeyExport {
-        let marker = KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(drop) };
+    pub fn discarded(drop: Entry<'_>) -> KeyExport {
+        let marker = KeyRow::marker(ExportStatus::Discarded, drop);
         KeyExport { source: None, after: i64::MIN, unapplied: Vec::new(), marker, is_finished: false, batch: None }
     }
 
@@ -302,25 +317,20 @@ impl KeyExport {
         self.is_finished
     }
 
-    /// Skips the remaining keys, and marks the export as incomplete.
-    pub fn give_up(&mut self) {
-        self.source = None;
-        self.unapplied.clear();
-        ExportStatus::Incomplete.name().clone_into(&mut self.marker.code);
-    }
-
     /// Reads the next batch, skipping expired and obsolete keys.
     ///
     /// # Errors
     ///
     /// Fails if the keys cannot be read from the dropped database.
     pub fn read_batch(&mut self) -> rusqlite::Result<()> {
+        debug_assert!(!self.is_finished, "the marker row is the last batch");
         let mut keys = Vec::new();
         if let Some(source) = &self.source {
-            let sql =
-                format!("SELECT {} FROM sqlite_d3b_requests WHERE slot > ? ORDER BY slot LIMIT ?", KeyRow::COLUMNS);
+            let sql = format!("SELECT {} {KEYS_AS_OF} AND slot > ?2 ORDER BY slot LIMIT ?3", KeyRow::COLUMNS);
             let mut read = source.prepare(&sql)?;
-            keys = read.query_map(params![self.after, BATCH_KEYS], KeyRow::read)?.collect::<rusqlite::Result<_>>()?;
+            keys = read
+                .query_map(params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?
+                .collect::<rusqlite::Result<_>>()?;
         }
         if let Some(last) = keys.last() {
             self.after = last.slot;
@@ -343,8 +353,7 @@ impl KeyExport {
 }
 
 /// Stores keys of a dropped database in the catalogue's open transaction, and deletes some keys that had expired by the log time
-/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate. Existing rows win, so recovery cannot
-/// downgrade a complete export whose source file has been deleted since.
+/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate.
 pub(crate) fn store_dropped_keys(
     catalogue: &Database,
     name: &DatabaseName,
@@ -354,11 +363,18 @@ pub(crate) fn store_dropped_keys(
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
                (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < ? LIMIT ?)";
     catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEY_RETENTION_MS), 2 * BATCH_KEYS])?;
-    let sql = "/*d3b*/INSERT OR IGNORE INTO \
-               sqlite_d3b_dropped_requests(name, slot, key, request, time_ms, code, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
+    insert_dropped_keys(catalogue, name, keys)
+}
+
+/// Existing rows win, except for the marker of an incomplete export.
+fn insert_dropped_keys(catalogue: &Database, name: &DatabaseName, keys: &[KeyRow]) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/INSERT INTO \
+               sqlite_d3b_dropped_requests(name, slot, key, request, time_ms, code, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?) \
+               ON CONFLICT DO UPDATE SET code = excluded.code WHERE code = ?";
+    let incomplete = ExportStatus::Incomplete.name();
     let mut insert = catalogue.own(sql)?;
     for KeyRow { slot, key, request, time_ms, code, fingerprint } in keys {
-        insert.execute(params![name.as_str(), slot, key, request, time_ms, code, fingerprint])?;
+        insert.execute(params![name.as_str(), slot, key, request, time_ms, code, fingerprint, incomplete])?;
     }
     Ok(())
 }

@@ -59,10 +59,11 @@ const FORMAT: u32 = 1;
 /// statements.
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
-///   it, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
+///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
 ///   `reservations` holds the [reserved rowids](rowids), if there are any. The `*_bytes` columns are its [`Size`].
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::requests`]. `code` is
-///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot.
+///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
+///   at which the key was [inherited](inheritance), if it was.
 /// * `sqlite_d3b_media` lists the media files with their blob digests.
 /// * `sqlite_d3b_changes` is the change feed, if enabled, see [`crate::database::changes`].
 const TABLES: &str = "
@@ -71,6 +72,7 @@ const TABLES: &str = "
         format INTEGER NOT NULL,
         database TEXT NOT NULL,
         created INTEGER NOT NULL,
+        named INTEGER NOT NULL,
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
         concurrent INTEGER NOT NULL DEFAULT 0,
@@ -87,7 +89,8 @@ const TABLES: &str = "
         time_ms INTEGER NOT NULL,
         code TEXT NOT NULL,
         answer BLOB NOT NULL,
-        fingerprint BLOB NOT NULL
+        fingerprint BLOB NOT NULL,
+        imported INTEGER
     );
     CREATE TABLE sqlite_d3b_media(
         file_id TEXT PRIMARY KEY,
@@ -119,6 +122,8 @@ const MEDIA_COUNTED_MAX: u64 = 1_000;
 pub(crate) struct State {
     /// The slot that created the database.
     pub created: Slot,
+    /// The slot that created or last renamed it.
+    pub named: Slot,
     /// The last slot applied to the database.
     pub slot: Slot,
     /// The fingerprint after `slot`.
@@ -197,8 +202,9 @@ pub(crate) fn create_tables(
     create_reserved(connection, &format!("{TABLES} PRAGMA schema_version={version}"))?;
     connection
         .execute(
-            "INSERT INTO sqlite_d3b_state(id, format, database, created, slot, fingerprint) VALUES(1, ?, ?, ?, ?, ?)",
-            params![FORMAT, id.to_string(), created.0, created.0, fingerprint],
+            "INSERT INTO sqlite_d3b_state(id, format, database, created, named, slot, fingerprint) \
+             VALUES(1, ?1, ?2, ?3, ?3, ?3, ?4)",
+            params![FORMAT, id.to_string(), created.0, fingerprint],
         )
         .map(|_| ())
 }
@@ -220,10 +226,15 @@ pub(crate) fn is_own(table: &str, sql: &str) -> bool {
 
 /// Reads `sqlite_d3b_state` and checks that the file belongs to database `id`.
 pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<State, DatabaseError> {
-    let sql = "SELECT format, database, created, slot, fingerprint FROM sqlite_d3b_state";
+    let sql = "SELECT format, database, created, named, slot, fingerprint FROM sqlite_d3b_state";
     let row = connection
         .query_row(sql, [], |row| {
-            let state = State { created: Slot(row.get(2)?), slot: Slot(row.get(3)?), fingerprint: row.get(4)? };
+            let state = State {
+                created: Slot(row.get(2)?),
+                named: Slot(row.get(3)?),
+                slot: Slot(row.get(4)?),
+                fingerprint: row.get(5)?,
+            };
             Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?, state))
         })
         .optional()?;
@@ -497,11 +508,12 @@ impl Database {
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
         debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
         let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations, \
-                   row_bytes, schema_bytes, media_bytes, admitted_bytes FROM sqlite_d3b_state";
+                   row_bytes, schema_bytes, media_bytes, admitted_bytes, named FROM sqlite_d3b_state";
         let (state, is_concurrent, reservations, size) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();
             let reservations = reservations.map_err(|_| sqlite_failure(ffi::SQLITE_CORRUPT, None))?;
-            let state = State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, ..self.state };
+            let state =
+                State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, named: Slot(row.get(8)?), ..self.state };
             let size = Size { rows: row.get(4)?, schema: row.get(5)?, media: row.get(6)?, admitted: row.get(7)? };
             Ok((state, row.get(2)?, reservations, size))
         })?;

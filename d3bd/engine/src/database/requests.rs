@@ -8,7 +8,7 @@
 //! much longer than a key is valid. The newest expired row is never removed: it bounds the timestamps of the removed
 //! rows. So even if a wrong clock once pushed log time a year ahead, keys generated since then are still accepted.
 //!
-//! Keys outlive a replacement or drop of their database, see [`crate::database::inheritance`].
+//! Keys outlive a replacement, rename or drop of their database, see [`crate::database::inheritance`].
 //!
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 

@@ -105,9 +105,15 @@ pub(crate) fn repeat(
     }))
 }
 
-/// Fails if a transaction whose snapshot was at slot `began` ran on an earlier database with the same name.
+/// Fails if a transaction whose snapshot was at slot `began` ran on an earlier database with the same name, or before a
+/// rename.
 pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(), Rejection> {
-    if database.state.created > began { Err(conflict("the database was replaced")) } else { Ok(()) }
+    if database.state.named > began { Err(name_lost()) } else { Ok(()) }
+}
+
+/// Ends a transaction whose database no longer has the name under which it started.
+pub(crate) fn name_lost() -> Rejection {
+    conflict("the database was replaced, renamed or dropped")
 }
 
 fn conflict(detail: &str) -> Rejection {

@@ -21,7 +21,7 @@ use rusqlite::Connection;
 
 use super::Engine;
 use super::replay::{Replay, ReplayError};
-use crate::catalogue::{self, install};
+use crate::catalogue::{self, install, lineage};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::watermarks::Watermark;
 use crate::database::{self, State};
@@ -70,7 +70,9 @@ impl LocalRepair {
         if scheduler.record(DatabaseId::catalogue()).is_some_and(|record| record.first().is_some()) {
             return Ok(None);
         }
-        let Some(name) = catalogue::live_name(&router.catalogue, id)? else { return Ok(None) };
+        // A renamed database inherits keys that an unfinished task may still be saving.
+        let name = catalogue::live_name(&router.catalogue, id)?.filter(|name| !router.handovers.concern(name));
+        let Some(name) = name else { return Ok(None) };
         // Without a watermark, no checkpoint has covered a write to the database.
         let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = engine.readers.watermarks.get(id)?.unwrap_or(unwritten);
@@ -83,7 +85,9 @@ impl LocalRepair {
             last: engine.queued,
             watermark,
             unverified_after: after,
-            has_verdicts: router.serials.is_complete_after(after) && router.revoked.is_complete_after(after),
+            has_verdicts: router.serials.is_complete_after(after)
+                && router.revoked.is_complete_after(after)
+                && lineage::knows_names_after(&router.catalogue, id, after)?,
             is_verified: false,
             options: scheduler.options,
             source: Some(engine.snapshot_at_mark()),

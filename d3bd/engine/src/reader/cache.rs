@@ -25,7 +25,7 @@ const SQL_BYTES_MAX: usize = 4 << 10;
 /// arguments or the data may have changed.
 const SLOW_FOR: u8 = 32;
 
-/// A database's ID and the slot that created it.
+/// A database's ID and the slot that gave it its name.
 pub type Origin = (DatabaseId, Slot);
 
 /// Whether a statement reads or writes.

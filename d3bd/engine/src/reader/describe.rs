@@ -159,7 +159,7 @@ impl Describer<'_> {
         found.map_or_else(|| self.0.on_database(id, deadline(), read_summary), Ok)
     }
 
-    /// Returns the slot that created the database currently named `db`.
+    /// Returns the slot since which the database currently named `db` has had that name.
     ///
     /// # Errors
     ///
@@ -167,7 +167,7 @@ impl Describer<'_> {
     pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
         self.0.on_catalogue(|catalogue| {
             catalogue
-                .own("/*d3b*/SELECT from_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
+                .own("/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
                 .query_row([db], |row| row.get(0).map(Slot))
                 .optional()
         })

@@ -183,7 +183,7 @@ impl Readers {
     /// Waits until an existing database has committed its entries up to `slot`. Returns its name, or `None` on timeout.
     pub(crate) fn wait_committed(&self, id: DatabaseId, slot: Slot) -> Option<DatabaseName> {
         let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
-        self.progress().wait(Demand::All(Some(&name)), slot, Instant::now() + COMMIT_TIMEOUT).then_some(name)
+        self.progress().wait(id, slot, Instant::now() + COMMIT_TIMEOUT).then_some(name)
     }
 
     /// Returns the reason if this replica has fenced the database.

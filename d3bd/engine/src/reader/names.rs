@@ -13,7 +13,7 @@ use crate::database;
 pub struct NameReader<'r>(pub &'r Readers);
 
 impl NameReader<'_> {
-    /// Returns the database that currently has a name, and the slot that created it.
+    /// Returns the database that currently has a name, and the slot that gave it the name.
     ///
     /// # Errors
     ///
@@ -27,27 +27,30 @@ impl NameReader<'_> {
             Err(generation) => generation,
         };
         let committed = self.0.progress().committed(name);
-        let history = self.0.on_catalogue(|catalogue| {
-            let sql =
-                "/*d3b*/SELECT id, from_slot, until_slot FROM sqlite_d3b_history WHERE name = ? ORDER BY from_slot DESC";
-            let read = |row: &rusqlite::Row<'_>| Ok((id_of(row, 0)?, Slot(row.get(1)?), row.get::<_, Option<u64>>(2)?));
-            catalogue.own(sql)?.query_map([name.as_str()], read)?.collect::<rusqlite::Result<Vec<_>>>()
-        })?;
-        // Until a replacement's file is built, reads see the database that it replaces.
-        let mut replaced_at = None;
-        for (id, from, until) in history {
-            if until != replaced_at {
-                break;
-            }
-            if from <= committed || database::path(self.0.directory(), id).exists() || self.0.fenced(id).is_some() {
-                if until.is_none() {
-                    self.0.shared.cache.set_id(name, (id, from), generation);
+        let has_file = |id| database::path(self.0.directory(), id).exists();
+        self.0.on_catalogue(|catalogue| {
+            let sql = "/*d3b*/SELECT id, named_slot, named_slot = from_slot, until_slot FROM sqlite_d3b_history \
+                       WHERE name = ? ORDER BY named_slot DESC";
+            let mut statement = catalogue.own(sql)?;
+            let mut rows = statement.query([name.as_str()])?;
+            // Until a replacement's file is built, reads see the database that it replaces.
+            let mut replaced_at = None;
+            while let Some(row) = rows.next()?
+                && row.get::<_, Option<u64>>(3)? == replaced_at
+            {
+                let origin @ (id, named) = (id_of(row, 0)?, Slot(row.get(1)?));
+                // The file of a renamed database may not have the writes to its old name yet.
+                let is_first_name: bool = row.get(2)?;
+                if named <= committed || is_first_name && has_file(id) || self.0.fenced(id).is_some() {
+                    if replaced_at.is_none() {
+                        self.0.shared.cache.set_id(name, origin, generation);
+                    }
+                    return Ok(Some(origin));
                 }
-                return Ok(Some((id, from)));
+                replaced_at = Some(named.0);
             }
-            replaced_at = Some(from.0);
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     /// Whether a tenant token was issued before its database was dropped or renamed.

@@ -105,15 +105,19 @@ impl CommitProgress {
         self.committed_everywhere() >= slot || self.ask_locked(&mut self.lock(), demand, slot)
     }
 
-    /// Blocks until [`CommitProgress::ask`] returns true. Returns false at the deadline, or if no thread is driving the
-    /// engine.
-    pub(crate) fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> bool {
+    /// Blocks until a database has committed its entries up to `slot`, under all of its names. Returns false at the deadline, or if
+    /// no thread is driving the engine.
+    pub(crate) fn wait(&self, id: DatabaseId, slot: Slot, deadline: Instant) -> bool {
         let mut lags = self.lock();
         let mut is_met = false;
         lags.blocked += 1;
         let left = deadline.saturating_duration_since(Instant::now());
         let waited = self.published.wait_timeout_while(lags, left, |lags| {
-            is_met = self.ask_locked(lags, demand, slot);
+            let lagging = lags.by_name.iter().find(|(_, lags)| lags.iter().any(|(known, _)| *known == id));
+            let name = lagging.map(|(name, _)| name.clone());
+            // An entry in the catalogue's queue may still move to the database's.
+            let is_routed = lags.committed(&DatabaseName::catalogue()) >= slot;
+            is_met = name.is_none_or(|name| self.ask_locked(lags, Demand::All(Some(&name)), slot)) && is_routed;
             !is_met && self.on_flush_request.get().is_some()
         });
         waited.unwrap_or_else(PoisonError::into_inner).0.blocked -= 1;

@@ -1,4 +1,5 @@
-//! Orders each [`FileTask`] after the entries of the previous database with the same name.
+//! Orders each [`FileTask`] after the entries of the previous database with the same name, and after the tasks that save
+//! that name's idempotency keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use d3b_sqlite::error::is_full;
 use super::Scheduler;
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
 use crate::catalogue;
-use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind};
+use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind, TaskStage};
 use crate::database::inheritance::{self, UnappliedWrite};
 use crate::database::{Database, requests};
 
@@ -17,19 +18,18 @@ use crate::database::{Database, requests};
 #[derive(Default)]
 pub(crate) struct Handovers(BTreeMap<Slot, Handover>);
 
-/// Transfers a name to a new database, or releases it on a drop.
+/// Gives a name to a new or renamed database, or releases it on a drop.
 pub(crate) struct Handover {
     name: DatabaseName,
     /// The old name, if this is a rename.
     released: Option<DatabaseName>,
     /// The slot of an unfinished task that is still saving the idempotency keys of `name`, other than the predecessor's.
     after: Option<Slot>,
-    /// The queue that holds the task: that of the new database, or a temporary one for a drop.
+    /// The queue that holds the task: that of the new or renamed database, or a temporary one for a drop.
     queue: DatabaseId,
     /// The queue that must be drained first.
     predecessor: Option<DatabaseId>,
-    is_drop: bool,
-    is_started: bool,
+    kind: TaskKind,
     /// Log time of the change, in milliseconds.
     time_ms: u64,
 }
@@ -41,8 +41,7 @@ pub(crate) struct NewTask {
 }
 
 impl Handovers {
-    /// Plans the task for a committed catalogue change. Returns `None` if the change neither created nor dropped a
-    /// database.
+    /// Plans the task for a committed catalogue change. Returns `None` if the change was rejected.
     ///
     /// # Errors
     ///
@@ -55,31 +54,35 @@ impl Handovers {
     ) -> rusqlite::Result<Option<NewTask>> {
         let ended = catalogue::ended_at(catalogue, entry.slot)?;
         let created = catalogue::created_by(catalogue, entry.slot, entry.operation())?;
-        let Some((_, name)) = created.clone().or(ended.clone()) else { return Ok(None) };
-        let released = entry.operation().new_name().map(|_| entry.operation().subject());
-        let is_rename = released.is_some();
+        let renamed = catalogue::renamed_at(catalogue, entry.slot)?.zip(entry.operation().new_name().cloned());
+        let (kind, queue, name, released) = match (created, renamed, ended.clone()) {
+            (Some((id, name)), ..) => (TaskKind::Create, id, name, None),
+            (_, Some(((id, from), to)), _) => (TaskKind::Rename, id, to, Some(from)),
+            (.., Some((_, name))) => {
+                (TaskKind::Drop, DatabaseId::derive(&name, &format!("drop at {}", entry.slot)), name, None)
+            }
+            (None, None, None) => return Ok(None),
+        };
+        let is_rename = kind == TaskKind::Rename;
         let ended = ended.map(|(id, _)| id);
         let earlier = self.0.iter().rfind(|(_, earlier)| earlier.concerns(&name));
-        // The queue of an earlier rename belongs to a database that is still in use, so it is not a predecessor.
-        let earlier_drop = || earlier.filter(|(_, earlier)| earlier.name == name).map(|(_, earlier)| earlier.queue);
+        // A rename inherits only keys from the catalogue, and its queue stays in use, so it neither has nor is a predecessor.
+        let precedes = |earlier: &Handover| !is_rename && earlier.name == name;
         let handover = Handover {
             name: name.clone(),
             released,
-            after: earlier.filter(|(_, earlier)| is_rename || earlier.name != name).map(|(slot, _)| *slot),
-            queue: match &created {
-                Some((id, _)) => *id,
-                None => DatabaseId::derive(&name, &format!("drop at {}", entry.slot)),
-            },
-            predecessor: ended.or_else(earlier_drop),
-            is_drop: created.is_none(),
-            is_started: false,
+            after: earlier.filter(|(_, earlier)| !precedes(earlier)).map(|(slot, _)| *slot),
+            queue,
+            predecessor: ended.or(earlier.filter(|(_, earlier)| precedes(earlier)).map(|(_, earlier)| earlier.queue)),
+            kind,
             time_ms: entry.time_ms,
         };
-        let source = ended.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
+        let source = if is_rename { Some(queue) } else { ended };
+        let source = source.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
         let mut result = result.clone();
-        // A rename only keeps the previous contents, so voiding it changes nothing.
+        // A rename reads no user data, so there is nothing to void.
         let is_voided = entry.voided && !is_rename;
-        if is_voided && !handover.is_drop {
+        if is_voided && kind == TaskKind::Create {
             let rejection =
                 Rejection::new(Code::Voided, "installing the file crashed every replica, so the cluster voided it")
                     .with_hint(
@@ -94,7 +97,8 @@ impl Handovers {
             result,
             is_voided,
             inheritance: Inheritance { source, unapplied: Vec::new() },
-            kind: if handover.is_drop || is_rename { TaskKind::Drop(None) } else { TaskKind::Create },
+            kind,
+            stage: TaskStage::Blocked,
         }));
         Ok(Some(NewTask { handover, entry }))
     }
@@ -102,10 +106,13 @@ impl Handovers {
     pub fn queue(&mut self, task: NewTask, scheduler: &mut Scheduler) {
         let NewTask { handover, entry } = task;
         let queue = handover.queue;
-        self.0.insert(entry.slot, handover);
+        let slot = entry.slot;
+        let other = self.0.insert(slot, handover);
+        assert!(other.is_none(), "slot {slot} has two file tasks");
         scheduler.push(queue, entry);
         scheduler.change(queue, |record| {
-            if record.state == RecordState::Ready {
+            // Behind other entries, the task waits when their job reaches it.
+            if record.state == RecordState::Ready && record.first() == Some(slot) {
                 record.state = RecordState::Waiting;
             }
         });
@@ -124,21 +131,20 @@ impl Handovers {
         let oldest_ms = self.0.first_key_value().map_or(0, |(_, oldest)| oldest.time_ms);
         // Nothing depends on the media of a database that a later task drops.
         let mut dropped_later = BTreeSet::new();
-        for handover in self.0.values_mut().rev() {
-            if handover.is_drop {
+        for (slot, handover) in self.0.iter_mut().rev() {
+            if handover.kind == TaskKind::Drop {
                 dropped_later.insert(handover.name.clone());
             }
-            // A rename needs every row, so it waits for its predecessor whatever follows.
-            let is_dropped_later = handover.released.is_none() && dropped_later.contains(&handover.name);
+            let is_dropped_later = dropped_later.contains(&handover.name);
             if let Some(released) = &handover.released {
                 dropped_later.remove(released);
             }
             handover.after.take_if(|after| finished.contains(after));
-            if handover.after.is_some() || !scheduler.has_state(handover.queue, RecordState::Waiting) {
+            let Some(task) = handover.waiting_task(*slot, scheduler).filter(|_| handover.after.is_none()) else {
                 continue;
-            }
-            if !handover.is_started {
-                handover.is_started = handover.start(is_dropped_later, scheduler);
+            };
+            if let TaskStage::Blocked = task.stage {
+                handover.start(is_dropped_later, scheduler);
             } else if !scheduler.load().is_changing_catalogue {
                 handover.store_keys(catalogue, oldest_ms, scheduler)?;
             }
@@ -153,12 +159,12 @@ impl Handovers {
 
     /// Whether the file of a new database may not exist yet.
     pub fn is_creating(&self, id: DatabaseId) -> bool {
-        self.0.values().any(|handover| handover.queue == id)
+        self.0.values().any(|handover| handover.queue == id && handover.kind == TaskKind::Create)
     }
 
     /// The databases whose media an unfinished task may still copy to a successor.
     pub fn predecessors(&self) -> impl Iterator<Item = DatabaseId> {
-        self.0.values().filter(|handover| !handover.is_drop).filter_map(|handover| handover.predecessor)
+        self.0.values().filter(|handover| handover.kind == TaskKind::Create).filter_map(|handover| handover.predecessor)
     }
 }
 
@@ -167,24 +173,30 @@ impl Handover {
         self.name == *name || self.released.as_ref() == Some(name)
     }
 
+    /// Returns the task of `slot` if its queue is waiting for it.
+    fn waiting_task<'s>(&self, slot: Slot, scheduler: &'s Scheduler) -> Option<&'s FileTask> {
+        let record = scheduler.record(self.queue).filter(|record| record.state == RecordState::Waiting)?;
+        record.backlog.next().filter(|entry| entry.slot == slot)?.task.as_deref()
+    }
+
     /// Returns the slot if the task has left its queue.
     fn finish(&self, slot: Slot, scheduler: &mut Scheduler) -> Option<Slot> {
-        if scheduler.record(self.queue).and_then(DatabaseRecord::first) == Some(slot) {
+        if scheduler.record(self.queue).and_then(DatabaseRecord::first).is_some_and(|first| first <= slot) {
             return None;
         }
         if let Some(predecessor) = self.predecessor {
             scheduler.discard_if_failing(predecessor);
             scheduler.readers.activity.transfer(predecessor, self.queue);
         }
-        if self.is_drop {
+        if self.kind == TaskKind::Drop {
             scheduler.readers.activity.forget(self.queue);
             scheduler.readers.forget(self.queue);
         }
         Some(slot)
     }
 
-    /// Lets the task run once its predecessor has applied its entries, or cannot apply them. Returns whether it may run.
-    fn start(&self, is_dropped_later: bool, scheduler: &mut Scheduler) -> bool {
+    /// Lets the task run once its predecessor has applied its entries, or cannot apply them.
+    fn start(&self, is_dropped_later: bool, scheduler: &mut Scheduler) {
         let mut inheritance = None;
         if let Some(predecessor) = self.predecessor.filter(|_| !mutant!(ReplacedBeforeItsEntries)) {
             let state = scheduler.record(predecessor).map(|record| record.state);
@@ -196,7 +208,7 @@ impl Handover {
                 Some(record) if record.state == RecordState::Suspended => {
                     inheritance = self.inherit_unapplied(predecessor, record, is_dropped_later, scheduler);
                     if inheritance.is_none() {
-                        return false;
+                        return;
                     }
                     scheduler.change(predecessor, |record| record.state = RecordState::Abandoned);
                 }
@@ -204,7 +216,7 @@ impl Handover {
                     if record.state == RecordState::Idle {
                         scheduler.request_flush(predecessor);
                     }
-                    return false;
+                    return;
                 }
                 None => {
                     let lost = scheduler.fenced.get(&predecessor).cloned().map(InheritanceSource::Lost);
@@ -216,8 +228,8 @@ impl Handover {
             if let Some(inheritance) = inheritance {
                 task.inheritance = inheritance;
             }
+            task.stage = TaskStage::Started;
         });
-        true
     }
 
     /// Computes the inheritance from a predecessor whose queue is abandoned. Returns `None` if it cannot be known
@@ -230,12 +242,15 @@ impl Handover {
         scheduler: &Scheduler,
     ) -> Option<Inheritance> {
         let own_task = scheduler.record(self.queue).and_then(|own| own.backlog.next()?.task.as_deref());
-        // A rename or a voided replacement keeps all rows.
-        let mut is_predictable = self.released.is_none() && own_task.is_none_or(|task| !task.is_voided);
+        // A voided replacement keeps all rows.
+        let mut is_predictable = own_task.is_none_or(|task| !task.is_voided);
         let mut inheritance = Inheritance { source: InheritanceSource::Database(id), unapplied: Vec::new() };
         for queued in &record.backlog.entries {
             let entry = queued.entry();
-            if let Some(task) = &queued.task {
+            if queued.task.as_ref().is_some_and(|task| task.kind == TaskKind::Rename) {
+                // The predecessor has not inherited the keys of this name yet.
+                is_predictable = false;
+            } else if let Some(task) = &queued.task {
                 // The predecessor was never built.
                 inheritance = task.inheritance.clone();
                 is_predictable &=
@@ -254,8 +269,13 @@ impl Handover {
 
     fn store_keys(&self, catalogue: &Database, oldest_ms: u64, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         self.resume(scheduler, |task| {
-            let export = task.export().expect("only an export waits after its task has started");
-            let keys = export.batch.take().unwrap_or_default();
+            let TaskStage::Exporting(export) = &mut task.stage else {
+                unreachable!("only an export waits after its task has started")
+            };
+            let keys = export.batch.take().expect("an export waits with a batch");
+            if export.is_finished() {
+                task.stage = TaskStage::Exported;
+            }
             let name = self.released.as_ref().unwrap_or(&self.name);
             let store =
                 || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, name, &keys, oldest_ms));
@@ -263,9 +283,9 @@ impl Handover {
             let retry =
                 |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
             match store().or_else(retry) {
-                Err(error) if is_full(&error) && !export.is_finished() => {
-                    tracing::warn!(%name, "not enough free space to save the idempotency keys of a dropped database");
-                    export.give_up();
+                Err(error) if is_full(&error) => {
+                    tracing::warn!(%name, "not enough free space to save the idempotency keys of a dropped or renamed database");
+                    task.stage = TaskStage::Exported;
                     Ok(())
                 }
                 stored => stored,

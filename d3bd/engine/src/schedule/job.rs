@@ -16,10 +16,9 @@ use rusqlite::ffi;
 use super::record::Backlog;
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
-use crate::catalogue::file_task::{TaskKind, TaskProgress};
+use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
 use crate::database::apply::{self, Execution};
 use crate::database::files::fenced_rejection;
-use crate::database::inheritance::{ExportStatus, KeyExport};
 use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::reader::Readers;
@@ -55,8 +54,8 @@ pub struct Job {
     pub(crate) is_dirty: bool,
     /// The next entry's blob, if this replica does not have it.
     pub(super) missing_file: Option<BlobReference>,
-    /// Whether the file task has keys for the engine to store.
-    pub(super) has_keys: bool,
+    /// Whether the file task is waiting for the engine.
+    pub(super) is_waiting: bool,
     /// Number of consecutive failed jobs on this database. After a failure, a job commits each entry separately.
     pub(super) failures: u32,
     /// Whether the job must recover from a failed fsync, see [`Database::flush`].
@@ -114,7 +113,7 @@ impl Job {
             committed_bytes: 0,
             is_dirty: false,
             missing_file: None,
-            has_keys: false,
+            is_waiting: false,
             failures: 0,
             must_flush: false,
             has_failed_sync: false,
@@ -352,35 +351,33 @@ impl Job {
         Ok(())
     }
 
-    /// Advances the file task at the front of the queue. Returns false if it must wait.
+    /// Advances the next entry's file task. Returns false if it must wait.
     fn step_task(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
+        self.commit()?;
         let queued = &mut self.backlog.entries[0];
         let mut task = queued.task.take().expect("checked by the caller");
         let watermarks = &self.readers.watermarks;
         let progress = catch_failures(|| {
             task.run(&self.directory, watermarks, self.id, queued.entry(), blobs).map_err(ApplyError::Install)
         });
-        let incomplete = KeyExport::empty(ExportStatus::Incomplete, queued.entry());
         let task = queued.task.insert(task);
         match progress {
-            // If this fails, the first listing opens the database.
-            Ok(TaskProgress::Finished) if matches!(task.kind, TaskKind::Create) => drop(watermarks.summarize(self.id)),
             Ok(TaskProgress::Finished) => {}
             Ok(TaskProgress::NeedsBlob(blob)) => {
                 self.missing_file = Some(blob);
                 return Ok(false);
             }
-            Ok(TaskProgress::HasKeys) => {
-                self.has_keys = true;
+            Ok(TaskProgress::Waiting) => {
+                self.is_waiting = true;
                 return Ok(false);
             }
-            Err(error) if matches!(task.kind, TaskKind::Drop(_)) => {
+            Err(error) if task.kind != TaskKind::Create => {
                 // Dropping the database may be the fix for the failure, so it must not depend on the dropped file.
                 if error.kind().is_retried_at_once(self.failures + 1) {
                     return Err(error);
                 }
-                tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped database are lost on this replica");
-                task.kind = TaskKind::Drop(Some(Box::new(incomplete)));
+                tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped or renamed database are lost on this replica");
+                task.stage = TaskStage::Exported;
                 return Ok(true);
             }
             Err(error) => {
@@ -391,10 +388,34 @@ impl Job {
                 return Err(error);
             }
         }
-        self.results.push(task.result.clone());
+        let result = task.result.clone();
+        match task.kind {
+            // If this fails, the first listing opens the database.
+            TaskKind::Create => drop(watermarks.summarize(self.id)),
+            TaskKind::Rename => self.take_name()?,
+            TaskKind::Drop => {}
+        }
+        self.results.push(result);
         self.backlog.executed = 1;
         self.forget_executed();
         Ok(true)
+    }
+
+    /// Applies and commits the rename at the front of the queue, unless the database already has.
+    fn take_name(&mut self) -> Result<(), ApplyError> {
+        self.open()?;
+        self.is_dirty = true;
+        let Backlog { database, entries, executed } = &mut self.backlog;
+        debug_assert_eq!(*executed, 0, "the entries for the old name are committed first");
+        let database = database.as_mut().expect("the database was opened above");
+        let queued = &entries[0];
+        if queued.slot <= database.state.slot {
+            return Ok(());
+        }
+        let (catalogue, _guard, _) = self.readers.watermarks.open_reader(DatabaseId::catalogue())?;
+        database.begin()?;
+        apply::take_name(database, &catalogue, &queued.name(), queued.entry())?;
+        Ok(database.commit()?)
     }
 
     fn commit(&mut self) -> Result<(), ApplyError> {

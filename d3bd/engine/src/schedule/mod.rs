@@ -15,7 +15,7 @@
 //! ([`Scheduler::request_flush_all`]).
 
 pub(crate) mod failure;
-mod handover;
+pub(crate) mod handover;
 pub(crate) mod job;
 pub(crate) mod record;
 pub(crate) mod router;
@@ -31,6 +31,7 @@ use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot, mutant};
 use foldhash::HashMap;
 
 use crate::Options;
+use crate::catalogue::file_task::TaskKind;
 use crate::database::files::fenced_rejection;
 use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
 use crate::reader::Readers;
@@ -216,6 +217,10 @@ impl Scheduler {
         let may_defer = is_from_other_replica && !is_catalogue && entry.is_plain && has_free_space;
         let may_defer = may_defer && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
+            if let Some(task) = entry.task.as_ref().filter(|task| task.kind == TaskKind::Rename) {
+                let former = record.name.replace(task.name.clone());
+                record.former_name = record.former_name.take().or(former);
+            }
             record.name.get_or_insert_with(|| if is_catalogue { DatabaseName::catalogue() } else { entry.name() });
             let is_due = !may_defer || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
             // The router schedules catalogue jobs.
@@ -349,7 +354,7 @@ impl Scheduler {
                     self.failures.unsynced.remove(&id);
                 }
                 self.clear_failures(id);
-                let state = if job.has_keys { RecordState::Waiting } else { RecordState::Idle };
+                let state = if job.is_waiting { RecordState::Waiting } else { RecordState::Idle };
                 job.missing_file.map_or(state, RecordState::WithoutFile)
             }
         };
@@ -576,6 +581,7 @@ impl Scheduler {
                 record.is_changed = false;
                 let is_hidden = mutant!(OpenTransactionNotAwaited) && record.backlog.waiting() == 0
                     || mutant!(DeferredNotAwaited) && record.backlog.executed == 0;
+                record.former_name.take().iter().for_each(|name| lags.set(name, id, None));
                 record.name.iter().for_each(|name| lags.set(name, id, record.lag().filter(|_| !is_hidden)));
                 if record.state == RecordState::Idle && record.first().is_none() && record.open_since().is_none() {
                     self.records.remove(&id);

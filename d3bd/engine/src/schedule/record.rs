@@ -27,6 +27,8 @@ const PLAIN_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct DatabaseRecord {
     /// The name by which readers request the database; `None` until its first entry.
     pub name: Option<DatabaseName>,
+    /// The name under which its lag was last published, if it has been renamed since.
+    pub former_name: Option<DatabaseName>,
     pub state: RecordState,
     /// While a job is running, this holds only the entries that arrived since it started.
     pub backlog: Backlog,
@@ -255,7 +257,7 @@ impl QueuedEntry {
         })
     }
 
-    /// Whether voiding it only affects its file task. The catalogue has committed such a change on the replicas that the task
+    /// Whether voiding it affects at most its file task. The catalogue has committed such a change on the replicas that the task
     /// crashed, so all others must commit it too.
     pub fn is_voided_by_task(&self) -> bool {
         matches!(
@@ -286,7 +288,7 @@ impl QueuedEntry {
         })
     }
 
-    /// The name that its database has at its slot.
+    /// The name that its database has after it.
     pub fn name(&self) -> DatabaseName {
         self.task.as_ref().map_or_else(|| self.operation().database(), |task| task.name.clone())
     }

@@ -148,7 +148,7 @@ impl Router {
         }
     }
 
-    /// If a catalogue job created, replaced or dropped a database, moves its result into a new file task.
+    /// If a catalogue job created, replaced, renamed or dropped a database, moves its result into a new file task.
     ///
     /// # Errors
     ///

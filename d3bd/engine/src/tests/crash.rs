@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Appends a mixed workload: creates, writes, replacements, drops, duplicate keys, rejections and media.
+/// Appends a mixed workload: creates, writes, replacements, renames, drops, duplicate keys, rejections and media.
 fn append_mixed_workload(lab: &mut Lab) {
     let image = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE)"));
     for round in 0..3 {
@@ -27,6 +27,10 @@ fn append_mixed_workload(lab: &mut Lab) {
         lab.append(sql("b", &["SELECT 1"]));
         lab.append(create("c"));
         lab.append(sql("c", &["CREATE TABLE IF NOT EXISTS t(x)"]));
+        lab.append(rename("c", "b"));
+        lab.append_keyed(&format!("{round}b"), sql("b", &["INSERT INTO t(x) VALUES('one') RETURNING id"]));
+        lab.append(sql("c", &["SELECT 1"]));
+        lab.append(if round == 1 { delete("b") } else { rename("b", "c") });
     }
 }
 

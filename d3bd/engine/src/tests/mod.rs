@@ -31,6 +31,7 @@ mod pragmas;
 mod process_state;
 mod quotas;
 mod releases;
+mod renames;
 mod repair;
 mod restore;
 mod revoked;
@@ -512,6 +513,10 @@ pub(crate) fn upload(database: &str, blob: Option<BlobReference>, mode: InsertMo
 
 pub(crate) fn create(database: &str) -> Operation {
     upload(database, None, InsertMode::CreateOnly)
+}
+
+pub(crate) fn rename(database: &str, to: &str) -> Operation {
+    Operation::Catalogue(CatalogueChange::Rename { name: name(database), to: name(to), file_id: file_id(to) })
 }
 
 /// Drops a database and discards its keys, as a replica does when the database is out of service.

@@ -132,7 +132,8 @@ fn with_tenants(count: u32) -> Lab {
     let catalogue = open_file(crate::database::path(&lab.databases(), DatabaseId::catalogue()));
     for insert in [
         "tables(id, owner, name, fileid) SELECT id, name, name, id FROM tenant",
-        "sqlite_d3b_history(id, name, from_slot) SELECT id, name, 1 FROM tenant",
+        "sqlite_d3b_history(id, name, from_slot, named_slot) SELECT id, name, 1, 1 FROM tenant",
+        "sqlite_d3b_former_names(until_slot, named_slot, id, name) SELECT -substr(name, 8), 0, id, id FROM tenant",
         "sqlite_d3b_watermarks(id, slot, fingerprint) SELECT id, 1, zeroblob(16) FROM tenant",
         "sqlite_d3b_lineage(id, parent, lineage) SELECT id, id, x'' FROM tenant",
         "sqlite_d3b_quotas(name, slot, time_ms, size) SELECT name, 1, 0, 1 FROM tenant",
@@ -177,7 +178,7 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
         upload("blog", Some(blob), InsertMode::Replace),
         Operation::Catalogue(restore("branch", RestoreOrigin::Branch(parent))),
         Operation::Catalogue(restore("shop", RestoreOrigin::Rollback(id))),
-        Operation::Catalogue(CatalogueChange::Rename { name: name("blog"), to: name("news"), file_id: file_id("n") }),
+        rename("blog", "news"),
         set_quota(Some("news")),
         set_quota(None),
         delete("news"),
@@ -252,11 +253,10 @@ fn media_scan_finds_files_before_and_after_checkpoints() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "blog"]);
     let blob = lab.blob(b"a picture");
     let add = MediaChange::Upload { file_id: file_id("cat"), blob, media_type: "image/png".to_owned() };
-    let rename = CatalogueChange::Rename { name: name("shop"), to: name("store"), file_id: file_id("store") };
     for (operation, expected) in [
         (with_media(sql("shop", &[]), add), &[blob.digest][..]),
         (upload("shop", None, InsertMode::Replace), &[blob.digest]),
-        (Operation::Catalogue(rename), &[blob.digest]),
+        (rename("shop", "store"), &[blob.digest]),
         (with_media(sql("store", &[]), MediaChange::Delete { file_id: file_id("cat") }), &[]),
     ] {
         run(&mut lab, None, operation);

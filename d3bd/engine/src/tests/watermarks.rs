@@ -41,7 +41,7 @@ fn delete_wal(path: &Path) {
     fs::remove_file(log_path(path)).unwrap();
 }
 
-pub(super) fn entries_from(lab: &Lab, first: Slot) -> Vec<ChosenEntry<'_>> {
+fn entries_from(lab: &Lab, first: Slot) -> Vec<ChosenEntry<'_>> {
     lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow).collect()
 }
 

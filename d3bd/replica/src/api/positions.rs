@@ -69,12 +69,14 @@ impl PositionApi<'_> {
         self.handle.check_served(self.db, deadline).await?;
         self.handle.wait(Demand::All(Some(self.db)), slot, deadline).await?;
         let history = self.history().await?;
-        // Position 0 stands for no write at all.
-        let is_earlier = at.position.0 > 0 && at.position < history.position(history.start);
+        // Position 0 stands for no write at all. Without a history, an earlier one may belong to another database with this name.
+        let is_earlier = at.history.is_none() && at.position.0 > 0 && at.position < history.position(history.start);
         if is_earlier || at.is_foreign_to(history) { Err(self.foreign(at, history)) } else { Ok(slot) }
     }
 
-    fn foreign(self, at: ClientPosition, history: History) -> ApiError {
+    /// Returns the error for a position that is not known to be in `history`.
+    #[must_use]
+    pub fn foreign(self, at: ClientPosition, history: History) -> ApiError {
         let db = self.db;
         let Some(id) = history.id else {
             return ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str());
@@ -82,7 +84,7 @@ impl PositionApi<'_> {
         let detail = format!("position {} is not in the current history of database {db}", at.position);
         let newest = history.position(self.handle.newest_slot());
         let hint = format!(
-            "the database may have been replaced or restored; reread it, then continue from position {newest} of history {id}"
+            "the database may have been replaced, renamed or restored; reread it, then continue from position {newest} of history {id}"
         );
         ApiError::new(Code::SlotCompacted, detail).with_hint(hint).with_db(db.as_str())
     }

@@ -16,7 +16,6 @@ use d3b::{
     Slot,
 };
 use d3b_backup::restore::{Inventory, RestorePlan};
-use d3b_driver::Need;
 use d3b_engine::reader::{Demand, LineageReader};
 use d3b_engine::{CheckError, LiveDatabase, Readers, SnapshotError};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -118,19 +117,13 @@ impl BranchApi<'_> {
     ///
     /// # Errors
     ///
-    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, or `disk-full`.
+    /// Returns `forbidden` unless the author is the owner or an admin, or `exists` if the name is taken.
     pub async fn rename(self, to: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
         self.once(
             &options,
             Box::pin(async {
-                let id = self.find_owned(&author_of(&options)?).await?.id;
+                self.find_owned(&author_of(&options)?).await?;
                 self.check_unused(&to).await?;
-                // Every replica copies the file after the rename is chosen. By then it is too late to find that none can.
-                let trial = move |readers: &Readers, blobs: &BlobStore| {
-                    Ok(copy_file(readers, blobs, id)?.0.metadata().map_err(io_error)?.len())
-                };
-                let size = self.on_copy_thread(options.deadline, trial).await?;
-                self.handle.parts().check_disk_space(Need::Blob { here: size, elsewhere: size }, 0)?;
                 let change = CatalogueChange::Rename { name: self.db.clone(), file_id: file_id(&to), to };
                 self.handle.write(Operation::Catalogue(change), options.clone()).await
             }),

@@ -237,6 +237,8 @@ fn copy_one(
         Some((earlier, media))
             if earlier.fingerprint == fingerprint && contents.is_some() && earlier.contents == contents =>
         {
+            // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
+            let earlier = ArchivedDatabase { name: copied.name.to_string(), ..earlier };
             return sink.add(&earlier, None, media).map(|()| earlier);
         }
         // The earlier copy came from a replica that has since been repaired.

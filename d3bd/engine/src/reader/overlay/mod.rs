@@ -37,8 +37,8 @@ use crate::database::rowids::RowidRecorder;
 use crate::database::{Database, apply, statement, temporary, transaction};
 use crate::entry::{self, Entry};
 use crate::error::DatabaseError;
-use crate::reader::activity::{Activity, CpuTimer};
-use crate::reader::{Inspection, failed, timed_out};
+use crate::reader::activity::CpuTimer;
+use crate::reader::{Inspection, NameReader, Origin, failed, timed_out};
 pub use pages::set_page_memory;
 pub(super) use pool::OverlayPool;
 use pool::Pooled;
@@ -58,7 +58,7 @@ pub struct Overlay {
     /// The execution version under which the commit will be applied.
     execution: u32,
     slice: Arc<TimeSlice>,
-    activity: Arc<Activity>,
+    readers: Readers,
     /// The statements to replay at commit.
     transaction: Transaction,
     limits: Option<WriteLimits>,
@@ -189,7 +189,7 @@ impl Overlay {
             database,
             execution,
             slice,
-            activity: Arc::clone(&readers.activity),
+            readers: readers.clone(),
             transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
             predecessors: Vec::new(),
@@ -299,6 +299,7 @@ impl Overlay {
         {
             return None;
         }
+        NameReader(&self.readers).known_origin(&self.transaction.db).filter(|origin| *origin == self.origin())?;
         let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
         (!self.is_interrupted).then_some(step)
     }
@@ -312,7 +313,7 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> StepResult {
-        if let Err(rejection) = self.restart_if_interrupted(time_max) {
+        if let Err(rejection) = self.resume(time_max) {
             return StepResult { result: Err(rejection), open: false };
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
@@ -375,7 +376,7 @@ impl Overlay {
         time_max: Duration,
     ) -> Result<StepResult, Vec<Call>> {
         let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
-        if let Err(rejection) = self.restart_if_interrupted(time_max) {
+        if let Err(rejection) = self.resume(time_max) {
             return ended(rejection);
         }
         let counters = self.database.counters();
@@ -398,7 +399,7 @@ impl Overlay {
             }
             // A placeholder may have rolled back the whole transaction, as with OR ROLLBACK.
             self.is_interrupted = !step.open || !is_discarded;
-            if let Err(rejection) = self.restart_if_interrupted(time_max) {
+            if let Err(rejection) = self.resume(time_max) {
                 return ended(rejection);
             }
             if self.database.touched_schema {
@@ -414,8 +415,16 @@ impl Overlay {
         }
     }
 
-    /// An interrupt rolls back SQLite's transaction, so this repeats everything on the same snapshot.
-    fn restart_if_interrupted(&mut self, time_max: Duration) -> Result<(), Rejection> {
+    fn origin(&self) -> Origin {
+        (self.database.id, self.database.state.named)
+    }
+
+    /// Prepares for the next statement, unless the database has lost its name. An interrupt rolls back SQLite's transaction, so after
+    /// one this repeats everything on the same snapshot.
+    fn resume(&mut self, time_max: Duration) -> Result<(), Rejection> {
+        if NameReader(&self.readers).origin(&self.transaction.db)? != Some(self.origin()) {
+            return Err(transaction::name_lost());
+        }
         if !std::mem::take(&mut self.is_interrupted) {
             return Ok(());
         }
@@ -486,7 +495,7 @@ impl Overlay {
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
         self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
-        self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
+        self.readers.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
         match outcome {
             _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },
@@ -540,7 +549,7 @@ impl Overlay {
     ///
     /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
     pub fn inspect(&mut self, sql: &Sql, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
-        self.restart_if_interrupted(time_max)?;
+        self.resume(time_max)?;
         let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
             let (connection, guard, _) = database.parts();
             guard.set(Mode::Write);

@@ -122,7 +122,7 @@ struct CursorColumn {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TableIdentity {
     database: DatabaseId,
-    created: Slot,
+    named: Slot,
     /// The CREATE TABLE statement.
     pub definition: String,
     /// The database's text encoding.
@@ -135,12 +135,12 @@ impl TableIdentity {
     /// Fails if the schema cannot be read.
     pub fn read(reader: &ReadConnection, table: &str) -> rusqlite::Result<Option<TableIdentity>> {
         // Unlike `PRAGMA encoding`, this needs no second statement.
-        let sql = "/*d3b*/SELECT created, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
+        let sql = "/*d3b*/SELECT named, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
                    ELSE 'UTF-8' END FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
         let identity = |row: &rusqlite::Row<'_>| {
             Ok(TableIdentity {
                 database: reader.id,
-                created: Slot(row.get(0)?),
+                named: Slot(row.get(0)?),
                 definition: row.get(1)?,
                 encoding: row.get(2)?,
             })

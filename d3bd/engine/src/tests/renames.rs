@@ -1,0 +1,174 @@
+//! Renames: a database keeps its ID, file and history, and both names keep their idempotency keys.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+use d3b::{Counters, ResultParts};
+
+use super::crash::content;
+use super::*;
+use crate::overlay::StepStamp;
+
+fn insert(database: &str) -> Operation {
+    sql(database, &["INSERT INTO t VALUES(random())"])
+}
+
+fn rows(lab: &mut Lab, database: &str) -> Value {
+    lab.value(database, "SELECT count(*) FROM t")
+}
+
+#[test]
+fn keeps_the_file_and_evaluates_nothing() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    // No copy of this database passes its integrity check.
+    results(&lab.one(sql("shop", &["INSERT INTO t VALUES(3000000000)"])));
+    results(&lab.one(sql("shop", &["ALTER TABLE t ADD COLUMN y TEXT AS (zeroblob(x))"])));
+    let id = lab.id("shop");
+    let inode = |lab: &Lab| crate::database::path(&lab.databases(), id).metadata().unwrap().ino();
+    let before = (inode(&lab), lab.file_names());
+    assert_eq!(catalogue_result(&lab.one(rename("shop", "store"))), (id, false));
+    assert_eq!(rows(&mut lab, "store"), Value::Integer(1));
+    check_code(&lab.one(insert("shop")), Code::DatabaseNotFound);
+    assert_eq!(lab.engine().checkpoint().unwrap().0, lab.log.len() as u64);
+    assert_eq!((inode(&lab), lab.file_names()), before);
+}
+
+/// Swaps two names, and reuses released ones. Retries keyed writes under each name.
+fn append_swaps(lab: &mut Lab) {
+    for database in ["a", "b", "c"] {
+        lab.append(create(database));
+        lab.append(sql(database, &["CREATE TABLE t(x)"]));
+        lab.append_keyed(database, insert(database));
+    }
+    lab.append(delete("c"));
+    for (from, to) in [("a", "c"), ("b", "a"), ("c", "b")] {
+        lab.append(insert(from));
+        lab.append(rename(from, to));
+        lab.append_keyed(to, insert(to));
+    }
+    lab.append(rename("a", "d"));
+    lab.append(create("a"));
+    lab.append(sql("a", &["CREATE TABLE t(x)"]));
+    lab.append_keyed("a", insert("a"));
+    // The name `a` never had this key, although its first database has inherited it since.
+    lab.append_keyed("c", insert("a"));
+    lab.append(upload("d", None, InsertMode::Replace));
+}
+
+#[test]
+fn both_names_keep_their_keys_in_any_job_order() {
+    let mut reference = Lab::in_memory(Options::default());
+    append_swaps(&mut reference);
+    reference.catch_up(1);
+    reference.engine().checkpoint().unwrap();
+    for seed in 0..20 {
+        let options = Options { open_entries_max: 8, defers_on: Some(ReplicaId(2)), ..Options::default() };
+        let mut lab = Lab::in_memory(options).with_log_of(&reference);
+        lab.order = Some(Rng::new(seed));
+        lab.catch_up(1 + seed as usize);
+        lab.engine().checkpoint().unwrap();
+        assert_eq!(content(&lab), content(&reference), "seed {seed}");
+    }
+    assert_eq!(["a", "b"].map(|database| rows(&mut reference, database)), [1, 3].map(Value::Integer));
+}
+
+/// After a crash, or in a snapshot, the catalogue may be on either side of a rename that a database has applied.
+#[test]
+fn recovers_with_the_catalogue_ahead_or_behind() {
+    let mut reference = Lab::in_memory(Options::default());
+    append_swaps(&mut reference);
+    let mut states = Vec::new();
+    for _ in 0..reference.log.len() {
+        reference.pull(1);
+        let state = directory_in_memory();
+        copy_directory(&reference.databases(), state.path());
+        states.push(state);
+    }
+    reference.engine().checkpoint().unwrap();
+    let last = states.last().unwrap();
+    let catalogue = DatabaseId::catalogue().to_string();
+    for (slot, state) in (1..).zip(&states).skip(9) {
+        for (databases, with_catalogue) in [(state, last), (last, state)] {
+            let mixed = directory_in_memory();
+            copy_directory(databases.path(), mixed.path());
+            for file in fs::read_dir(with_catalogue.path()).unwrap().map(Result::unwrap) {
+                if file.file_name().to_string_lossy().starts_with(&catalogue) {
+                    fs::copy(file.path(), mixed.path().join(file.file_name())).unwrap();
+                }
+            }
+            let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
+            lab.restart_from(mixed.path());
+            lab.catch_up(7);
+            lab.engine().checkpoint().unwrap();
+            assert_eq!(content(&lab), content(&reference), "mixed at slot {slot}");
+        }
+    }
+}
+
+#[test]
+fn new_name_waits_for_the_writes_to_the_old_one() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let id = lab.id("shop");
+    lab.slow = Some(id);
+    lab.append(insert("shop"));
+    lab.append(rename("shop", "store"));
+    lab.pull(2);
+    let readers = lab.engine().readers();
+    assert!(!lab.ask("store", 5));
+    assert_eq!(readers.resolve(&name("store")), Ok(None));
+    assert_eq!(readers.wait_committed(id, Slot(5)), None);
+    lab.finish();
+    assert!(lab.ask("store", 6) && lab.ask("shop", 6));
+    assert_eq!(readers.wait_committed(id, Slot(6)), Some(name("store")));
+    assert_eq!(rows(&mut lab, "store"), Value::Integer(1));
+}
+
+#[test]
+fn local_repair_crosses_renames() {
+    let mut lab = Lab::with_tables(Options::default(), ["store", "shop"]);
+    lab.one_keyed("once", insert("shop"));
+    lab.one(insert("store"));
+    lab.one(delete("shop"));
+    lab.one(rename("store", "shop"));
+    watermarks::lose_wal_and_replay(&mut lab);
+    check_code(&lab.one_keyed("once", insert("shop")), Code::DatabaseNotFound);
+    assert_eq!(rows(&mut lab, "shop"), Value::Integer(1));
+}
+
+#[test]
+fn old_name_of_a_fenced_database_needs_a_repair() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let id = lab.id("shop");
+    lab.engine().set_corrupt(id, "a test".to_owned()).unwrap();
+    catalogue_result(&lab.one(rename("shop", "store")));
+    // Without its keys, this replica could execute a retry that its peers recognize.
+    let (next, _) = catalogue_result(&lab.one(create("shop")));
+    assert_eq!(lab.engine().out_of_service(), [id, next].into());
+}
+
+#[test]
+fn transaction_ends_when_its_database_loses_its_name() {
+    let changes = [
+        vec![rename("shop", "store")],
+        vec![rename("shop", "store"), rename("store", "shop")],
+        vec![rename("shop", "store"), rename("other", "shop")],
+        vec![upload("shop", None, InsertMode::Replace)],
+        vec![delete("shop")],
+    ];
+    for change in changes {
+        let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+        let readers = lab.engine().readers();
+        let mut overlay = readers.overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+        let stamp = StepStamp { time_ms: START_MS, seed: 1 };
+        let time_max = Duration::from_secs(60);
+        let read = statement("SELECT * FROM t", vec![]);
+        assert!(overlay.run(statement("INSERT INTO t VALUES(1)", vec![]), ResultParts::NOTHING, stamp, time_max).open);
+        change.into_iter().for_each(|operation| _ = catalogue_result(&lab.one(operation)));
+        let is_named = readers.resolve(&name("shop")).unwrap().is_some();
+        assert_eq!(overlay.run_now(&read, ResultParts::ALL, stamp), None);
+        let step = overlay.run(read, ResultParts::ALL, stamp, time_max);
+        assert_eq!((step.result.unwrap_err().code, step.open), (Code::Conflict, false));
+        let commit = lab.one(Operation::Transaction(overlay.into_transaction()));
+        check_code(&commit, if is_named { Code::Conflict } else { Code::DatabaseNotFound });
+    }
+}
