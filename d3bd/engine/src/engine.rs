@@ -451,10 +451,10 @@ impl Engine {
             return Ok(false);
         }
         let Router { catalogue, serials, revoked, .. } = &mut self.router;
-        serials.prune_duplicates(slot);
+        serials.duplicates.prune(slot);
         // A snapshot in progress starts at an earlier mark.
         if Arc::strong_count(&self.pin) == 1 {
-            revoked.forget(slot);
+            revoked.denied.prune(slot);
         }
         let failures = &mut self.scheduler.failures;
         failures.voided = failures.voided.split_off(&slot.next());

@@ -21,6 +21,7 @@ mod restore;
 pub(crate) mod revoked;
 pub(crate) mod serials;
 pub(crate) mod sinks;
+pub(crate) mod verdicts;
 
 use std::collections::BTreeMap;
 

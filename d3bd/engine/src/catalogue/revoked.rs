@@ -8,25 +8,21 @@
 //! only the latest accounts are available. Each account change therefore also stores which earlier entries were
 //! rejected.
 
-use std::collections::BTreeMap;
-
 use d3b::Slot;
 
 use crate::catalogue::access::{self, AuthFailure};
 use crate::catalogue::released;
+use crate::catalogue::verdicts::Verdicts;
 use crate::database::Database;
 use crate::entry::Entry;
-
-/// Number of rejections at or below the durable mark that are retained for single-database replay.
-const RETAINED_DENIALS: usize = 1024;
 
 /// Authorization state that the engine tracks across account changes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Revoked {
     /// Slot of the last account change.
     pub changed: Slot,
-    /// Rejected entries: all of those after the durable mark, and the most recent ones before it.
-    pub denied: BTreeMap<Slot, AuthFailure>,
+    /// The rejected entries.
+    pub denied: Verdicts<AuthFailure>,
 }
 
 impl Revoked {
@@ -43,7 +39,7 @@ impl Revoked {
         }
         if slot <= self.changed {
             // The verdict was decided before a crash.
-            return Ok(self.denied.get(&slot).copied());
+            return Ok(self.denied.get(slot));
         }
         if author.map_or(Slot::ZERO, |author| author.checked_at) >= self.changed {
             return Ok(None);
@@ -72,21 +68,9 @@ impl Revoked {
         Ok(Some(AuthFailure::NameReleased))
     }
 
-    /// Whether the verdicts are still known for all entries after `slot`.
-    pub fn is_complete_after(&self, slot: Slot) -> bool {
-        self.denied.len() < RETAINED_DENIALS || self.denied.keys().next().is_some_and(|oldest| *oldest <= slot)
-    }
-
-    /// Discards all but the last [`RETAINED_DENIALS`] rejections at or below the new durable mark.
-    pub fn forget(&mut self, mark: Slot) {
-        if let Some((&oldest, _)) = self.denied.range(..=mark).nth_back(RETAINED_DENIALS - 1) {
-            self.denied = self.denied.split_off(&oldest);
-        }
-    }
-
     /// Discards the verdicts after `last`, because those slots will be reused for other entries.
     pub fn end_log_at(&mut self, last: Slot) {
         self.changed = self.changed.min(last);
-        self.denied.split_off(&last.next());
+        self.denied.end_log_at(last);
     }
 }

@@ -7,10 +7,12 @@
 //! The state is stored with the durable mark. After a restart, the entries after the mark are processed again. Most of
 //! their numbers are already recorded by then, so the state also records which slots were duplicates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use d3b::{Origin, ReplicaId, Serial, Slot, mutant};
 use serde::{Deserialize, Serialize};
+
+use super::verdicts::Verdicts;
 
 /// Maximum number of tracked processes. Beyond that, the least recently active one is evicted.
 const PROCESSES_MAX: usize = 64;
@@ -19,9 +21,6 @@ const PROCESSES_MAX: usize = 64;
 /// thousands of concurrent writes and most of them are lost.
 const RANGES_MAX: usize = 32 * 1024;
 
-/// Number of duplicates at or below the durable mark that are retained for single-database replay.
-pub(crate) const RETAINED_DUPLICATES: usize = 1024;
-
 /// The serials that an engine has processed.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Serials {
@@ -29,9 +28,8 @@ pub(crate) struct Serials {
     last: Slot,
     /// Executed serials, by replica and incarnation.
     processes: BTreeMap<(ReplicaId, u64), ExecutedSerials>,
-    /// Slots that were duplicates: all of those after the durable mark, and the most recent ones before it. These are
-    /// rare.
-    duplicates: BTreeSet<Slot>,
+    /// The entries that were duplicates.
+    pub duplicates: Verdicts<()>,
 }
 
 /// The executed serials of one process.
@@ -66,14 +64,14 @@ impl Serials {
             return false;
         }
         if slot <= self.last && !mutant!(SerialsRecheckedOnReplay) {
-            return self.duplicates.contains(&slot);
+            return self.duplicates.get(slot).is_some();
         }
         self.last = slot;
         let process = self.processes.entry((origin.replica, origin.incarnation)).or_default();
         process.last = slot;
         let is_duplicate = process.has(serial.number);
         if is_duplicate {
-            self.duplicates.insert(slot);
+            self.duplicates.insert(slot, ());
         } else {
             process.add(serial);
         }
@@ -88,24 +86,7 @@ impl Serials {
     /// Discards the verdicts for slots after `last`. The processes that sent those entries have exited.
     pub fn end_log_at(&mut self, last: Slot) {
         self.last = self.last.min(last);
-        self.duplicates.split_off(&last.next());
-    }
-
-    /// Discards all but the last [`RETAINED_DUPLICATES`] duplicates at or below the new durable mark.
-    pub fn prune_duplicates(&mut self, mark: Slot) {
-        if let Some(&oldest) = self.duplicates.range(..=mark).nth_back(RETAINED_DUPLICATES - 1) {
-            self.duplicates = self.duplicates.split_off(&oldest);
-        }
-    }
-
-    /// The slots that were duplicates.
-    pub fn into_duplicates(self) -> BTreeSet<Slot> {
-        self.duplicates
-    }
-
-    /// Whether the verdicts are still known for all entries after `slot`.
-    pub fn is_complete_after(&self, slot: Slot) -> bool {
-        self.duplicates.len() < RETAINED_DUPLICATES || self.duplicates.first().is_some_and(|oldest| *oldest <= slot)
+        self.duplicates.end_log_at(last);
     }
 }
 
@@ -137,6 +118,7 @@ impl ExecutedSerials {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogue::verdicts::RETAINED_VERDICTS;
 
     fn origin(replica: u32) -> Origin {
         Origin { replica: ReplicaId(replica), incarnation: 5, ticket: d3b::Ticket(0) }
@@ -192,7 +174,7 @@ mod tests {
         let verdicts = process(&mut serials, 0);
         assert_eq!(verdicts, [false, false, true, false, true, false]);
         for mark in 0..=numbers.len() {
-            serials.prune_duplicates(Slot(mark as u64));
+            serials.duplicates.prune(Slot(mark as u64));
             let mut stored = Serials::decode(&serials.encode()).unwrap();
             assert_eq!(process(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
@@ -201,13 +183,13 @@ mod tests {
     #[test]
     fn bounds_retained_duplicates() {
         let mut serials = Serials::default();
-        let last = Slot(RETAINED_DUPLICATES as u64 + 10);
+        let last = Slot(RETAINED_VERDICTS as u64 + 10);
         for slot in 1..=last.0 {
             serials.is_duplicate(Slot(slot), origin(1), Serial { number: 1, oldest: 1 });
         }
-        serials.prune_duplicates(last);
-        assert_eq!(serials.duplicates.len(), RETAINED_DUPLICATES);
-        assert!(serials.is_complete_after(Slot(11)) && !serials.is_complete_after(Slot(9)));
+        serials.duplicates.prune(last);
+        assert_eq!(serials.duplicates.slots().count(), RETAINED_VERDICTS);
+        assert!(serials.duplicates.is_complete_after(Slot(11)) && !serials.duplicates.is_complete_after(Slot(9)));
     }
 
     #[test]

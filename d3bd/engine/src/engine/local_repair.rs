@@ -85,8 +85,8 @@ impl LocalRepair {
             last: engine.queued,
             watermark,
             unverified_after: after,
-            has_verdicts: router.serials.is_complete_after(after)
-                && router.revoked.is_complete_after(after)
+            has_verdicts: router.serials.duplicates.is_complete_after(after)
+                && router.revoked.denied.is_complete_after(after)
                 && lineage::knows_names_after(&router.catalogue, id, after)?,
             is_verified: false,
             options: scheduler.options,

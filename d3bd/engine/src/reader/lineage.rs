@@ -57,6 +57,7 @@ impl LineageReader<'_> {
         let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials, sqlite_d3b_mark WHERE slot >= ?";
         let read = |row: &Row<'_>| Serials::decode(row.get_ref(0)?.as_blob()?).map_err(|error| broken(0, error));
         let serials = self.0.on_catalogue(|catalogue| catalogue.own(sql)?.query_row([upto.0], read).optional())?;
-        Ok(serials.filter(|serials| serials.is_complete_after(after)).map(Serials::into_duplicates))
+        let duplicates = serials.map(|serials| serials.duplicates).filter(|it| it.is_complete_after(after));
+        Ok(duplicates.map(|duplicates| duplicates.slots().collect()))
     }
 }

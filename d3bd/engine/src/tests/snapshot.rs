@@ -116,7 +116,7 @@ fn write_retried_during_snapshot_is_executed_once() {
     let taken = take(&mut lab, &mut |boundary, lab| {
         if boundary == 0 {
             // The checkpoint prunes the first of these duplicates.
-            for _ in 0..=crate::catalogue::serials::RETAINED_DUPLICATES {
+            for _ in 0..=crate::catalogue::verdicts::RETAINED_VERDICTS {
                 lab.append_numbered(1, 1, insert.clone());
             }
             lab.catch_up(1000);
