@@ -538,7 +538,7 @@ pub(crate) fn describe(change: &AccessChange) -> String {
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let backup = load(|sql| from.prepare_cached(sql)).map_err(|error| match sqlite_error(&error) {
         Some(cause) if cause.code != rusqlite::ErrorCode::Unknown => OperationError::Failed(error),
-        // A missing table or a malformed row.
+        // A malformed row.
         _ => Rejection::new(Code::NotADatabase, "the backup's accounts or tokens are malformed").into(),
     })?;
     let existing = load(|sql| to.own(sql))?;

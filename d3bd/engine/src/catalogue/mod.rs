@@ -205,6 +205,13 @@ pub(crate) fn is_own(sql: &str) -> bool {
     sql.is_empty() || sql == sinks::TABLE || TABLES.split(';').any(|made| made.trim() == sql)
 }
 
+/// Whether a copy of the catalogue has all of [`TABLES`].
+pub(crate) fn has_all_tables(copy: &Connection) -> rusqlite::Result<bool> {
+    let mut find = copy.prepare("SELECT 1 FROM sqlite_schema WHERE sql = ?")?;
+    let mut definitions = TABLES.split(';').map(str::trim).filter(|sql| sql.starts_with("CREATE TABLE"));
+    definitions.try_fold(true, |has_all, sql| Ok(has_all && find.exists([sql])?))
+}
+
 /// The result of applying a change to the catalogue rows.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Changed {

@@ -80,9 +80,6 @@ pub(crate) fn inherit(
 /// Copies the quotas of a backup's catalogue.
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let malformed = || Rejection::new(Code::NotADatabase, "the backup's quotas are malformed");
-    if !from.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_quotas'")?.exists([])? {
-        return Err(malformed().into());
-    }
     let mut select = from.prepare("SELECT name, size, max(slot) FROM sqlite_d3b_quotas GROUP BY name ORDER BY name")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {

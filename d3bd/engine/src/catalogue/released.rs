@@ -37,9 +37,6 @@ pub(super) fn prune(catalogue: &Database) -> rusqlite::Result<()> {
 /// Copies the releases of a backup's catalogue.
 pub(super) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let malformed = || Rejection::new(Code::NotADatabase, "the backup's released database names are malformed");
-    if !from.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_released'")?.exists([])? {
-        return Err(malformed().into());
-    }
     let mut select = from.prepare("SELECT name, max(time_ms) FROM sqlite_d3b_released GROUP BY name ORDER BY name")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
