@@ -29,7 +29,7 @@ use std::path::PathBuf;
 
 use d3b::{Digest, ReplicaId};
 
-pub use catalogue::check::{CheckError, check_upload};
+pub use catalogue::check::{CheckError, CheckedUpload, check_upload};
 pub use catalogue::install::{check_restorable, delete_file};
 pub use catalogue::lineage::LiveDatabase;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};

@@ -357,7 +357,7 @@ pub(crate) fn initialize(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute(sql, params![rows, schema, media, admitted]).map(drop)
 }
 
-/// Returns the logical size of an upload or a backup file in bytes, including the media that it lists. The file must not be
+/// Returns the logical size of a backup file in bytes, including the media that it lists. The file must not be
 /// written concurrently.
 ///
 /// # Errors

@@ -11,6 +11,7 @@ use d3b::{
     ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
     Operation, Outcome, Role, Slot, Statement, StatementResult,
 };
+use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
 use d3b_engine::reader::{ChangesPage, DatabasePage, NameReader, UsageReader};
@@ -355,9 +356,9 @@ impl DatabaseApi<'_> {
     ) -> Result<(WriteResponse, Vec<String>), ApiError> {
         fence_catalogue(&name)?;
         let _pin = blob.as_ref().map(|blob| self.handle.parts().pin_blob(blob)).transpose()?;
-        let (options, notices) = match &blob {
+        let (mut options, CheckedUpload { notices, size }) = match &blob {
             Some(blob) => self.check_file(blob, options).await.map_err(|error| error.with_db(name.as_str()))?,
-            None => (options, Vec::new()),
+            None => (options, CheckedUpload::default()),
         };
         if mode == InsertMode::Replace {
             // A replacement inherits the old database's media and idempotency keys, so the old database must be
@@ -371,6 +372,7 @@ impl DatabaseApi<'_> {
         }
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
+        self.handle.usage().check_file(&change, Some(size), &mut options.deadline).await?;
         Ok((self.handle.write(Operation::Catalogue(change), options).await?, notices))
     }
 
@@ -399,7 +401,7 @@ impl DatabaseApi<'_> {
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         let _pin = self.handle.parts().pin_blob(&blob)?;
-        let (options, notices) = self.check_file(&blob, options).await?;
+        let (options, CheckedUpload { notices, .. }) = self.check_file(&blob, options).await?;
         // The raw API's response has no field for them.
         for notice in notices {
             tracing::warn!(%file_id, notice, "notice about an uploaded database");
@@ -427,10 +429,10 @@ impl DatabaseApi<'_> {
         self,
         blob: &BlobReference,
         options: WriteOptions,
-    ) -> Result<(WriteOptions, Vec<String>), ApiError> {
+    ) -> Result<(WriteOptions, CheckedUpload), ApiError> {
         let started = Instant::now();
-        let notices = self.check_database(blob).await?;
-        Ok((WriteOptions { deadline: options.deadline + started.elapsed(), ..options }, notices))
+        let checked = self.check_database(blob).await?;
+        Ok((WriteOptions { deadline: options.deadline + started.elapsed(), ..options }, checked))
     }
 
     /// Checks that an uploaded file is a database that d3b can serve.
@@ -438,7 +440,7 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
-    async fn check_database(self, blob: &BlobReference) -> Result<Vec<String>, ApiError> {
+    async fn check_database(self, blob: &BlobReference) -> Result<CheckedUpload, ApiError> {
         let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
             return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };

@@ -347,9 +347,6 @@ impl Handle {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.databases().check_may_erase(&db, author, options.deadline)).await?;
         }
-        if let Operation::Catalogue(change) = &operation {
-            Box::pin(self.usage().check_file(change, &mut options.deadline)).await?;
-        }
         if upload::is_large(&operation) {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();

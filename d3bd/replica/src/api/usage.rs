@@ -5,7 +5,7 @@ use std::time::Instant;
 use d3b::api::ByteSize;
 use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
-use d3b::{ApiError, CatalogueChange, Code, DatabaseName, Operation, Slot};
+use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Operation, Slot};
 use d3b_engine::MEDIA_ROW_BYTES;
 use d3b_engine::reader::UsageReader;
 
@@ -74,11 +74,16 @@ impl UsageApi<'_> {
         blocking(move || UsageReader(&readers).busiest()).await.unwrap_or_default()
     }
 
-    /// Rejects a database file that exceeds its quota, unless it replaces a larger database. Extends `deadline` by the time
-    /// spent measuring it.
+    /// Rejects a database file that exceeds its quota, unless it replaces a larger database. `size` is its logical size in
+    /// bytes. If that is unknown, measures the file and extends `deadline` by the time that takes.
     ///
     /// The catalogue decides an upload's outcome without reading the file, so this runs before the entry is proposed.
-    pub(super) async fn check_file(self, change: &CatalogueChange, deadline: &mut Instant) -> Result<(), ApiError> {
+    pub(crate) async fn check_file(
+        self,
+        change: &CatalogueChange,
+        size: Option<u64>,
+        deadline: &mut Instant,
+    ) -> Result<(), ApiError> {
         let (db, blob, origin) = match change {
             CatalogueChange::Upload { name, blob: Some(blob), .. } if blob.size > 0 => (name, blob, None),
             CatalogueChange::RestoreDatabase { name, blob, origin, .. } => (name, blob, Some(&**origin)),
@@ -96,11 +101,10 @@ impl UsageApi<'_> {
         };
         let Some(quota) = blocking(find_quota).await?? else { return Ok(()) };
         let started_at = Instant::now();
-        let _pin = handle.parts().pin_blob(blob)?;
-        let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));
-        let path = handle.parts().blobs.path(&blob.digest).ok_or_else(|| unreadable("it is missing".to_owned()))?;
-        let measured = blocking(move || d3b_engine::size_of_file(&path)).await?;
-        let mut size = measured.map_err(|error| unreadable(error.to_string()))?;
+        let mut size = match size {
+            Some(size) => size,
+            None => self.measure(blob).await?,
+        };
         *deadline += started_at.elapsed();
         // A replacement may be the remedy for a database that is stuck, so this does not wait for its writes.
         let level = Level::Stale { max_staleness: None };
@@ -117,5 +121,13 @@ impl UsageApi<'_> {
             return Ok(());
         }
         Err(about(db, quota_exceeded(db, size, quota)))
+    }
+
+    async fn measure(self, blob: &BlobReference) -> Result<u64, ApiError> {
+        let parts = self.handle.parts();
+        let _pin = parts.pin_blob(blob)?;
+        let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));
+        let path = parts.blobs.path(&blob.digest).ok_or_else(|| unreadable("it is missing".to_owned()))?;
+        blocking(move || d3b_engine::size_of_file(&path)).await?.map_err(|error| unreadable(error.to_string()))
     }
 }

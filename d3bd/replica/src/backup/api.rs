@@ -449,7 +449,8 @@ impl BackupApi<'_> {
                 return Err(ApiError::new(Code::DigestMismatch, format!("the database cannot be restored: {problem}")));
             }
         };
-        let options = options(&identity)?;
+        let mut options = options(&identity)?;
+        self.handle.usage().check_file(&change, None, &mut options.deadline).await?;
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
         // With many files, the first ones may be near the end of their grace period by the time the last is sent. A
         // second round renews it, and is fast because the replicas already have the files.

@@ -347,7 +347,7 @@ impl BranchApi<'_> {
         owner: String,
         origin: RestoreOrigin,
         copy: DatabaseCopy,
-        options: WriteOptions,
+        mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         if copy.media.len() > MEDIA_MAX {
             return Err(ApiError::new(Code::TooLarge, format!("the database has more than {MEDIA_MAX} media files")));
@@ -363,6 +363,7 @@ impl BranchApi<'_> {
             media: copy.media.clone(),
             origin: Box::new(origin),
         };
+        self.handle.usage().check_file(&change, None, &mut options.deadline).await?;
         self.handle.write(Operation::Catalogue(change), options).await
     }
 
