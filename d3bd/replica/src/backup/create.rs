@@ -70,49 +70,62 @@ pub(crate) fn prepare(
 ) -> Result<PreparedBackup, ApiError> {
     let mut copies = Copies::default();
     let header = copy_all(&mut backup, request, context, &mut copies)?;
-    let Copies { files, mut media } = copies;
-    let mut pins = Vec::new();
-    let mut blobs = Vec::new();
-    for (digest, size) in &media {
-        pins.push(context.blobs.pin(digest));
-        let reference = BlobReference { digest: *digest, size: *size };
-        if !context.blobs.contains(digest) {
-            fetch(reference).map_err(|error| {
-                ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
-                    .with_hint("check which replicas are reachable with GET /v1/cluster")
-            })?;
-        }
-        blobs.push(reference.into());
-    }
-    let mut elsewhere = Vec::new();
-    let first = scan(context, Slot(header.from), Slot(header.slot), |slot, reference| {
-        // A restore applies the entries after `from`, whose files may not have reached this replica yet. A file that no
-        // peer has was deleted again.
-        if slot.0 > header.from && !context.blobs.contains(&reference.digest) {
-            pins.push(context.blobs.pin(&reference.digest));
-            if let Err(error) = fetch(reference) {
-                tracing::warn!(digest = %reference.digest, error, "a file referenced by a recent entry is missing from the backup");
-            }
-        }
-        if media.insert(reference.digest, reference.size).is_none() {
-            pins.push(context.blobs.pin(&reference.digest));
-            if context.blobs.contains(&reference.digest) {
-                blobs.push(reference.into());
-            } else {
-                elsewhere.push(reference);
-            }
-        }
+    let Copies { files, media } = copies;
+    let mut needed: BTreeMap<Digest, (u64, BlobNeed)> =
+        media.into_iter().map(|(digest, size)| (digest, (size, BlobNeed::Media))).collect();
+    let mut pins: Vec<_> = needed.keys().map(|digest| context.blobs.pin(digest)).collect();
+    let first = scan(context, Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
+        let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
+        let (_, known) = needed.entry(digest).or_insert_with(|| {
+            pins.push(context.blobs.pin(&digest));
+            (size, need)
+        });
+        *known = need.max(*known);
     })?;
-    if let Some(bucket) = context.blobs.bucket() {
-        for blob in elsewhere.into_iter().filter(|blob| bucket.takes(blob)) {
-            // An object with a tombstone could be deleted before it is sent.
-            blobs.extend(bucket.folder()?.live_copy(&blob)?.map(|_| archive::File::from(blob)));
-        }
+    let mut blobs = Vec::new();
+    for (digest, (size, need)) in needed {
+        let blob = BlobReference { digest, size };
+        blobs.extend(secure(context.blobs, blob, need, fetch)?.then(|| archive::File::from(blob)));
     }
     let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
     let log = context.log.clone();
     let blobs = context.blobs.clone();
     Ok(PreparedBackup { header, files, _pins: pins, _backup: backup, log, blobs, readers: context.readers.clone() })
+}
+
+/// Why an archive includes a blob, from the weakest reason to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum BlobNeed {
+    /// Only a restore that continues an earlier archive applies its entry.
+    EarlierEntry,
+    /// Every restore applies its entry. The file may not have reached this replica yet, or may have been deleted again.
+    ReplayedEntry,
+    /// A copied database lists it.
+    Media,
+}
+
+/// Makes a blob available for the archive, if possible. Returns whether it is.
+fn secure(
+    store: &BlobStore,
+    blob: BlobReference,
+    need: BlobNeed,
+    fetch: &dyn Fn(BlobReference) -> Result<(), String>,
+) -> Result<bool, ApiError> {
+    if store.contains(&blob.digest) {
+        return Ok(true);
+    }
+    if need == BlobNeed::EarlierEntry {
+        // An object with a tombstone could be deleted before it is sent.
+        let Some(bucket) = store.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(false) };
+        return Ok(bucket.folder()?.live_copy(&blob)?.is_some());
+    }
+    let Err(error) = fetch(blob) else { return Ok(true) };
+    if need == BlobNeed::Media {
+        return Err(ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
+            .with_hint("check which replicas are reachable with GET /v1/cluster"));
+    }
+    tracing::warn!(digest = %blob.digest, error, "a file referenced by a recent entry is missing from the backup");
+    Ok(false)
 }
 
 fn internal(detail: String) -> ApiError {
