@@ -16,6 +16,15 @@ pub struct WriteBudget {
     pub database: u64,
 }
 
+/// The clock and random seed that a transaction's statement sees.
+#[derive(Debug, Clone, Copy)]
+pub struct StepStamp {
+    /// Log time, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// Seeds `random()` and the other random functions.
+    pub seed: u64,
+}
+
 /// Limits on one operation. The replica that receives a write stamps its settings into the command, so that all replicas
 /// reject the same operations whatever their own settings are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

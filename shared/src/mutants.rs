@@ -136,6 +136,16 @@ define_mutants! {
         InactiveVersionOutvotes,
     }
 
+    /// Mutants of the transaction host.
+    HOST {
+        /// A transaction takes its first snapshot without waiting for a read index.
+        SnapshotWithoutReadIndex,
+        /// A transaction that has already read stays on its snapshot when it is granted the write lock.
+        LockHolderKeepsSnapshot,
+        /// A rollback succeeds although a commit request may still take effect.
+        RollbackIgnoresCommit,
+    }
+
     /// Mutants of joining, and of replacing the member at an address.
     IDENTITY {
         /// A fresh disk gets the ID after the highest member's, which may belong to a removed member.

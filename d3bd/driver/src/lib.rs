@@ -11,6 +11,8 @@
 //! - `health`: divergence, corruption, poison entries and disk space.
 //! - `log`: retention and snapshot catch-up.
 //! - `peers`: peer liveness, connectivity and the current leader.
+//!
+//! [`transactions`] is a second state machine, which hosts interactive transactions and uses the driver like a client.
 
 mod active;
 mod apply;
@@ -24,6 +26,7 @@ mod message;
 mod peers;
 mod requests;
 mod status;
+pub mod transactions;
 
 use std::collections::BTreeMap;
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+pub use d3b::entry::StepStamp;
 use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
@@ -85,14 +86,6 @@ pub struct StepResult {
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
-}
-
-/// The clock and random seed that a transaction's statement sees.
-#[derive(Debug, Clone, Copy)]
-pub struct StepStamp {
-    /// Log time, in milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    pub seed: u64,
 }
 
 /// Why a transaction cannot continue on its overlay.

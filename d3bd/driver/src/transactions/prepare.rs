@@ -1,0 +1,266 @@
+//! Gives a transaction the snapshot, and the write lock, that its next statement needs.
+//!
+//! ```text
+//! first read:   CatchUp → Open → Adopt
+//! first write:  Lock → AwaitSlot → Open → Adopt
+//! ```
+//!
+//! If the grant's predecessors cannot be executed on an overlay, `AwaitSlot` and `Open` are repeated without them.
+
+use bytes::Bytes;
+use d3b::{Code, Rejection, Slot, mutant};
+use d3b_paxos::types::Ticks;
+
+use super::{Host, Hosted, Isolation, Stage, Turn, elapsed};
+use crate::message::{LockGrant, LockOwner};
+
+/// How long the leader's reply to a lock request may take after the busy timeout.
+const LOCK_REPLY_TIMEOUT: Ticks = Ticks(2_000);
+/// See <https://sqlite.org/rescode.html#busy_snapshot>.
+const SQLITE_BUSY_SNAPSHOT: i32 = 517;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Timeouts {
+    /// When the request times out. Waiting for the write lock postpones it.
+    pub deadline: Ticks,
+    /// Until when to wait for the write lock.
+    pub busy_until: Ticks,
+}
+
+/// What the host needs to know about a statement.
+#[derive(Debug, Clone, Copy)]
+pub struct Intent {
+    /// Whether the statement needs the write lock, unless the transaction is concurrent.
+    pub needs_lock: bool,
+    /// Whether the client still has the right to write. If not, the transaction loses its write lock.
+    pub may_write: bool,
+    /// The number of statements that the client has seen complete. It prevents a statement from running twice.
+    pub after: Option<u64>,
+    pub timeouts: Timeouts,
+}
+
+/// What the executor does next. It reports [`Done::Step`] unless noted otherwise.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Wait until this replica has applied every acknowledged write.
+    CatchUp { deadline: Ticks },
+    /// Drop the overlay, on which no statement has run.
+    Close,
+    /// Request the write lock, and call [`Host::lock_granted`] as soon as it is granted. Report [`Done::Granted`].
+    Lock {
+        owner: LockOwner,
+        busy_until: Ticks,
+        /// When the request fails if no leader has replied.
+        deadline: Ticks,
+        /// If set, also perform [`Step::CatchUp`] with this deadline, at the same time.
+        catch_up: Option<Ticks>,
+    },
+    /// Wait until this replica has applied `slot`. Stop waiting if the leader changes: the lock is then lost, the slot may
+    /// stay empty, and validation decides about the commit.
+    AwaitSlot { slot: Slot, deadline: Ticks },
+    /// Once [`Host::may_open`], open a new overlay and execute `predecessors` on it. Report [`Done::Opened`].
+    Open { predecessors: Vec<(Slot, Bytes)>, deadline: Ticks },
+    /// Replay the transaction's statements on the new overlay, and continue there. Fail with `conflict` if a result differs.
+    /// A concurrent transaction uses reserved rowids.
+    Adopt { is_concurrent: bool, deadline: Ticks },
+    /// The transaction is ready. Drop a new overlay that was not adopted.
+    Ready,
+}
+
+/// The result of a [`Step`].
+#[derive(Debug)]
+pub enum Done {
+    Step,
+    Granted(LockGrant),
+    /// `None` if the predecessors could not be executed.
+    Opened(Option<Snapshot>),
+}
+
+/// The state that a new overlay shows.
+#[derive(Debug, Clone, Copy)]
+pub struct Snapshot {
+    /// The last applied slot that affected the database.
+    pub began: Slot,
+    /// Whether it includes commits that may never be chosen.
+    pub is_speculative: bool,
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
+    pub is_concurrent_by_default: bool,
+}
+
+/// The progress of a request toward [`Step::Ready`].
+#[derive(Debug)]
+pub(super) struct Preparation {
+    writes: bool,
+    started_at: Ticks,
+    timeouts: Timeouts,
+    pending: Pending,
+}
+
+/// The step that the executor is performing.
+#[derive(Debug)]
+enum Pending {
+    /// A wait, after which an overlay is opened with these predecessors.
+    Wait(Vec<(Slot, Bytes)>),
+    Close,
+    Lock,
+    /// Contains the slot of the last predecessor.
+    Open(Option<Slot>),
+    /// Contains the slot of the new snapshot.
+    Adopt(Slot),
+}
+
+impl Host {
+    /// Returns the first step that a statement needs.
+    ///
+    /// # Errors
+    ///
+    /// Returns `bad-request` if the statement is out of sequence, or the transaction is being committed.
+    pub fn prepare(&mut self, now: Ticks, turn: &mut Turn, intent: Intent) -> Result<Step, Rejection> {
+        let hosted = self.hosted(turn.id)?;
+        if hosted.commits > 0 {
+            return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
+                .with_hint("repeat the commit to learn its outcome"));
+        }
+        let count = hosted.statements.count();
+        if intent.after.is_some_and(|after| after != count) {
+            let detail = format!("statement out of sequence: the transaction has already run {count} statements");
+            return Err(Rejection::new(Code::BadRequest, detail)
+                .with_hint("a request was duplicated or its response was lost; roll back the transaction"));
+        }
+        let released = if intent.may_write { None } else { hosted.unlock() };
+        let writes = intent.needs_lock && intent.may_write && hosted.may_write;
+        let step = hosted.first_step(now, turn, writes, intent.timeouts);
+        self.effects.extend(released);
+        Ok(step)
+    }
+
+    /// Starts to renew the lease of the lock that a [`Step::Lock`] has requested.
+    pub fn lock_granted(&mut self, now: Ticks, turn: &Turn) {
+        debug_assert!(turn.requested_lock.is_some(), "only a requested lock is granted");
+        if let Some(hosted) = self.open.get_mut(&turn.id) {
+            hosted.renewed_at = Some(now);
+        }
+    }
+
+    /// Takes the result of a step, and returns the next one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the step has failed. The transaction stays open, but after `conflict` it can only be rolled back.
+    pub fn advance(&mut self, now: Ticks, turn: &mut Turn, done: Result<Done, Rejection>) -> Result<Step, Rejection> {
+        let preparation = turn.preparation.take().expect("a step is pending");
+        let hosted = self.hosted(turn.id)?;
+        let step = match done {
+            Ok(done) => hosted.next_step(now, turn, preparation, done),
+            Err(rejection) if rejection.code == Code::Conflict => {
+                self.fail(now, turn.id, stale_snapshot());
+                return Err(stale_snapshot());
+            }
+            Err(rejection) => return Err(rejection),
+        };
+        if step == Step::Ready {
+            turn.is_unannounced = false;
+            // The snapshot may have shown that the lock was not needed.
+            let released = if hosted.isolation == Isolation::Concurrent { hosted.unlock() } else { None };
+            self.effects.extend(released);
+        }
+        Ok(step)
+    }
+}
+
+impl Hosted {
+    fn needs_lock(&self, writes: bool) -> bool {
+        writes && !self.has_locked && self.isolation != Isolation::Concurrent
+    }
+
+    pub(super) fn first_step(&mut self, now: Ticks, turn: &mut Turn, writes: bool, timeouts: Timeouts) -> Step {
+        debug_assert!(turn.preparation.is_none(), "a turn prepares one statement at a time");
+        let preparation = Preparation { writes, started_at: now, timeouts, pending: Pending::Wait(Vec::new()) };
+        let may_be_concurrent = self.isolation == Isolation::Default { recently_locked: false };
+        if self.is_attached() || self.needs_lock(writes) && !may_be_concurrent {
+            return self.lock_if_needed(turn, preparation);
+        }
+        turn.preparation = Some(preparation);
+        if mutant!(SnapshotWithoutReadIndex) {
+            return Step::AwaitSlot { slot: Slot::ZERO, deadline: timeouts.deadline };
+        }
+        Step::CatchUp { deadline: timeouts.deadline }
+    }
+
+    fn lock_if_needed(&mut self, turn: &mut Turn, preparation: Preparation) -> Step {
+        if !self.needs_lock(preparation.writes) {
+            debug_assert!(self.is_attached(), "a statement needs an overlay");
+            return Step::Ready;
+        }
+        if self.is_attached() && self.statements.count() == 0 {
+            // Wait without the overlay that was only opened to find the database's default.
+            self.stage = Stage::New;
+            turn.preparation = Some(Preparation { pending: Pending::Close, ..preparation });
+            return Step::Close;
+        }
+        debug_assert!(self.renewed_at.is_none(), "a lock holder does not request the lock");
+        let Timeouts { deadline, busy_until } = preparation.timeouts;
+        turn.preparation = Some(Preparation { pending: Pending::Lock, ..preparation });
+        turn.requested_lock = Some(self.owner.clone());
+        Step::Lock {
+            owner: self.owner.clone(),
+            busy_until,
+            deadline: deadline.max(Ticks(busy_until.0.saturating_add(LOCK_REPLY_TIMEOUT.0))),
+            // The grant covers all earlier writes, unless it comes from a deposed leader.
+            catch_up: (self.stage == Stage::New).then_some(deadline.max(busy_until)),
+        }
+    }
+
+    fn next_step(&mut self, now: Ticks, turn: &mut Turn, mut preparation: Preparation, done: Done) -> Step {
+        let mut deadline = preparation.timeouts.deadline;
+        let (pending, step) = match (&mut preparation.pending, done) {
+            (Pending::Close, Done::Step) => return self.lock_if_needed(turn, preparation),
+            (Pending::Lock, Done::Granted(grant)) => {
+                debug_assert!(self.renewed_at.is_some(), "the executor has reported the grant");
+                deadline.0 = deadline.0.saturating_add(elapsed(preparation.started_at, now).0);
+                (Pending::Wait(grant.predecessors), Step::AwaitSlot { slot: grant.base, deadline })
+            }
+            (Pending::Wait(predecessors), Done::Step) => {
+                let last = predecessors.last().map(|(slot, _)| *slot);
+                (Pending::Open(last), Step::Open { predecessors: std::mem::take(predecessors), deadline })
+            }
+            (Pending::Open(Some(last)), Done::Opened(None)) => {
+                (Pending::Wait(Vec::new()), Step::AwaitSlot { slot: *last, deadline })
+            }
+            (Pending::Open(last), Done::Opened(Some(snapshot))) => {
+                debug_assert!(last.is_some() || !snapshot.is_speculative, "only predecessors are speculative");
+                if let Stage::Attached { began, .. } = self.stage
+                    && (began == snapshot.began && !snapshot.is_speculative || mutant!(LockHolderKeepsSnapshot))
+                {
+                    return self.attached(turn, preparation);
+                }
+                if let Isolation::Default { .. } = self.isolation {
+                    let is_concurrent = snapshot.is_concurrent_by_default;
+                    self.isolation = if is_concurrent { Isolation::Concurrent } else { Isolation::Locking };
+                }
+                let is_concurrent = self.isolation == Isolation::Concurrent;
+                (Pending::Adopt(snapshot.began), Step::Adopt { is_concurrent, deadline })
+            }
+            (Pending::Adopt(began), Done::Step) => {
+                self.stage = Stage::Attached { began: *began, since: now };
+                return self.attached(turn, preparation);
+            }
+            (pending, done) => unreachable!("{done:?} is not a result of {pending:?}"),
+        };
+        let timeouts = Timeouts { deadline, ..preparation.timeouts };
+        turn.preparation = Some(Preparation { timeouts, pending, ..preparation });
+        step
+    }
+
+    /// Continues once the overlay shows the state that the request has waited for.
+    fn attached(&mut self, turn: &mut Turn, preparation: Preparation) -> Step {
+        self.has_locked |= turn.requested_lock.take().is_some();
+        self.lock_if_needed(turn, preparation)
+    }
+}
+
+fn stale_snapshot() -> Rejection {
+    let detail = "serialization failure: a concurrent write changed the result of an earlier statement";
+    let hint = "roll back and retry the transaction; BEGIN IMMEDIATE prevents this error";
+    Rejection { sqlite_code: Some(SQLITE_BUSY_SNAPSHOT), ..Rejection::new(Code::Conflict, detail).with_hint(hint) }
+}

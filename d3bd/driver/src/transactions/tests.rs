@@ -1,0 +1,147 @@
+//! Tests of the rules that depend on time limits or rare interleavings. The simulator covers the protocol as a whole.
+
+use d3b::entry::StepStamp;
+use d3b::{ReplicaId, Transaction};
+
+use super::*;
+use crate::message::LockGrant;
+
+const NOW: Ticks = Ticks(0);
+const TIMEOUTS: Timeouts = Timeouts { deadline: Ticks(5_000), busy_until: Ticks(5_000) };
+const SETTINGS: HostSettings =
+    HostSettings { lock_idle_timeout: Ticks(5_000), statement_bytes_max: 100, wal_bytes_max: 1_000 };
+const STAMP: StepStamp = StepStamp { time_ms: 1, seed: 1 };
+
+fn db() -> DatabaseName {
+    DatabaseName::new("shop").unwrap()
+}
+
+fn begin(host: &mut Host, number: u128, mode: TransactionMode) -> (Turn, Step) {
+    let id = TransactionId::new(ReplicaId(1), 0, number);
+    let client = Client::Host;
+    host.begin(NOW, Begin { id, db: db(), mode, client, may_write: true, recently_locked: true, timeouts: TIMEOUTS })
+}
+
+/// Lets every step succeed.
+fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) {
+    loop {
+        let done = match step {
+            Step::Ready => return,
+            Step::Lock { .. } => {
+                host.lock_granted(NOW, turn);
+                Done::Granted(LockGrant { base: Slot(1), predecessors: Vec::new() })
+            }
+            Step::Open { .. } => {
+                Done::Opened(Some(Snapshot { began: Slot(1), is_speculative: false, is_concurrent_by_default: false }))
+            }
+            Step::CatchUp { .. } | Step::Close | Step::AwaitSlot { .. } | Step::Adopt { .. } => Done::Step,
+        };
+        step = host.advance(NOW, turn, Ok(done)).unwrap();
+    }
+}
+
+/// Starts a transaction and runs a write in it. Its turn has not ended.
+fn write(host: &mut Host, number: u128, mode: TransactionMode) -> Turn {
+    let (mut turn, step) = begin(host, number, mode);
+    succeed(host, &mut turn, step);
+    let intent = Intent { needs_lock: true, may_write: true, after: Some(0), timeouts: TIMEOUTS };
+    let step = host.prepare(NOW, &mut turn, intent).unwrap();
+    succeed(host, &mut turn, step);
+    let execution = host.admit(&turn, 60, None, STAMP).unwrap();
+    host.executed(&turn, execution, true).unwrap();
+    turn
+}
+
+/// Returns the lock updates among the effects.
+fn updates(host: &mut Host) -> Vec<LockUpdate> {
+    let updates = host.take_effects().into_iter().filter_map(|effect| match effect {
+        HostEffect::UpdateLock(_, update) => Some(update),
+        HostEffect::Discard(_) => None,
+    });
+    updates.collect()
+}
+
+#[test]
+fn idle_transaction_loses_its_lock_and_then_ends() {
+    let mut host = Host::new(SETTINGS);
+    let mut turn = write(&mut host, 1, TransactionMode::Deferred);
+    host.tick(Ticks(100_000));
+    assert_eq!(updates(&mut host), [LockUpdate::Renew], "a running request is not idle");
+    host.leave(Ticks(100_000), &mut turn);
+    host.tick(Ticks(104_999));
+    host.tick(Ticks(105_000));
+    assert_eq!(updates(&mut host), [LockUpdate::Renew, LockUpdate::Release]);
+    host.tick(Ticks(159_999));
+    assert_eq!(host.take_effects(), []);
+    host.tick(Ticks(160_000));
+    assert_eq!(host.take_effects(), [HostEffect::Discard(turn.id())]);
+    assert!(host.is_empty());
+}
+
+#[test]
+fn abandoned_begin_leaves_nothing_behind() {
+    let mut host = Host::new(SETTINGS);
+    let (mut turn, _) = begin(&mut host, 1, TransactionMode::Immediate);
+    host.lock_granted(NOW, &turn);
+    host.leave(NOW, &mut turn);
+    assert_eq!(updates(&mut host), [LockUpdate::Release]);
+    assert!(host.is_empty());
+}
+
+#[test]
+fn lock_that_is_granted_after_a_rollback_is_released() {
+    let mut host = Host::new(SETTINGS);
+    let (mut turn, _) = begin(&mut host, 1, TransactionMode::Immediate);
+    assert_eq!(host.roll_back(turn.id(), &db()), Ok(false));
+    host.lock_granted(NOW, &turn);
+    let grant = LockGrant { base: Slot(1), predecessors: Vec::new() };
+    assert_eq!(host.advance(NOW, &mut turn, Ok(Done::Granted(grant))), Err(not_found()));
+    host.leave(NOW, &mut turn);
+    assert_eq!(updates(&mut host), [LockUpdate::Release]);
+}
+
+#[test]
+fn refused_commit_does_not_discount_an_earlier_one() {
+    let mut host = Host::new(SETTINGS);
+    let mut turn = write(&mut host, 1, TransactionMode::Concurrent);
+    host.finish(&turn, true).unwrap();
+    host.leave(NOW, &mut turn);
+    // The first coordinator has crashed, and the second cannot reach the host.
+    let unreachable: Result<Transaction, _> = Err(Rejection::new(Code::NotReady, "unreachable"));
+    let (commit, proposed) = Commit::new(&db(), unreachable).unwrap();
+    assert!(proposed.steps.is_empty());
+    assert_eq!(commit.settlement(Some(Rejection::new(Code::Busy, "locked"))), None);
+    assert_eq!(host.roll_back(turn.id(), &db()), Ok(true));
+}
+
+#[test]
+fn rounds_share_a_stamp_and_are_charged_once() {
+    let mut host = Host::new(SETTINGS);
+    let turn = write(&mut host, 1, TransactionMode::Concurrent);
+    let first = host.admit(&turn, 40, None, STAMP).unwrap();
+    let context = host.suspend(&turn, first).unwrap();
+    let fresh = StepStamp { time_ms: 2, seed: 2 };
+    let second = host.admit(&turn, 40, Some(&context), fresh).unwrap();
+    assert_eq!((second.stamp.seed, second.round), (1, 1));
+    assert_eq!(host.admit(&turn, 40, Some("7-1"), fresh).unwrap().stamp.seed, 2, "clients cannot choose a seed");
+    host.executed(&turn, second, true).unwrap();
+    assert_eq!(host.admit(&turn, 1, None, fresh).unwrap_err().code, Code::TooLarge);
+}
+
+#[test]
+fn growing_wal_drains_and_then_aborts_all_but_the_lock_holder() {
+    let mut host = Host::new(SETTINGS);
+    let holder = write(&mut host, 1, TransactionMode::Immediate);
+    let other = write(&mut host, 2, TransactionMode::Concurrent);
+    let (new, _) = begin(&mut host, 3, TransactionMode::Deferred);
+    assert!(!host.wal_measured(NOW, &db(), 600), "it has not grown");
+    assert!(host.wal_measured(NOW, &db(), 700));
+    assert!(host.may_open(&other) && !host.may_open(&new));
+    assert_eq!([199, 200].map(|now| host.drain(Ticks(now), &db())), [Drain::Wait, Drain::GiveUp]);
+    host.end_wal_reset(&db());
+    assert!(host.may_open(&new));
+    assert!(host.wal_measured(Ticks(400), &db(), 1_001));
+    assert_eq!(host.drain(Ticks(400), &db()), Drain::Checkpoint);
+    let codes = [holder, other, new].map(|turn| host.check(turn.id(), &db()).err().map(|it| it.code));
+    assert_eq!(codes, [None, Some(Code::Conflict), None]);
+}
