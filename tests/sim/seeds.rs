@@ -78,6 +78,7 @@ fn fixed_seeds_with_transactions() {
         covered.extend(runs);
     }
     assert!(covered.iter().any(|it| it.renewed > 0), "no commit depended on a renewal");
+    assert!(covered.iter().any(|it| it.failed > 0 && it.reopened > 0), "{covered:?}");
 }
 
 #[test]
@@ -240,6 +241,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("BallotReusedAfterRestart", 467),
     ("CarelessManifest", 282),
     ("CarelessQuarantine", 71),
+    ("CommitRepeated", 118),
     ("NoPromiseCheck", 113),
     ("ProposalsAfterConfiguration", 332),
     ("QuarantinedServesSnapshots", 71),
@@ -292,12 +294,15 @@ fn catches_transaction_mutants() {
     let options = RunOptions { scale: Scale::Transactions, ..options(MachineKind::Fake) };
     for (mutant, first, expected) in [
         (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
-        (Mutant::GrantOmitsPredecessor, 0, "while its lease held"),
+        (Mutant::GrantOmitsPredecessor, 1, "while its lease held"),
+        (Mutant::SnapshotWithoutReadIndex, 7, "not strictly serializable"),
+        (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),
+        (Mutant::RollbackIgnoresCommit, 9, "(Refused) took effect 1 times"),
         (Mutant::RowidReservedTwice, 0, "reserved twice"),
-        (Mutant::PinnedRowidOverwrites, 0, "(Acknowledged) took effect 0 times"),
-        (Mutant::PredecessorAssumedChosen, 1, "total"),
-        (Mutant::SpeculativeReadsTrusted, 64, "not strictly serializable"),
-        (Mutant::BusyWhileInDoubt, 61, "(Refused) took effect 1 times"),
+        (Mutant::PinnedRowidOverwrites, 2, "(Acknowledged) took effect 0 times"),
+        (Mutant::PredecessorAssumedChosen, 2, "total"),
+        (Mutant::SpeculativeReadsTrusted, 89, "not strictly serializable"),
+        (Mutant::BusyWhileInDoubt, 64, "(Refused) took effect 1 times"),
     ] {
         let mutated = |seed| {
             let _mutant = mutant.enable();

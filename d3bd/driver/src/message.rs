@@ -161,14 +161,6 @@ pub struct LockGrant {
     pub predecessors: Vec<(Slot, Bytes)>,
 }
 
-impl LockGrant {
-    /// Returns the slot of the last write that the holder must see.
-    #[must_use]
-    pub fn last(&self) -> Slot {
-        self.predecessors.last().map_or(self.base, |(slot, _)| *slot)
-    }
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockUpdate {
     /// Extends the lease by [`LOCK_LEASE`](crate::LOCK_LEASE).

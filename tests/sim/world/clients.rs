@@ -29,9 +29,9 @@ pub struct SimRequest {
     pub key: Option<IdempotencyKey>,
     /// When the request was first sent.
     pub called: u64,
-    /// For a transfer, the transaction to commit, once its statements have run.
+    /// For a transfer, what it has read and written, once its statements have run.
     pub transfer: Option<BankTransfer>,
-    /// For a transfer, its write lock or reserved rowids.
+    /// For a transfer, its transaction.
     pub transaction: Option<SimTransaction>,
     /// Number of attempts so far.
     pub attempts: u32,
@@ -114,7 +114,7 @@ pub struct ClientHistory {
     pub transfers: Vec<(Option<u64>, ObservedTransaction)>,
     /// Number of transfers acknowledged as committed.
     pub committed: u32,
-    /// Number of transfers aborted by a conflict.
+    /// Number of transfers whose commit was rejected.
     pub conflicts: u32,
     /// A shape subscriber's local copy.
     pub live: SimCopy,
@@ -261,7 +261,7 @@ pub fn observe(request: &SimRequest, outcome: &Outcome) -> Option<Observed> {
         Err(rejection) => match (request.action, rejection.code) {
             (RegisterAction::Swap { .. } | RegisterAction::Delete, Code::ExpectationFailed)
             | (RegisterAction::Delete, Code::MediaNotFound | Code::DatabaseNotFound)
-            | (_, Code::Conflict) => Some(Observed::Done(false)),
+            | (_, Code::Conflict | Code::TransactionNotFound) => Some(Observed::Done(false)),
             // For example, the key's timestamp was too far ahead. An earlier attempt may still be executed.
             _ if request.may_have_executed || request.attempts > 1 => Some(Observed::Unknown),
             _ => None,

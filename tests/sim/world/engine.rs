@@ -16,6 +16,7 @@ use d3b::{
     Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
+use d3b_driver::transactions::Snapshot;
 use d3b_engine::checksum;
 use d3b_engine::overlay::{RowidSource, StepStamp};
 use d3b_engine::reader::{CancelToken, Demand};
@@ -400,8 +401,16 @@ impl BankOverlay for d3b_engine::overlay::Overlay {
         self.reserve_rowids_from(Box::new(ReservedRowids(rowids)));
     }
 
-    fn is_speculative(&self) -> bool {
-        self.is_speculative()
+    fn snapshot(&self) -> Snapshot {
+        Snapshot {
+            began: self.began(),
+            is_speculative: self.is_speculative(),
+            is_concurrent_by_default: self.is_concurrent_by_default(),
+        }
+    }
+
+    fn take_over(&mut self, earlier: &Transaction) -> Result<(), Rejection> {
+        self.take_over(earlier.began, earlier.steps.clone(), Duration::from_secs(60))
     }
 
     fn needs_commit(&self) -> bool {
@@ -412,8 +421,8 @@ impl BankOverlay for d3b_engine::overlay::Overlay {
         self.run(statement, ResultParts::ALL, stamp, Duration::from_secs(60)).result
     }
 
-    fn into_transaction(self) -> Transaction {
-        self.into_transaction()
+    fn transaction(&self) -> &Transaction {
+        self.transaction()
     }
 }
 

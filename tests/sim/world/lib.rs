@@ -16,7 +16,7 @@
 //! replicas must have the same data.
 //!
 //! In some runs, clients transfer money between accounts ([`transfers`]), in locking and concurrent transactions
-//! ([`transactions`]).
+//! ([`transactions`]) that the production transaction host serves ([`host`]).
 //!
 //! The state machine is either the real engine ([`engine`]) or a fake ([`machine`]) that is fast enough to explore many
 //! more schedules. The same seed always produces the same events, which [`RunReport::digest`] verifies.
@@ -31,6 +31,7 @@ mod engine;
 mod faults;
 mod finish;
 mod healing;
+mod host;
 mod identity;
 mod machine;
 mod members;

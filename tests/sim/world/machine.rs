@@ -14,6 +14,7 @@ use d3b::{
     MediaChange, Operation, OperationResult, Outcome, Rejection, ReplicaId, ResultDigest, ResultParts, RowidRule, Slot,
     Statement, StatementResult, Transaction, TransactionStep, Value, mutant,
 };
+use d3b_driver::transactions::Snapshot;
 use d3b_engine::overlay::StepStamp;
 use d3b_engine::{ApplyResult, Blobs};
 
@@ -312,8 +313,13 @@ impl BankOverlay for FakeOverlay {
         self.reserved = Some(rowids);
     }
 
-    fn is_speculative(&self) -> bool {
-        self.is_speculative
+    fn snapshot(&self) -> Snapshot {
+        Snapshot { began: self.transaction.began, is_speculative: self.is_speculative, is_concurrent_by_default: false }
+    }
+
+    fn take_over(&mut self, earlier: &Transaction) -> Result<(), Rejection> {
+        self.transaction.steps.clone_from(&earlier.steps);
+        self.state.replay(earlier, &mut Vec::new(), None)
     }
 
     fn needs_commit(&self) -> bool {
@@ -350,8 +356,8 @@ impl BankOverlay for FakeOverlay {
         result
     }
 
-    fn into_transaction(self) -> Transaction {
-        self.transaction
+    fn transaction(&self) -> &Transaction {
+        &self.transaction
     }
 }
 
@@ -516,6 +522,9 @@ impl FakeData {
                 }),
                 None => Err(Rejection::new(Code::DatabaseNotFound, "no such database")),
             },
+            Operation::Transaction(transaction) if transaction.steps.is_empty() => {
+                Err(Rejection::new(Code::TransactionNotFound, "the transaction was aborted"))
+            }
             Operation::Transaction(transaction) => {
                 let mut undo = Vec::new();
                 let result = self.replay(transaction, &mut undo, mutant);

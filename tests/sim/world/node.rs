@@ -11,6 +11,7 @@ use d3b_paxos::types::{Configuration, Now, Ticks};
 
 use super::disk::{Disk, LogFile, Written};
 use super::healing::Contacts;
+use super::host::SimHost;
 use super::machine::Machine;
 use super::snapshots::{Offered, Snapshot, SnapshotJob, Staged};
 
@@ -94,6 +95,8 @@ pub const UNLIMITED_SPACE: u64 = 1 << 50;
 pub struct SimProcess<M: Machine> {
     /// The production driver, including the Paxos core.
     pub driver: SimDriver,
+    /// The production transaction host, and its overlays.
+    pub transactions: SimHost<M::Overlay>,
     pub machine: M,
     /// This process's identity in commands.
     pub identity: Process,

@@ -8,6 +8,7 @@ use d3b_paxos::CoreSettings;
 use d3b_paxos::types::Ticks;
 
 use super::healing::Contacts;
+use super::host::SimHost;
 use super::machine::Machine;
 use super::node::{SimDriver, SimProcess};
 use super::oracle::{Violation, ensure};
@@ -103,6 +104,8 @@ impl<M: Machine> World<M> {
         let retention = driver.retention();
         node.process = Some(SimProcess {
             driver,
+            // A slow client outlasts only the first of these.
+            transactions: SimHost::new(Ticks(if seed.is_multiple_of(3) { 1_000 } else { 4_000 })),
             machine,
             identity: Process { replica: id, incarnation },
             started_at: time,
@@ -153,6 +156,7 @@ impl<M: Machine> World<M> {
         let Some(process) = node.process.take() else { return Ok(()) };
         node.answered = process.machine.applied();
         node.forced = false;
+        drop(process.transactions);
         process.machine.crash(&mut node.image, power_cut, &mut random);
         if let Some(batch) = process.writing.filter(|_| written) {
             let _ = node.disk.log.write(&batch);

@@ -12,9 +12,10 @@ use d3b_driver::{Event, ReadRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
 use super::clients::{ClientStage, SimClient, SimRequest, may_retry, may_take_effect, observe};
+use super::host::Executor;
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
-use super::transactions::{SimTransaction, Transactions};
+use super::transactions::{TransactionPhase, Transactions};
 use super::workload::{self, Register};
 use super::world::{SimEvent, World};
 use crate::serializability::ObservedTransaction;
@@ -74,38 +75,47 @@ impl<M: Machine> World<M> {
         let client = &mut self.clients[index];
         let id = match (&client.script, &request.transaction) {
             (Some((replica, _)), _) => *replica,
-            (None, Some(SimTransaction::Locking(lock))) if request.attempts == 0 && client.random.percent(80) => {
-                lock.replica
-            }
+            (None, Some(transaction)) if request.attempts == 0 && client.random.percent(80) => transaction.id.replica(),
             (None, _) => *client.random.pick(&ids),
         };
-        let reservation = match request.transaction {
-            Some(SimTransaction::Reserving { gap }) => Some(workload::reservation(gap)),
-            Some(SimTransaction::Locking(_) | SimTransaction::Concurrent(_)) | None => None,
+        let is_transfer = request.register == Register::Accounts && request.action != RegisterAction::Read;
+        let reservation = match request.transaction.as_ref().map(|transaction| transaction.phase) {
+            Some(TransactionPhase::Reserving { count, gap }) => Some(workload::reservation(count, gap)),
+            // Instead of repeating a commit, the client rolls back.
+            Some(TransactionPhase::Committing(Some(_))) if client.script.is_none() && client.random.percent(30) => {
+                self.over(index, request, None);
+                return Ok(());
+            }
+            Some(TransactionPhase::Committing(_)) => None,
+            Some(TransactionPhase::Beginning | TransactionPhase::Running) | None if is_transfer => {
+                return Transactions { world: self }.step(index, id, request);
+            }
+            Some(TransactionPhase::Beginning | TransactionPhase::Running) | None => None,
         };
-        if request.register == Register::Accounts
-            && request.action != RegisterAction::Read
-            && request.transfer.is_none()
-            && reservation.is_none()
-        {
-            return Transactions { world: self }.step(index, id, request);
-        }
         let has_locks = self.scenario.transfers_percent > 0;
         let busy_ms = if has_locks { *client.random.pick(&[0, 20, 700, 5_000]) } else { 5_000 };
         let timeout_ms = client.random.between(100, 5_000);
         let time = self.time;
         let relays = self.relays(id);
         let floor = self.oracle.visible_slot();
-        let transaction = request.transfer.as_ref().map(|transfer| transfer.transaction.clone());
-        let node = self.nodes.get_mut(&id).expect("a replica of this world");
-        let now = node.now(time);
-        let Some(process) = node.process.as_mut().filter(|_| !relays) else {
+        if relays || self.nodes[&id].process.is_none() {
             // The replica is down, or does not answer now. The client soon tries another one.
             self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 50_000);
             self.wake(index, delay);
             return Ok(());
+        }
+        let committing = request.transaction.as_mut().filter(|_| reservation.is_none());
+        let transaction = match committing.map(|it| Transactions { world: self }.commit(id, it)).transpose() {
+            Ok(transaction) => transaction,
+            Err(observed) => {
+                self.over(index, request, Some(observed));
+                return Ok(());
+            }
         };
+        let node = self.nodes.get_mut(&id).expect("a replica of this world");
+        let now = node.now(time);
+        let process = node.process.as_mut().expect("process was checked above");
         request.attempts += 1;
         if request.attempts == 1 {
             request.called = time;
@@ -158,7 +168,7 @@ impl<M: Machine> World<M> {
     }
 
     /// Makes a client wait for the response to a request that times out after `timeout_ms`.
-    pub(super) fn await_response(
+    fn await_response(
         &mut self,
         index: usize,
         request: SimRequest,
@@ -249,19 +259,14 @@ impl<M: Machine> World<M> {
     }
 
     pub(super) fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
-        let observed = observed.or(request.may_have_executed.then_some(Observed::Unknown));
-        // The release is lost now and then, as when the event queue is full.
-        if let Some(SimTransaction::Locking(lock)) = &request.transaction
-            && self.random.percent(99)
-        {
-            self.after(0, SimEvent::Unlock { at: lock.replica, owner: lock.owner.clone() });
-        }
+        let is_rolled_back = request.transaction.as_ref().is_some_and(|it| Transactions { world: self }.close(it));
+        let observed = observed.or((request.may_have_executed && !is_rolled_back).then_some(Observed::Unknown));
         self.history.end(&request, observed, self.time);
         self.rest(index);
     }
 
     /// The client that waits for an answer, with its request; `None` if it has given up.
-    pub(super) fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
+    fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
         let index = self.waiting.remove(&(id, ticket.0))?;
         match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
             ClientStage::Waiting { request, .. } => Some((index, request)),
@@ -281,12 +286,20 @@ impl<M: Machine> World<M> {
         }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         self.note(800 + request.token, |_| format!("{id} answers client {index}, token {}: {result:?}", request.token));
-        if matches!(request.transaction, Some(SimTransaction::Reserving { .. })) {
-            return Transactions { world: self }.reserved(index, request, result.ok().map(|(_, outcome)| outcome));
+        if let Some(TransactionPhase::Reserving { count, .. }) = request.transaction.as_ref().map(|it| it.phase) {
+            let outcome = result.ok().map(|(_, outcome)| outcome);
+            return Transactions { world: self }.reserved(index, request, count, outcome);
         }
+        match &result {
+            Ok((_, outcome)) => {
+                Transactions { world: self }.check_lease(&request, outcome.as_ref().err().map(|it| it.code))?;
+            }
+            Err(WriteFailure::Busy) => Transactions { world: self }.check_lease(&request, Some(Code::Busy))?,
+            Err(_) => {}
+        }
+        Transactions { world: self }.settle(id, &request, result.as_ref().map(|(_, outcome)| outcome));
         match result {
             Ok((slot, outcome)) => {
-                Transactions { world: self }.check_lease(&request, outcome.as_ref().err().map(|it| it.code))?;
                 self.oracle.mark_visible(slot);
                 ensure!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
                 ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a write");
@@ -303,9 +316,7 @@ impl<M: Machine> World<M> {
             }
             // Without a retry, the final checks show that the write never takes effect.
             Err(WriteFailure::Busy) if self.clients[index].script.is_none() => {
-                Transactions { world: self }.check_lease(&request, Some(Code::Busy))?;
-                self.transactions.coverage.busy += 1;
-                self.over(index, request, None);
+                Transactions { world: self }.handle_busy(index, request);
             }
             Err(failure) => self.take_back(index, request, may_take_effect(&failure)),
         }
@@ -351,6 +362,7 @@ impl<M: Machine> World<M> {
             process.reads.push((ticket, *slot));
             return Ok(());
         }
+        Executor { world: self, at: id }.read_done(ticket, &result);
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         match result {
             Ok(_) if self.is_unverified(id) => self.take_back(index, request, false),

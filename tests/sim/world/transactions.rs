@@ -1,53 +1,61 @@
-//! Clients that run interactive transactions, following the same protocol as `d3bd`.
+//! Clients that run interactive transactions, and the checks of their leases and rowids.
 //!
-//! A locking transaction requests the write lock and runs on top of the grant's predecessors. Its client may be slow,
-//! stop renewing the lease, or die. A concurrent transaction reserves rowids and runs on any replica's possibly stale data.
+//! The production host ([`super::host`]) serves them. A client may be slow, abandon a request, roll back at any point, or
+//! die. It commits through any replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::task::Poll;
 
-use d3b::{Code, IdempotencyKey, OperationResult, Outcome, ReplicaId, Slot, Ticket, Value};
-use d3b_driver::{Event, LOCK_LEASE, LockFailure, LockGrant, LockOwner, LockRequest, LockUpdate, PeerMessage};
+use d3b::api::TransactionMode;
+use d3b::entry::StepStamp;
+use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Transaction, Value};
+use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
+use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
 use d3b_paxos::types::{Ballot, Ticks};
 
 use super::clients::{ClientStage, SimRequest};
 use super::disk::Written;
+use super::host::{Executor, not_ready};
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
 use super::scenario::Fault;
 use super::transfers::{BankOverlay, BankTransfer, Program};
-use super::workload::{self, RESERVED_ROWIDS};
+use super::workload::{self, DATABASE, TRANSFERRED};
 use super::world::{SimEvent, World};
 use d3b_tests::linearizability::Observed;
 
 const LEASE_US: u64 = LOCK_LEASE.0 * 1_000;
 /// A lease lasts at least this long, even on the fastest clock.
 const LEASE_MIN_US: u64 = LEASE_US * 2 / 3;
-/// How long a lock holder waits for its replica to apply the granted state.
-const CATCH_UP_US: u64 = 1_000_000;
+/// The timeout of a statement, in milliseconds.
+const TIMEOUT_MS: u64 = 1_000;
 
-/// The state of a transaction before its commit.
+/// What a client knows about its transaction.
 #[derive(Debug, Clone)]
-pub enum SimTransaction {
-    Locking(SimLock),
-    /// A concurrent transaction that waits for its rowids. See [`d3b::Operation::ReserveRowids`].
-    Reserving {
-        gap: u32,
-    },
-    /// A concurrent transaction with its reserved rowids, which may be none.
-    Concurrent(Range<i64>),
+pub struct SimTransaction {
+    pub id: TransactionId,
+    /// The process of the hosting replica.
+    start: u64,
+    pub phase: TransactionPhase,
+    script: BankTransfer,
+    /// Number of statements that have completed.
+    statements: u64,
+    /// The reserved rowid for its insert, which may be none, once that is known.
+    rowids: Option<Range<i64>>,
 }
 
-#[derive(Debug, Clone)]
-pub struct SimLock {
-    /// The replica that hosts the transaction, and its process.
-    pub replica: ReplicaId,
-    start: u64,
-    pub owner: LockOwner,
-    /// The last chosen slot when the transaction started. Waiting for it replaces the read barrier.
-    floor: Slot,
-    /// The grant, and when it arrived.
-    grant: Option<(LockGrant, u64)>,
+#[derive(Debug, Clone, Copy)]
+pub enum TransactionPhase {
+    Beginning,
+    Running,
+    /// Its insert waits for rowids. See [`d3b::Operation::ReserveRowids`].
+    Reserving {
+        count: u32,
+        gap: u32,
+    },
+    /// Contains the coordinator's state for the latest request.
+    Committing(Option<Commit>),
 }
 
 /// How often a run has exercised each mechanism.
@@ -62,12 +70,18 @@ pub struct TransactionCoverage {
     pub reservations: u32,
     /// Writes that failed with `busy`.
     pub busy: u32,
+    /// Transactions that failed before their commit, because of a stale snapshot or a large WAL.
+    pub failed: u32,
+    /// Transactions that continued after a commit that was not proposed.
+    pub reopened: u32,
 }
 
 /// Tracks the leases that certainly hold, and all reserved rowids.
 #[derive(Debug, Default)]
 pub struct TransactionOracle {
     leases: BTreeMap<IdempotencyKey, Lease>,
+    /// The transactions that have requested the lock.
+    requested: BTreeSet<IdempotencyKey>,
     reservations: Vec<Range<i64>>,
     pub coverage: TransactionCoverage,
 }
@@ -95,6 +109,21 @@ impl TransactionOracle {
             _ => {}
         }
     }
+
+    /// Observes a lock request to the leader with this ballot, if there is one.
+    pub fn request_lease(&mut self, key: &IdempotencyKey, ballot: Option<Ballot>, now: u64) {
+        // The release of an earlier request may arrive late.
+        if self.requested.insert(key.clone())
+            && let Some(ballot) = ballot
+        {
+            self.leases.insert(key.clone(), Lease { ballot, requested_at: now, until: now + LEASE_MIN_US });
+        }
+    }
+
+    /// Stops expecting that a transaction's lock protects its commit.
+    pub fn forget_lease(&mut self, key: &IdempotencyKey) {
+        self.leases.remove(key);
+    }
 }
 
 pub(super) struct Transactions<'w, M: Machine> {
@@ -102,27 +131,116 @@ pub(super) struct Transactions<'w, M: Machine> {
 }
 
 impl<M: Machine> Transactions<'_, M> {
-    /// Runs the next step of a transaction that has not executed its statements yet.
+    /// Returns the executor of a transaction, unless its process has exited.
+    fn executor(&mut self, transaction: &SimTransaction) -> Option<Executor<'_, M>> {
+        let at = transaction.id.replica();
+        self.world.is_process(at, transaction.start).then_some(Executor { world: self.world, at })
+    }
+
+    /// Like [`Self::executor`], if replica `from` gets a response from it.
+    fn reach(&mut self, from: ReplicaId, transaction: &SimTransaction) -> Option<Executor<'_, M>> {
+        let at = transaction.id.replica();
+        let World { network, time, nodes, .. } = &*self.world;
+        let is_linked = from == at || network.is_up((from, at), *time) && network.is_up((at, from), *time);
+        let responds = is_linked && nodes.get(&at).is_some_and(|node| node.is_awake());
+        self.executor(transaction).filter(|_| responds)
+    }
+
+    /// Runs the next step of a transaction before its commit. A new one starts on replica `id`.
     pub fn step(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
-        let world = &mut *self.world;
-        match request.transaction.clone() {
-            None if world.random.percent(60) => return self.request_lock(index, id, request),
-            // As after a failed reservation.
-            None if world.random.percent(25) => request.transaction = Some(SimTransaction::Concurrent(0..0)),
-            None => request.transaction = Some(SimTransaction::Reserving { gap: *world.random.pick(&[0, 1]) }),
-            Some(SimTransaction::Locking(lock)) => return self.run_locked(index, &lock, request),
-            Some(SimTransaction::Concurrent(rowids)) => {
-                let program = *world.random.pick(&[Program::Transfer, Program::Insert]);
-                if let Some(mut overlay) = self.overlay(id) {
-                    overlay.reserve_rowids(rowids);
-                    request.transfer = Some(self.run(id, overlay, program, request.token)?);
-                }
-            }
-            Some(SimTransaction::Reserving { .. }) => unreachable!("a reservation is an ordinary write"),
+        let Some(mut transaction) = request.transaction.take().or_else(|| self.begin(index, id, request.token)) else {
+            self.pause(index, request, 20_000);
+            return Ok(());
+        };
+        request.key = Some(transaction.id.key());
+        let progress = self.advance(index, &mut transaction)?;
+        let is_complete = transaction.script.next().is_none();
+        if is_complete {
+            request.transfer = Some(transaction.script.clone());
+            transaction.phase = TransactionPhase::Committing(None);
         }
-        let usual = *self.world.random.pick(&[100, 20_000]);
-        self.pause(index, request, usual);
+        request.transaction = Some(transaction);
+        match progress {
+            None => self.roll_back(index, request),
+            Some(_) if is_complete => self.think(index, request),
+            Some(delay_us) => self.pause(index, request, delay_us),
+        }
         Ok(())
+    }
+
+    fn timeouts(&mut self, at: ReplicaId) -> Timeouts {
+        let now = self.world.nodes[&at].now(self.world.time).ticks;
+        let busy_ms = *self.world.random.pick(&[0, 100, 1_000, 4_000]);
+        Timeouts { deadline: Ticks(now.0 + TIMEOUT_MS), busy_until: Ticks(now.0 + busy_ms) }
+    }
+
+    /// Starts a transaction. Returns `None` if the replica does not respond.
+    fn begin(&mut self, index: usize, at: ReplicaId, token: u64) -> Option<SimTransaction> {
+        use TransactionMode::{Concurrent, Deferred, Immediate};
+        let world = &mut *self.world;
+        let mode = *world.random.pick(&[Immediate, Immediate, Immediate, Deferred, Concurrent, Concurrent]);
+        // Lock holders on the leader can run ahead of consensus even if it is partitioned.
+        let prefers_leader = mode != Concurrent && world.clients[index].script.is_none() && world.random.percent(60);
+        let at = if prefers_leader { world.oracle.core.highest_promise().replica } else { at };
+        let start = world.nodes.get(&at).filter(|node| node.is_awake())?.starts;
+        let other = if mode == Immediate || world.random.percent(30) { Program::Read } else { Program::Insert };
+        let program = *world.random.pick(&[Program::Transfer, Program::Transfer, other]);
+        let script = BankTransfer::new(program, token, &mut world.random);
+        let id = TransactionId::new(at, 0, token.into());
+        let begin = Begin {
+            id,
+            db: workload::name(DATABASE),
+            mode,
+            client: d3b::Client::Address([10, 0, 0, (index % 3).to_le_bytes()[0]].into()),
+            may_write: true,
+            recently_locked: world.random.percent(50),
+            timeouts: self.timeouts(at),
+        };
+        let mut executor = Executor { world: self.world, at };
+        let (turn, step) = executor.decide(|host, now| host.begin(now, begin));
+        executor.start(index, turn, step);
+        Some(SimTransaction { id, start, phase: TransactionPhase::Beginning, script, statements: 0, rowids: None })
+    }
+
+    /// Continues the client's current request, or sends its next statement. Returns how long it usually takes until its
+    /// next step in microseconds, or `None` if it gives up.
+    fn advance(&mut self, index: usize, transaction: &mut SimTransaction) -> Result<Option<u64>, Violation> {
+        let id = transaction.id;
+        let poll_us = 1_000 + self.world.scenario.delay_min_us;
+        if self.executor(transaction).is_none() || self.world.random.below(500) == 0 {
+            return Ok(None);
+        }
+        let timeouts = self.timeouts(id.replica());
+        let mut executor = Executor { world: self.world, at: id.replica() };
+        if executor.process().paused {
+            return Ok(executor.world.random.percent(95).then_some(20_000));
+        }
+        if !executor.has_request(id) {
+            let needs_lock = transaction.script.next().is_some_and(|statement| statement.sql.info().may_write());
+            let may_write = executor.world.random.below(200) != 0;
+            let intent = Intent { needs_lock, may_write, after: Some(transaction.statements), timeouts };
+            let Ok(mut turn) = executor.decide(|host, _| host.enter(id)) else { return Ok(None) };
+            let Ok(step) = executor.decide(|host, now| host.prepare(now, &mut turn, intent)) else {
+                executor.decide(|host, now| host.leave(now, &mut turn));
+                return Ok(None);
+            };
+            executor.start(index, turn, step);
+        }
+        let is_beginning = matches!(transaction.phase, TransactionPhase::Beginning);
+        match executor.prepare(id) {
+            Poll::Pending => return Ok(Some(if executor.awaits_driver(id) { 200_000 } else { poll_us })),
+            Poll::Ready(Err(rejection)) => {
+                executor.leave(id);
+                executor.world.transactions.coverage.failed += u32::from(rejection.code == Code::Conflict);
+                // A failed statement can be repeated.
+                return Ok((!is_beginning && executor.world.random.percent(50)).then_some(100));
+            }
+            Poll::Ready(Ok(())) if is_beginning => transaction.phase = TransactionPhase::Running,
+            Poll::Ready(Ok(())) if !has_rowids(&mut executor, transaction) => return Ok(Some(100)),
+            Poll::Ready(Ok(())) => run_statement(&mut executor, transaction)?,
+        }
+        executor.leave(id);
+        Ok(Some(if executor.world.random.percent(3) { 20_000 } else { 50 }))
     }
 
     fn pause(&mut self, index: usize, request: SimRequest, usual_us: u64) {
@@ -139,122 +257,33 @@ impl<M: Machine> Transactions<'_, M> {
         self.world.over(index, request, None);
     }
 
-    /// Returns `None` if the replica is unresponsive or does not have the tables yet.
-    fn overlay(&self, id: ReplicaId) -> Option<M::Overlay> {
-        let process = self.world.nodes[&id].process.as_ref().filter(|process| !process.paused)?;
-        process.machine.accounts().ok()?;
-        process.machine.overlay(process.driver.status().execution).ok()
+    /// Abandons a client's request and rolls back. Returns true if the host confirms that no commit can take effect.
+    pub fn close(&mut self, transaction: &SimTransaction) -> bool {
+        let Some(mut executor) = self.executor(transaction) else { return false };
+        executor.leave(transaction.id);
+        executor.decide(|host, _| host.roll_back(transaction.id, &workload::name(DATABASE))) == Ok(false)
     }
 
-    fn run(
-        &mut self,
-        id: ReplicaId,
-        overlay: M::Overlay,
-        program: Program,
-        token: u64,
-    ) -> Result<BankTransfer, Violation> {
-        let clock_ms = self.world.nodes[&id].now(self.world.time).clock_ms;
-        BankTransfer::run(overlay, program, token, clock_ms, &mut self.world.random.fork())
-    }
-
-    fn request_lock(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
+    /// Decides when a client commits.
+    fn think(&mut self, index: usize, request: SimRequest) {
         let world = &mut *self.world;
-        // Lock holders on the leader can run ahead of consensus even if it is partitioned.
-        let prefers_leader = world.clients[index].script.is_none() && world.random.percent(60);
-        let id = if prefers_leader { world.oracle.core.highest_promise().replica } else { id };
-        let id = if world.nodes.contains_key(&id) { id } else { world.ids()[0] };
-        let busy_ms = *world.random.pick(&[0, 100, 1_000, 4_000]);
-        let node = world.nodes.get_mut(&id).expect("unknown replica");
-        let busy_until = Ticks(node.now(world.time).ticks.0 + busy_ms);
-        let start = node.starts;
-        let Some(process) = &mut node.process else {
-            self.pause(index, request, 20_000);
-            return Ok(());
-        };
-        process.next_ticket += 1;
-        let ticket = Ticket(process.next_ticket);
-        let key = request.key.clone().expect("transactions have keys");
-        let status = process.driver.status();
-        if status.leader == Some(status.ballot.replica) {
-            let lease = Lease { ballot: status.ballot, requested_at: world.time, until: world.time + LEASE_MIN_US };
-            world.transactions.leases.insert(key.clone(), lease);
-        }
-        let client = d3b::Client::Address([10, 0, 0, (index % 3).to_le_bytes()[0]].into());
-        let owner = LockOwner { db: workload::name(workload::DATABASE), key, client };
-        let floor = world.oracle.core.chosen().last_key_value().map_or(Slot::ZERO, |(slot, _)| *slot);
-        let lock = SimLock { replica: id, start, owner: owner.clone(), floor, grant: None };
-        request.transaction = Some(SimTransaction::Locking(lock));
-        world.await_response(index, request, id, ticket, busy_ms + 1_000);
-        world.event(id, Event::Lock(LockRequest { ticket, owner, busy_until, deadline: Ticks(busy_until.0 + 1_000) }))
-    }
-
-    pub fn lock_done(&mut self, id: ReplicaId, ticket: Ticket, result: Result<LockGrant, LockFailure>) {
-        let Some((index, mut request)) = self.world.addressee(id, ticket) else { return };
-        if let Some(SimTransaction::Locking(lock)) = &mut request.transaction {
-            lock.grant = result.ok().map(|grant| (grant, self.world.time));
-        }
-        self.pause(index, request, 100);
-    }
-
-    /// Runs a lock holder's statements on the granted state.
-    fn run_locked(&mut self, index: usize, lock: &SimLock, mut request: SimRequest) -> Result<(), Violation> {
-        let id = lock.replica;
-        let is_alive = |at: u64| self.world.is_process(id, lock.start) && self.world.time < at + CATCH_UP_US;
-        let Some((grant, _)) = lock.grant.as_ref().filter(|(_, at)| is_alive(*at)) else {
-            self.roll_back(index, request);
-            return Ok(());
-        };
-        let applied = self.world.nodes[&id].applied();
-        let predecessors = if applied < grant.last() { &grant.predecessors[..] } else { &[] };
-        let overlay = (applied >= grant.base.max(lock.floor)).then(|| self.overlay(id)).flatten();
-        let Some(overlay) = overlay.and_then(|overlay| overlay.after(predecessors)) else {
-            self.pause(index, request, 1_000 + self.world.scenario.delay_min_us);
-            return Ok(());
-        };
-        if overlay.is_speculative() {
-            self.world.transactions.coverage.speculative += 1;
-            // These faults can make the engine reject a predecessor.
-            let rejects = [Fault::FullDisk, Fault::LowDiskSpace, Fault::Poison, Fault::ClockJump];
-            if rejects.iter().any(|fault| self.world.faults.contains_key(fault)) {
-                self.world.transactions.leases.remove(&lock.owner.key);
-            }
-        }
-        let program = *self.world.random.pick(&[Program::Transfer, Program::Transfer, Program::Read]);
-        let transfer = self.run(id, overlay, program, request.token)?;
-        let needs_commit = transfer.needs_commit;
-        request.transfer = Some(transfer);
-        if needs_commit {
-            self.hold_lock(index, lock, request);
-        } else {
-            self.world.over(index, request, Some(Observed::Done(true)));
-        }
-        Ok(())
-    }
-
-    /// Decides when a lock holder commits.
-    fn hold_lock(&mut self, index: usize, lock: &SimLock, request: SimRequest) {
-        let world = &mut *self.world;
-        let process = world.nodes[&lock.replica].process.as_ref();
-        let is_contended = process.is_some_and(|process| process.driver.load().locks > 1);
+        let at = request.transaction.as_ref().expect("the request has a transaction").id.replica();
+        let is_contended = world.nodes[&at].process.as_ref().is_some_and(|process| process.driver.load().locks > 1);
         match world.random.below(200) {
             // The client dies.
             0 if world.clients[index].script.is_none() => {
-                world.history.end(&request, None, world.time);
+                world.history.end(&request, request.may_have_executed.then_some(Observed::Unknown), world.time);
                 world.rest(index);
             }
-            // It outlasts the lease, with or without renewals.
-            kind @ 1..=2 => {
-                for quarter in (1..=4).filter(|_| kind == 1) {
-                    let event = Event::LockUpdate(lock.owner.clone(), LockUpdate::Renew);
-                    world.after(quarter * LEASE_US / 4, SimEvent::Late { at: lock.replica, start: lock.start, event });
-                }
+            // It outlasts the lease. The host renews it, or evicts the transaction.
+            1..=2 => {
                 world.clients[index].stage = ClientStage::Sending(request);
                 world.wake(index, LEASE_US * 9 / 8);
             }
             3..=60 => self.pause(index, request, 20_000),
             // The commit will be lost, after the next holder has seen it.
             61..=75 if is_contended && world.faults_enabled && world.scenario.faults.contains(&Fault::LoneLeader) => {
-                world.network.cut(&[lock.replica].into(), &world.ids());
+                world.network.cut(&[at].into(), &world.ids());
                 world.after(800_000, SimEvent::Heal);
                 self.pause(index, request, 100);
             }
@@ -262,23 +291,88 @@ impl<M: Machine> Transactions<'_, M> {
         }
     }
 
+    /// Starts a commit request through replica `from`. Returns the transaction to propose, or else what the client observes.
+    pub fn commit(&mut self, from: ReplicaId, transaction: &mut SimTransaction) -> Result<Transaction, Observed> {
+        let id = transaction.id;
+        let statements = match self.reach(from, transaction).map_or(Err(not_ready()), |mut it| it.finish(id)) {
+            Ok(Finished::Reads(_)) => return Err(Observed::Done(true)),
+            Ok(Finished::Writes(statements)) => Ok(statements),
+            Err(rejection) => Err(rejection),
+        };
+        let (commit, proposed) =
+            Commit::new(&workload::name(DATABASE), statements).map_err(|_| Observed::Done(false))?;
+        transaction.phase = TransactionPhase::Committing(Some(commit));
+        Ok(proposed)
+    }
+
+    /// Tells the host the result of a commit request through replica `from`.
+    pub fn settle(&mut self, from: ReplicaId, request: &SimRequest, result: Result<&Outcome, &WriteFailure>) {
+        let Some(transaction) = &request.transaction else { return };
+        let TransactionPhase::Committing(Some(commit)) = transaction.phase else { return };
+        let failed = |code| Some(Rejection::new(code, "the commit has no outcome"));
+        let failure = match result {
+            Ok(outcome) => outcome.clone().err(),
+            Err(WriteFailure::Busy) => failed(Code::Busy),
+            Err(WriteFailure::Overloaded | WriteFailure::Unavailable(Unavailable::Overloaded)) => {
+                failed(Code::Overloaded)
+            }
+            Err(WriteFailure::BlobNotHeld | WriteFailure::Unavailable(Unavailable::NoQuorum)) => failed(Code::NoQuorum),
+            Err(WriteFailure::Unavailable(_)) => failed(Code::NotReady),
+            Err(WriteFailure::OutcomeUnknown) => failed(Code::OutcomeUnknown),
+        };
+        if let Some(settlement) = commit.settlement(failure)
+            && let Some(mut executor) = self.reach(from, transaction)
+        {
+            // The transaction may have ended.
+            let _ =
+                executor.decide(|host, now| host.settle(now, transaction.id, &workload::name(DATABASE), settlement));
+        }
+    }
+
+    /// Ends a write that has failed with `busy`. If it was a commit, its transaction sometimes runs another statement.
+    pub fn handle_busy(&mut self, index: usize, mut request: SimRequest) {
+        self.world.transactions.coverage.busy += 1;
+        match &mut request.transaction {
+            Some(transaction) if self.world.random.percent(30) => {
+                self.world.transactions.coverage.reopened += 1;
+                transaction.script.read_total_again();
+                transaction.phase = TransactionPhase::Running;
+                self.pause(index, request, 100);
+            }
+            Some(_) | None => self.world.over(index, request, None),
+        }
+    }
+
     /// Handles the outcome of a reservation, if there is one, and checks that its rowids were not reserved before.
-    pub fn reserved(&mut self, index: usize, request: SimRequest, outcome: Option<Outcome>) -> Result<(), Violation> {
-        let mut rowids = 0..0;
+    pub fn reserved(
+        &mut self,
+        index: usize,
+        mut request: SimRequest,
+        count: u32,
+        outcome: Option<Outcome>,
+    ) -> Result<(), Violation> {
+        let transaction = request.transaction.as_mut().expect("the request has a transaction");
+        transaction.phase = TransactionPhase::Running;
+        transaction.rowids = Some(0..0);
         if let Some(Ok(OperationResult::Results(results))) = outcome {
             let rows: Vec<&Value> = results.iter().flat_map(|result| &result.rows).flatten().collect();
-            let [Value::Integer(first)] = rows[..] else {
+            let [&Value::Integer(first)] = rows[..] else {
                 return Err(Violation(format!("a reservation returned {rows:?}")));
             };
-            rowids = *first..first + i64::from(RESERVED_ROWIDS);
+            let rowids = first..first + i64::from(count);
             let oracle = &mut self.world.transactions;
             let overlaps = |other: &Range<i64>| other.start < rowids.end && rowids.start < other.end;
             ensure!(!oracle.reservations.iter().any(overlaps), "a rowid in {rowids:?} was reserved twice");
-            oracle.reservations.push(rowids.clone());
+            oracle.reservations.push(rowids);
             oracle.coverage.reservations += 1;
+            if let Some(mut executor) = self.executor(transaction) {
+                let now = executor.now();
+                let block = &mut executor.process().transactions.rowids;
+                block.refill(now, first, count);
+                transaction.rowids = block.take(now).map(|rowid| rowid..rowid + 1);
+            }
         }
-        let transaction = Some(SimTransaction::Concurrent(rowids));
-        self.pause(index, SimRequest { transaction, attempts: 0, may_have_executed: false, ..request }, 100);
+        self.pause(index, SimRequest { attempts: 0, may_have_executed: false, ..request }, 100);
         Ok(())
     }
 
@@ -300,4 +394,44 @@ impl<M: Machine> Transactions<'_, M> {
         }
         Ok(())
     }
+}
+
+/// Finds the rowid for a concurrent transaction's insert, if that is next. Returns false if it must be reserved first.
+fn has_rowids<M: Machine>(executor: &mut Executor<'_, M>, transaction: &mut SimTransaction) -> bool {
+    let now = executor.now();
+    let has_failed = executor.world.random.percent(25);
+    let gap = *executor.world.random.pick(&[0, 1]);
+    let hosted = &mut executor.process().transactions;
+    let inserts = transaction.script.next().is_some_and(|statement| statement.sql.as_str() == TRANSFERRED);
+    if !inserts || transaction.rowids.is_some() || !hosted.workspaces[&transaction.id].is_concurrent {
+        return true;
+    }
+    transaction.rowids = if has_failed { Some(0..0) } else { hosted.rowids.take(now).map(|rowid| rowid..rowid + 1) };
+    if transaction.rowids.is_none() {
+        transaction.phase = TransactionPhase::Reserving { count: hosted.rowids.next_size(now), gap };
+    }
+    transaction.rowids.is_some()
+}
+
+/// Runs the next statement of a transaction that is ready.
+fn run_statement<M: Machine>(
+    executor: &mut Executor<'_, M>,
+    transaction: &mut SimTransaction,
+) -> Result<(), Violation> {
+    let id = transaction.id;
+    let statement = transaction.script.next().expect("a statement is left");
+    let failed = |rejection| Violation(format!("{} failed on the overlay: {rejection:?}", statement.sql.as_str()));
+    let time_ms = executor.world.nodes[&executor.at].now(executor.world.time).clock_ms;
+    let fresh = StepStamp { time_ms, seed: executor.world.random.word() };
+    let size = statement.memory_size() as u64;
+    let execution = executor.with_turn(id, |host, turn| host.admit(turn, size, None, fresh)).map_err(failed)?;
+    let workspace = executor.process().transactions.workspaces.get_mut(&id);
+    let overlay = workspace.and_then(|it| it.overlay.as_mut()).expect("a transaction that is ready has an overlay");
+    if let Some(rowids) = transaction.rowids.take() {
+        overlay.reserve_rowids(rowids);
+    }
+    let result = overlay.run(statement.clone(), execution.stamp).map_err(failed)?;
+    executor.with_turn(id, |host, turn| host.executed(turn, execution, true)).map_err(failed)?;
+    transaction.statements += 1;
+    transaction.script.record(&result)
 }

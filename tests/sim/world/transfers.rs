@@ -1,14 +1,16 @@
 //! Bank transfers, implemented as interactive transactions.
 //!
-//! A client runs its statements on an overlay of one replica's possibly stale data and computes the new balances from
+//! A client runs its statements on an overlay of one replica's data and computes the new balances from
 //! what it reads. If the cluster committed a transaction whose accounts had changed in the meantime, the total would be
 //! wrong. Each transfer also increments its accounts' versions, so that [`crate::serializability`] can check the order
 //! of all transfers and reads.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
 use d3b::{Rejection, ReplicaId, Slot, Statement, StatementResult, Transaction, Value};
+use d3b_driver::transactions::Snapshot;
 use d3b_engine::overlay::StepStamp;
 
 use super::machine::{Audit, Machine};
@@ -41,8 +43,15 @@ pub trait BankOverlay: Sized {
     /// Makes the transaction concurrent, with these reserved rowids.
     fn reserve_rowids(&mut self, rowids: Range<i64>);
 
-    /// Whether the transaction has seen commits that may never be chosen.
-    fn is_speculative(&self) -> bool;
+    /// Describes the state that the overlay is based on.
+    fn snapshot(&self) -> Snapshot;
+
+    /// Replays the statements that the transaction has run on another overlay.
+    ///
+    /// # Errors
+    ///
+    /// Returns `conflict` if a result differs.
+    fn take_over(&mut self, earlier: &Transaction) -> Result<(), Rejection>;
 
     /// Whether the commit must go through the log.
     fn needs_commit(&self) -> bool;
@@ -55,7 +64,7 @@ pub trait BankOverlay: Sized {
     fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection>;
 
     /// Returns the transaction to propose on commit.
-    fn into_transaction(self) -> Transaction;
+    fn transaction(&self) -> &Transaction;
 }
 
 /// The statements of a transaction.
@@ -69,61 +78,87 @@ pub enum Program {
     Read,
 }
 
-/// A transaction that is ready to commit.
+/// A client's progress through a [`Program`].
 #[derive(Debug, Clone)]
 pub struct BankTransfer {
-    pub transaction: Transaction,
     pub program: Program,
-    pub needs_commit: bool,
     /// The accounts that were read, with their versions.
     pub read: Vec<RowVersion>,
     pub written: Vec<u64>,
+    token: u64,
+    /// The balances of the accounts that were read.
+    amounts: Vec<u64>,
+    todo: VecDeque<BankStatement>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum BankStatement {
+    Read(u64),
+    Insert,
+    /// Takes money from the account that was read first.
+    Debit,
+    /// Gives it to the second.
+    Credit,
+    /// Other transfers do not change the total, so reading it causes no conflict.
+    Total,
 }
 
 impl BankTransfer {
-    /// Runs a program's statements.
-    pub(super) fn run(
-        mut overlay: impl BankOverlay,
-        program: Program,
-        token: u64,
-        clock_ms: u64,
-        random: &mut Random,
-    ) -> Result<BankTransfer, Violation> {
+    pub(super) fn new(program: Program, token: u64, random: &mut Random) -> BankTransfer {
         let from = random.below(ACCOUNTS);
         let to = (from + random.between(1, ACCOUNTS - 1)) % ACCOUNTS;
         let others = (0..ACCOUNTS).filter(|account| ![from, to].contains(account));
         let reads_all = program == Program::Read || random.percent(30);
-        let accounts: Vec<u64> =
-            [from, to].into_iter().chain(others.filter(|_| reads_all)).filter(|_| program != Program::Insert).collect();
-        let mut run = |sql: &str, arguments: &[u64]| {
-            let result =
-                overlay.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
-            result.map_err(|rejection| Violation(format!("{sql} failed on the overlay: {rejection:?}")))
+        let reads = [from, to].into_iter().chain(others.filter(|_| reads_all)).map(BankStatement::Read);
+        let mut todo: VecDeque<_> = match program {
+            Program::Transfer => {
+                reads.chain([BankStatement::Insert, BankStatement::Debit, BankStatement::Credit]).collect()
+            }
+            Program::Insert => [BankStatement::Insert].into(),
+            Program::Read => reads.collect(),
         };
-        let mut found = Vec::new();
-        for id in &accounts {
-            let result = run(ACCOUNT, &[*id])?;
-            let [Value::Integer(amount), Value::Integer(version)] = result.rows.concat()[..] else {
-                return Err(Violation(format!("account {id} is {:?} on the overlay", result.rows)));
-            };
-            found.push(BankAccount { amount: amount.unsigned_abs(), version: version.unsigned_abs() });
+        todo.push_back(BankStatement::Total);
+        let written = if program == Program::Transfer { vec![from, to] } else { Vec::new() };
+        BankTransfer { program, read: Vec::new(), written, token, amounts: Vec::new(), todo }
+    }
+
+    /// Returns the statement to run next, or `None` if the transaction is ready to commit.
+    pub(super) fn next(&self) -> Option<Statement> {
+        let moved = || self.token % (self.amounts[0] + 1);
+        let change = |(id, version): RowVersion, amount| statement(CHANGE, &[id, amount, version + 1], None);
+        Some(match self.todo.front()? {
+            BankStatement::Read(id) => statement(ACCOUNT, &[*id], None),
+            BankStatement::Insert => statement(TRANSFERRED, &[self.token], None),
+            BankStatement::Debit => change(self.read[0], self.amounts[0] - moved()),
+            BankStatement::Credit => change(self.read[1], self.amounts[1] + moved()),
+            BankStatement::Total => statement(TOTAL, &[], None),
+        })
+    }
+
+    /// Takes the result of the next statement.
+    pub(super) fn record(&mut self, result: &StatementResult) -> Result<(), Violation> {
+        let values = result.rows.concat();
+        match self.todo.pop_front() {
+            Some(BankStatement::Read(id)) => {
+                let [Value::Integer(amount), Value::Integer(version)] = values[..] else {
+                    return Err(Violation(format!("account {id} is {values:?} on the overlay")));
+                };
+                self.amounts.push(amount.unsigned_abs());
+                self.read.push((id, version.unsigned_abs()));
+            }
+            Some(BankStatement::Total) => {
+                ensure!(
+                    values == [Value::Integer(TOTAL_AMOUNT.cast_signed())],
+                    "the total is {values:?} on the overlay"
+                );
+            }
+            Some(BankStatement::Insert | BankStatement::Debit | BankStatement::Credit) | None => {}
         }
-        if program != Program::Read {
-            run(TRANSFERRED, &[token])?;
-        }
-        let mut written = Vec::new();
-        if program == Program::Transfer {
-            let amount = token % (found[0].amount + 1);
-            run(CHANGE, &[from, found[0].amount - amount, found[0].version + 1])?;
-            run(CHANGE, &[to, found[1].amount + amount, found[1].version + 1])?;
-            written = vec![from, to];
-        }
-        // Other transfers do not change the total, so reading it causes no conflict.
-        let total = run(TOTAL, &[])?.rows.concat();
-        ensure!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on the overlay");
-        let read = accounts.into_iter().zip(found.iter().map(|account| account.version)).collect();
-        let needs_commit = overlay.needs_commit();
-        Ok(BankTransfer { transaction: overlay.into_transaction(), program, needs_commit, read, written })
+        Ok(())
+    }
+
+    pub(super) fn read_total_again(&mut self) {
+        self.todo.push_back(BankStatement::Total);
     }
 }
 

@@ -44,8 +44,6 @@ pub const CHANGE: &str = "UPDATE account SET amount = ?2, version = ?3 WHERE id 
 pub const TOTAL: &str = "SELECT sum(amount) FROM account";
 /// Stores a transaction's token. If its generated rowid is in use, another transaction's token is lost.
 pub const TRANSFERRED: &str = "INSERT OR REPLACE INTO transferred(token) VALUES(?1)";
-/// Number of rowids per reservation.
-pub const RESERVED_ROWIDS: u32 = 2;
 
 /// Crashes the replica whose ID is the argument, or every replica if it is 0.
 pub const POISON: &str = "INSERT INTO done(token) SELECT poison(?1)";
@@ -156,8 +154,8 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
 
 /// Builds a rowid reservation for [`TRANSFERRED`].
 #[must_use]
-pub fn reservation(gap: u32) -> Operation {
-    Operation::ReserveRowids { db: name(DATABASE), table: "transferred".to_owned(), count: RESERVED_ROWIDS, gap }
+pub fn reservation(count: u32, gap: u32) -> Operation {
+    Operation::ReserveRowids { db: name(DATABASE), table: "transferred".to_owned(), count, gap }
 }
 
 /// Builds a poison operation. See [`POISON`].

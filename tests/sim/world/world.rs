@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use d3b::{BlobReference, ClusterId, DatabaseId, Digest, DiskId, ReplicaId, Slot};
-use d3b_driver::{Effect, Event, LockOwner, LockUpdate, PeerMessage};
+use d3b_driver::{Effect, Event, PeerMessage};
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Configuration, Member};
 
@@ -13,6 +13,7 @@ use super::SimMutant;
 use super::clients::{ClientHistory, SimClient};
 use super::disk::Written;
 use super::healing::Healing;
+use super::host::Executor;
 use super::identity::{Hosts, Volumes};
 use super::machine::Machine;
 use super::members::Operator;
@@ -23,7 +24,7 @@ use super::queue::Queue;
 use super::repairs::allowed_in_quarantine;
 use super::scenario::{Fault, Scenario};
 use super::trace::{describe, fact};
-use super::transactions::{TransactionOracle, Transactions};
+use super::transactions::TransactionOracle;
 use d3b_tests::rng::Random;
 
 /// A run that reaches this many events is considered livelocked.
@@ -66,8 +67,8 @@ pub enum SimEvent {
     Client { index: usize, step: u64 },
     /// A client times out.
     ClientTimeout { index: usize, step: u64 },
-    /// A transaction that held the write lock ends.
-    Unlock { at: ReplicaId, owner: LockOwner },
+    /// A transaction host runs its timers.
+    HostTick { at: ReplicaId, start: u64 },
     /// The operator makes its next request.
     Operator,
     /// Fresh disks ask to join, and the operator checks the hosts.
@@ -264,7 +265,9 @@ impl<M: Machine> World<M> {
                 self.end_repair(at, database, from, after)
             }
             SimEvent::Late { at, start, event } if self.is_process(at, start) => self.event(at, event),
+            SimEvent::HostTick { at, start } if self.is_process(at, start) => Executor { world: self, at }.tick(),
             SimEvent::Settle { .. }
+            | SimEvent::HostTick { .. }
             | SimEvent::Late { .. }
             | SimEvent::Written { .. }
             | SimEvent::Apply { .. }
@@ -276,7 +279,6 @@ impl<M: Machine> World<M> {
             | SimEvent::Maintenance { .. } => Ok(()),
             SimEvent::Client { index, step } => self.client_step(index, step),
             SimEvent::ClientTimeout { index, step } => self.client_gives_up(index, step),
-            SimEvent::Unlock { at, owner } => self.event(at, Event::LockUpdate(owner, LockUpdate::Release)),
             SimEvent::Operator => self.operate(),
             SimEvent::Hosts => Hosts::of(self).poll(),
             SimEvent::Rebuild { at } => self.request_rebuild(at),
@@ -503,7 +505,7 @@ impl<M: Machine> World<M> {
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),
             Effect::LockDone { ticket, result } => {
-                Transactions { world: self }.lock_done(id, ticket, result);
+                Executor { world: self, at: id }.lock_done(ticket, result);
                 Ok(())
             }
         }

@@ -1,0 +1,354 @@
+//! Executes the decisions of the production transaction host for a simulated process.
+
+use std::collections::BTreeMap;
+use std::task::Poll;
+
+use d3b::{Code, Rejection, ReplicaId, Slot, Ticket, Transaction};
+use d3b_driver::transactions::{
+    Done, Drain, Finished, Host, HostEffect, HostSettings, RowidBlock, Step, TICK_INTERVAL, TransactionId, Turn,
+};
+use d3b_driver::{Event, LockFailure, LockGrant, LockRequest, LockUpdate, ReadRequest, Unavailable};
+use d3b_paxos::types::{Ballot, Ticks};
+
+use super::disk::Written;
+use super::machine::Machine;
+use super::node::SimProcess;
+use super::oracle::{Violation, ensure};
+use super::scenario::Fault;
+use super::transfers::BankOverlay;
+use super::workload::{self, DATABASE};
+use super::world::{SimEvent, World};
+
+/// WAL sizes are drawn at random, in this unit.
+const WAL_BYTES_MAX: u64 = 1_000;
+
+/// The transactions that a process hosts.
+pub struct SimHost<O> {
+    pub host: Host,
+    pub workspaces: BTreeMap<TransactionId, Workspace<O>>,
+    /// The unfinished requests. A transaction has one client, so it has at most one.
+    requests: BTreeMap<TransactionId, HostRequest<O>>,
+    pub rowids: RowidBlock,
+    is_ticking: bool,
+    is_resetting_wal: bool,
+}
+
+pub struct Workspace<O> {
+    pub overlay: Option<O>,
+    /// The statements, after the overlay was given up for a commit.
+    detached: Option<Transaction>,
+    pub is_concurrent: bool,
+}
+
+/// A request whose transaction is being prepared.
+struct HostRequest<O> {
+    /// The index of its client.
+    client: usize,
+    turn: Turn,
+    step: Step,
+    /// The driver's ballot when the step started. `None` if it has not started.
+    ballot: Option<Ballot>,
+    read: Reply<()>,
+    lock: Reply<LockGrant>,
+    opened: Option<O>,
+}
+
+/// A request to the driver.
+enum Reply<T> {
+    Unasked,
+    Awaited(Ticket),
+    Received(Result<T, Rejection>),
+}
+
+impl<T> Reply<T> {
+    fn awaits(&self, ticket: Ticket) -> bool {
+        matches!(self, Reply::Awaited(awaited) if *awaited == ticket)
+    }
+}
+
+impl<O> SimHost<O> {
+    pub fn new(lock_idle_timeout: Ticks) -> SimHost<O> {
+        let settings = HostSettings { lock_idle_timeout, statement_bytes_max: 1 << 20, wal_bytes_max: WAL_BYTES_MAX };
+        SimHost {
+            host: Host::new(settings),
+            workspaces: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            rowids: RowidBlock::default(),
+            is_ticking: false,
+            is_resetting_wal: false,
+        }
+    }
+}
+
+/// The executor of the running process of replica `at`.
+pub(super) struct Executor<'w, M: Machine> {
+    pub world: &'w mut World<M>,
+    pub at: ReplicaId,
+}
+
+impl<M: Machine> Executor<'_, M> {
+    pub fn process(&mut self) -> &mut SimProcess<M> {
+        self.world.node(self.at).process.as_mut().expect("the host is running")
+    }
+
+    pub fn now(&self) -> Ticks {
+        self.world.nodes[&self.at].now(self.world.time).ticks
+    }
+
+    /// Calls the host, and executes its effects.
+    pub fn decide<T>(&mut self, call: impl FnOnce(&mut Host, Ticks) -> T) -> T {
+        let now = self.now();
+        let host = &mut self.process().transactions.host;
+        let result = call(host, now);
+        for effect in host.take_effects() {
+            match effect {
+                HostEffect::UpdateLock(owner, update) => {
+                    if update == LockUpdate::Release {
+                        self.world.transactions.forget_lease(&owner.key);
+                    }
+                    // An update is lost now and then, as when the event queue is full.
+                    if self.world.random.percent(98) {
+                        self.send(Event::LockUpdate(owner, update));
+                    }
+                }
+                HostEffect::Discard(id) => drop(self.process().transactions.workspaces.remove(&id)),
+            }
+        }
+        result
+    }
+
+    fn send(&mut self, event: Event<Written>) {
+        let start = self.world.nodes[&self.at].starts;
+        self.world.after(0, SimEvent::Late { at: self.at, start, event });
+    }
+
+    fn ticket(&mut self) -> Ticket {
+        let process = self.process();
+        process.next_ticket += 1;
+        Ticket(process.next_ticket)
+    }
+
+    /// Takes over a request of `client` whose turn has started.
+    pub fn start(&mut self, client: usize, turn: Turn, step: Step) {
+        let id = turn.id();
+        let transactions = &mut self.process().transactions;
+        transactions.workspaces.entry(id).or_insert(Workspace { overlay: None, detached: None, is_concurrent: false });
+        let request =
+            HostRequest { client, turn, step, ballot: None, read: Reply::Unasked, lock: Reply::Unasked, opened: None };
+        transactions.requests.insert(id, request);
+        if !std::mem::replace(&mut transactions.is_ticking, true) {
+            self.tick_later(TICK_INTERVAL.0 * 1_000);
+        }
+    }
+
+    pub fn has_request(&mut self, id: TransactionId) -> bool {
+        self.process().transactions.requests.contains_key(&id)
+    }
+
+    /// Ends the turn of a transaction's request, if it has one.
+    pub fn leave(&mut self, id: TransactionId) {
+        if let Some(mut request) = self.process().transactions.requests.remove(&id) {
+            self.decide(|host, now| host.leave(now, &mut request.turn));
+        }
+    }
+
+    /// Calls the host with the turn of a transaction's request.
+    pub fn with_turn<T>(&mut self, id: TransactionId, call: impl FnOnce(&mut Host, &Turn) -> T) -> T {
+        let request = self.process().transactions.requests.remove(&id).expect("the transaction has a request");
+        let result = self.decide(|host, _| call(host, &request.turn));
+        self.process().transactions.requests.insert(id, request);
+        result
+    }
+
+    /// Performs a request's steps until the transaction is ready, or must wait.
+    pub fn prepare(&mut self, id: TransactionId) -> Poll<Result<(), Rejection>> {
+        let mut request = self.process().transactions.requests.remove(&id).expect("the transaction has a request");
+        let prepared = loop {
+            if request.step == Step::Ready {
+                request.opened = None;
+                break Poll::Ready(self.decide(|host, _| host.check(id, &workload::name(DATABASE))));
+            }
+            let Poll::Ready(done) = self.perform(&mut request) else { break Poll::Pending };
+            match self.decide(|host, now| host.advance(now, &mut request.turn, done)) {
+                Ok(step) => {
+                    request = HostRequest { step, ballot: None, read: Reply::Unasked, lock: Reply::Unasked, ..request }
+                }
+                Err(rejection) => break Poll::Ready(Err(rejection)),
+            }
+        };
+        self.process().transactions.requests.insert(id, request);
+        prepared
+    }
+
+    fn perform(&mut self, request: &mut HostRequest<M::Overlay>) -> Poll<Result<Done, Rejection>> {
+        let id = request.turn.id();
+        let now = self.now();
+        let status = self.process().driver.status();
+        let is_first_attempt = request.ballot.is_none();
+        let ballot = *request.ballot.get_or_insert(status.ballot);
+        match request.step.clone() {
+            Step::CatchUp { deadline } => self.catch_up(request, deadline).map_ok(|()| Done::Step),
+            Step::Close => {
+                self.process().transactions.workspaces.entry(id).and_modify(|workspace| workspace.overlay = None);
+                Poll::Ready(Ok(Done::Step))
+            }
+            Step::Lock { owner, busy_until, deadline, catch_up } => {
+                if is_first_attempt {
+                    let asked = (status.leader == Some(ballot.replica)).then_some(ballot);
+                    self.world.transactions.request_lease(&owner.key, asked, self.world.time);
+                    let ticket = self.ticket();
+                    request.lock = Reply::Awaited(ticket);
+                    self.send(Event::Lock(LockRequest { ticket, owner, busy_until, deadline }));
+                }
+                let caught_up = catch_up.map_or(Poll::Ready(Ok(())), |deadline| self.catch_up(request, deadline))?;
+                match &request.lock {
+                    Reply::Received(Err(rejection)) => Poll::Ready(Err(rejection.clone())),
+                    Reply::Received(Ok(grant)) => caught_up.map(|()| Ok(Done::Granted(grant.clone()))),
+                    Reply::Unasked | Reply::Awaited(_) => Poll::Pending,
+                }
+            }
+            Step::AwaitSlot { slot, .. } if self.process().machine.applied() >= slot => Poll::Ready(Ok(Done::Step)),
+            Step::AwaitSlot { .. } if status.ballot != ballot => {
+                self.world.transactions.forget_lease(&id.key());
+                Poll::Ready(Ok(Done::Step))
+            }
+            Step::AwaitSlot { deadline, .. } if now >= deadline => Poll::Ready(Err(not_ready())),
+            Step::AwaitSlot { .. } => Poll::Pending,
+            Step::Open { deadline, .. } if now < deadline && !self.decide(|host, _| host.may_open(&request.turn)) => {
+                Poll::Pending
+            }
+            Step::Open { predecessors, .. } => {
+                let machine = &self.process().machine;
+                // The tables may not exist yet.
+                let overlay = machine.accounts().and_then(|_| machine.overlay(status.execution));
+                request.opened = overlay.map_err(|_| not_ready())?.after(&predecessors);
+                let mut snapshot = request.opened.as_ref().map(BankOverlay::snapshot);
+                if let Some(snapshot) = &mut snapshot {
+                    snapshot.is_concurrent_by_default = self.world.random.percent(10);
+                    if snapshot.is_speculative {
+                        self.note_speculation(id);
+                    }
+                }
+                Poll::Ready(Ok(Done::Opened(snapshot)))
+            }
+            Step::Adopt { is_concurrent, .. } => {
+                let mut overlay = request.opened.take().expect("an overlay is opened before it is adopted");
+                if let Some(workspace) = self.process().transactions.workspaces.get_mut(&id) {
+                    let earlier = workspace.overlay.as_ref().map(BankOverlay::transaction);
+                    if let Some(earlier) = earlier.or(workspace.detached.as_ref()) {
+                        overlay.take_over(earlier)?;
+                    }
+                    *workspace = Workspace { overlay: Some(overlay), detached: None, is_concurrent };
+                }
+                Poll::Ready(Ok(Done::Step))
+            }
+            Step::Ready => unreachable!("the transaction is ready"),
+        }
+    }
+
+    fn catch_up(&mut self, request: &mut HostRequest<M::Overlay>, deadline: Ticks) -> Poll<Result<(), Rejection>> {
+        match &request.read {
+            Reply::Unasked => {
+                let ticket = self.ticket();
+                request.read = Reply::Awaited(ticket);
+                self.send(Event::Read(ReadRequest { ticket, deadline }));
+                Poll::Pending
+            }
+            Reply::Awaited(_) if self.now() > deadline => Poll::Ready(Err(not_ready())),
+            Reply::Awaited(_) => Poll::Pending,
+            Reply::Received(result) => Poll::Ready(result.clone()),
+        }
+    }
+
+    fn note_speculation(&mut self, id: TransactionId) {
+        self.world.transactions.coverage.speculative += 1;
+        // These faults can make the engine reject a predecessor.
+        let rejects = [Fault::FullDisk, Fault::LowDiskSpace, Fault::Poison, Fault::ClockJump];
+        if rejects.iter().any(|fault| self.world.faults.contains_key(fault)) {
+            self.world.transactions.forget_lease(&id.key());
+        }
+    }
+
+    /// Whether a transaction's request waits for the driver, whose reply wakes the client.
+    pub fn awaits_driver(&mut self, id: TransactionId) -> bool {
+        matches!(self.process().transactions.requests[&id].step, Step::CatchUp { .. } | Step::Lock { .. })
+    }
+
+    /// Handles a read index that this replica has applied, if a transaction has asked for it.
+    pub fn read_done(&mut self, ticket: Ticket, result: &Result<Slot, Unavailable>) {
+        let is_served = result.is_ok() && !self.world.is_unverified(self.at);
+        let Some(process) = &mut self.world.node(self.at).process else { return };
+        let mut requests = process.transactions.requests.values_mut();
+        let Some(request) = requests.find(|request| request.read.awaits(ticket)) else { return };
+        request.read = Reply::Received(if is_served { Ok(()) } else { Err(not_ready()) });
+        let client = request.client;
+        self.world.wake(client, 100);
+    }
+
+    pub fn lock_done(&mut self, ticket: Ticket, result: Result<LockGrant, LockFailure>) {
+        let now = self.now();
+        let SimHost { host, requests, .. } = &mut self.process().transactions;
+        let Some(request) = requests.values_mut().find(|request| request.lock.awaits(ticket)) else { return };
+        if result.is_ok() {
+            host.lock_granted(now, &request.turn);
+        }
+        request.lock = Reply::Received(result.map_err(|failure| match failure {
+            LockFailure::Busy => Rejection::new(Code::Busy, "database is locked"),
+            LockFailure::Unavailable(_) => not_ready(),
+        }));
+        let client = request.client;
+        self.world.wake(client, 100);
+    }
+
+    /// Handles a commit request.
+    pub fn finish(&mut self, id: TransactionId) -> Result<Finished, Rejection> {
+        let mut turn = self.decide(|host, _| host.enter(id))?;
+        let workspace = self.process().transactions.workspaces.get_mut(&id).expect("the transaction is open");
+        let finished = match workspace.overlay.take() {
+            Some(overlay) if !overlay.needs_commit() => Finished::Reads(overlay.snapshot().began),
+            Some(overlay) => Finished::Writes(workspace.detached.insert(overlay.transaction().clone()).clone()),
+            None => Finished::Writes(workspace.detached.clone().expect("the transaction has run statements")),
+        };
+        self.decide(|host, now| {
+            let sealed = host.finish(&turn, matches!(finished, Finished::Writes(_)));
+            host.leave(now, &mut turn);
+            sealed.map(|()| finished)
+        })
+    }
+
+    fn tick_later(&mut self, delay: u64) {
+        let start = self.world.nodes[&self.at].starts;
+        self.world.after(delay, SimEvent::HostTick { at: self.at, start });
+    }
+
+    /// Runs the host's timers, and now and then pretends that the WAL has grown.
+    pub fn tick(&mut self) -> Result<(), Violation> {
+        if !self.process().paused {
+            self.decide(Host::tick);
+            let db = workload::name(DATABASE);
+            let bytes = if self.world.random.percent(3) { self.world.random.below(2 * WAL_BYTES_MAX) } else { 0 };
+            if self.decide(|host, now| host.wals_to_measure().contains(&db) && host.wal_measured(now, &db, bytes)) {
+                self.process().transactions.is_resetting_wal = true;
+            }
+            if self.process().transactions.is_resetting_wal
+                && self.decide(|host, now| host.drain(now, &db)) != Drain::Wait
+            {
+                self.decide(|host, _| host.end_wal_reset(&db));
+                self.process().transactions.is_resetting_wal = false;
+            }
+        }
+        let at = self.at;
+        let SimHost { host, workspaces, is_ticking, is_resetting_wal, .. } = &mut self.process().transactions;
+        ensure!(host.count() == workspaces.len(), "{at} keeps the overlay of a transaction that has ended");
+        *is_ticking = !host.is_empty();
+        let delay = if *is_resetting_wal { 5_000 } else { TICK_INTERVAL.0 * 1_000 };
+        if *is_ticking {
+            self.tick_later(delay);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn not_ready() -> Rejection {
+    Rejection::new(Code::NotReady, "the replica is unavailable")
+}
