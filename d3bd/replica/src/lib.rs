@@ -41,6 +41,7 @@ mod storage;
 mod tasks;
 mod workers;
 
+pub use d3b_driver::transactions::TransactionId;
 pub use d3b_engine::overlay::StepResult;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
@@ -49,7 +50,7 @@ pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 
 pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};
-pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest, TransactionId};
+pub use api::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest};
 pub use api::{
     BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
     WriteOptions, WriteResponse, client, offline,

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::api::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
 use crate::api::history::{HISTORY_PATH, SampleRing};
-use crate::api::open_transactions::{self, Transactions};
+use crate::api::transactions::remote::{self, TransactionService};
 use crate::apply::repair::{self, Copier};
 use crate::storage::blobs::{self, BlobStore, OnServed};
 use crate::tasks::blocking::blocking;
@@ -25,7 +25,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct PeerService {
     pub blobs: BlobStore,
     pub on_served: OnServed,
-    pub transactions: Arc<Transactions>,
+    pub transactions: TransactionService,
     /// `None` in tests without an engine.
     pub copier: Option<Copier>,
     pub backup: Option<Arc<BackupState>>,
@@ -53,7 +53,7 @@ impl PeerService {
             return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.respond(copy));
         }
         let body = match request.uri().path() {
-            open_transactions::PATH => open_transactions::handle_request(request, &self.transactions).await,
+            remote::PATH => remote::handle_request(request, &self.transactions).await,
             STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
             path if path.starts_with(LOG_PATH) => {
                 let slot = path[LOG_PATH.len()..].parse().ok();

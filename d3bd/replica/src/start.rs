@@ -23,7 +23,8 @@ use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
 use crate::api::backup_status::BackupState;
-use crate::api::open_transactions::{Remote, Transactions};
+use crate::api::transactions::Transactions;
+use crate::api::transactions::remote::{Remote, TransactionService};
 use crate::api::{Handle, Parts};
 use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::repair::{Copier, Repairer};
@@ -258,12 +259,8 @@ impl OpenReplica {
         // All snapshot work shares this rate limit.
         let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
         d3b_engine::overlay::set_page_memory(settings.transaction_memory);
-        let transactions = Transactions::new(
-            settings.id,
-            settings.lock_idle_timeout,
-            settings.transaction_memory,
-            settings.write_limits,
-        );
+        let transactions = Transactions::new(&settings, clock.started, events.clone(), engine.readers());
+        let transaction_service = TransactionService::default();
         let copier = Copier {
             data_dir: settings.data_dir.clone(),
             readers: engine.readers(),
@@ -294,7 +291,7 @@ impl OpenReplica {
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
                 timeouts: Timeouts::for_elections(settings.election_timeout),
-                on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup, &history),
+                on_stream: peer_service(&blobs, &transaction_service, &published, &rate, copier, &backup, &history),
                 relays,
                 membership: membership_streams,
             },
@@ -428,6 +425,7 @@ impl OpenReplica {
             backup,
             history,
         });
+        transaction_service.start(&handle);
         let scrubber = Scrubber {
             replica: settings.id,
             handle: handle.clone(),
@@ -731,7 +729,7 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
 /// rate-limited.
 fn peer_service(
     blobs: &BlobStore,
-    transactions: &Arc<Transactions>,
+    transactions: &TransactionService,
     published: &PublishedSnapshot,
     rate: &Arc<RateLimiter>,
     copier: Copier,
@@ -745,7 +743,7 @@ fn peer_service(
     let service = PeerService {
         blobs: blobs.clone(),
         on_served,
-        transactions: Arc::clone(transactions),
+        transactions: transactions.clone(),
         copier: Some(copier),
         backup: Some(Arc::clone(backup)),
         history: Arc::clone(history),

@@ -12,14 +12,13 @@ mod media;
 mod members;
 mod metrics;
 pub mod offline;
-pub(crate) mod open_transactions;
 mod positions;
 mod reads;
 mod relay;
 mod sinks;
 mod statements;
 mod status;
-mod transactions;
+pub(crate) mod transactions;
 mod upload;
 mod usage;
 mod watchers;
@@ -43,7 +42,6 @@ use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 
-use crate::api::open_transactions::{Remote, Transactions};
 use crate::event_loop::replies::{Replies, UnsentWrite};
 use crate::event_loop::timeline::Timeline;
 use crate::net::peer::{PeerNetwork, PeerStream};
@@ -71,7 +69,8 @@ use relay::RelayApi;
 use sinks::SinkApi;
 pub use sinks::SinkSlots;
 use statements::{StatementKind, StatementList};
-use transactions::{TransactionApi, WeakHandle};
+use transactions::remote::Remote;
+use transactions::{TransactionApi, Transactions};
 pub use upload::BlobUpload;
 use usage::UsageApi;
 use watchers::EntryWatchers;
@@ -275,9 +274,7 @@ impl Handle {
         let (local_read_due, limits, staged) = Default::default();
         let watchers = EntryWatchers::of(parts.readers.progress());
         let inner = Inner { parts, running, next_ticket, local_read_due, limits, staged, watchers };
-        let handle = Handle { inner: Arc::new(inner) };
-        handle.parts().transactions.start(WeakHandle(Arc::downgrade(&handle.inner)));
-        handle
+        Handle { inner: Arc::new(inner) }
     }
 
     #[must_use]

@@ -324,7 +324,6 @@ pub(super) mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::api::open_transactions::Transactions;
     use crate::net::peer::PeerStream;
     use crate::peer_service::PeerService;
     use crate::tasks::throttle::RateLimiter;
@@ -342,12 +341,7 @@ pub(super) mod tests {
                 let service = PeerService {
                     blobs: store.clone(),
                     on_served: Arc::clone(&on_served),
-                    transactions: Transactions::new(
-                        ReplicaId(1),
-                        std::time::Duration::MAX,
-                        0,
-                        d3b::entry::WriteLimits::DEFAULT,
-                    ),
+                    transactions: Default::default(),
                     copier: None,
                     backup: None,
                     history: Arc::default(),

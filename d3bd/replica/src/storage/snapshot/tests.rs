@@ -358,19 +358,13 @@ async fn peer(store: BlobStore) -> Connect {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let transactions = crate::api::open_transactions::Transactions::new(
-                d3b::ReplicaId(1),
-                std::time::Duration::MAX,
-                0,
-                d3b::entry::WriteLimits::DEFAULT,
-            );
             let blobs = store.clone();
             let on_served = Arc::new(|_: &Digest| None);
             tokio::spawn(
                 crate::peer_service::PeerService {
                     blobs,
                     on_served,
-                    transactions,
+                    transactions: Default::default(),
                     copier: None,
                     backup: None,
                     history: Arc::default(),

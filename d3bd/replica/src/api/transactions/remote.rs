@@ -2,13 +2,12 @@
 //! encoded with postcard.
 
 use std::io;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::sql::Sql;
-use d3b::{Code, DatabaseName, Operation, Rejection, ReplicaId, StatementResult};
-use d3b_engine::overlay::StepResult;
-use d3b_engine::reader::Inspection;
+use d3b::{Code, DatabaseName, Operation, Rejection, ReplicaId};
+use d3b_driver::transactions::{Finished, TransactionId, not_found};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::HOST;
@@ -16,7 +15,8 @@ use hyper::{Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Finished, StatementRequest, TransactionId, Transactions};
+use super::{TransactionAction, TransactionReply};
+use crate::api::{Handle, Inner};
 use crate::storage::blobs::{Connect, send};
 use crate::tasks::blocking::blocking_if;
 
@@ -27,22 +27,6 @@ const BODY_BYTES_MAX: usize = Operation::LARGE_BYTES_MAX as usize;
 /// Extra time allowed to the hosting replica beyond the request's timeout.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// An operation on an open transaction.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum TransactionAction {
-    Run(StatementRequest),
-    Finish,
-    /// Its commit was never proposed.
-    Reopen,
-    Committed,
-    /// Its commit was rejected.
-    Fail(Rejection),
-    RollBack,
-    Inspect {
-        sql: Sql,
-    },
-}
-
 #[derive(Debug, Serialize, Deserialize)]
 struct RemoteCall {
     id: TransactionId,
@@ -51,63 +35,30 @@ struct RemoteCall {
     action: TransactionAction,
 }
 
-/// The response to a [`TransactionAction`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum TransactionReply {
-    Ran { result: Result<StatementResult, Rejection>, open: bool },
-    Incomplete(d3b::functions::MissingResults),
-    Finished(Finished),
-    RolledBack { may_commit: bool },
-    Done,
-    Inspected(Option<Inspection>),
-}
+/// The peer service's reference to the replica, which starts later and owns the service.
+#[derive(Clone, Default)]
+pub(crate) struct TransactionService(Arc<OnceLock<Weak<Inner>>>);
 
-impl Transactions {
-    /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the transaction is not open on this replica or the action is rejected.
-    pub async fn act(
-        &self,
-        id: &TransactionId,
-        db: &DatabaseName,
-        time_max: Duration,
-        cancelled: impl Future<Output = ()>,
-        action: TransactionAction,
-    ) -> Result<TransactionReply, Rejection> {
-        Ok(match action {
-            TransactionAction::Run(request) => match self.run(id, db, request, time_max, cancelled).await? {
-                Ok(StepResult { result, open }) => TransactionReply::Ran { result, open },
-                Err(missing) => TransactionReply::Incomplete(missing),
-            },
-            TransactionAction::Finish => TransactionReply::Finished(self.finish(id, db, time_max).await?),
-            TransactionAction::Inspect { sql } => {
-                TransactionReply::Inspected(self.inspect(id, db, sql, time_max).await?)
-            }
-            TransactionAction::Reopen => self.reopen(id, db).map(|()| TransactionReply::Done)?,
-            TransactionAction::RollBack => TransactionReply::RolledBack { may_commit: self.roll_back(id, db)? },
-            TransactionAction::Committed => {
-                self.committed(id);
-                TransactionReply::Done
-            }
-            TransactionAction::Fail(rejection) => {
-                self.fail(id, rejection);
-                TransactionReply::Done
-            }
-        })
+impl TransactionService {
+    pub fn start(&self, handle: &Handle) {
+        self.0.get_or_init(|| Arc::downgrade(&handle.inner));
     }
 }
 
 /// Handles a request from a peer.
 pub(crate) async fn handle_request(
     request: Request<Incoming>,
-    transactions: &Transactions,
+    service: &TransactionService,
 ) -> Result<Bytes, StatusCode> {
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|_| StatusCode::BAD_REQUEST)?.to_bytes();
     let RemoteCall { id, db, time_max, action } = decode(body).await.map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reply = transactions.act(&id, &db, time_max, std::future::pending(), action).await;
+    let reply = match service.0.get().and_then(Weak::upgrade).map(|inner| Handle { inner }) {
+        Some(handle) => {
+            handle.parts().transactions.act(&handle, id, &db, time_max, std::future::pending(), action).await
+        }
+        None => Err(not_found()),
+    };
     let size = match &reply {
         Ok(TransactionReply::Finished(Finished::Writes(transaction))) => {
             transaction.steps.iter().map(|step| step.statement.memory_size()).sum()
@@ -128,7 +79,7 @@ async fn decode<T: DeserializeOwned + Send + 'static>(body: Bytes) -> io::Result
     decoded.await.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
-pub(crate) fn unreachable_host(id: &TransactionId, cause: &dyn std::fmt::Display) -> Rejection {
+pub(super) fn unreachable_host(id: &TransactionId, cause: &dyn std::fmt::Display) -> Rejection {
     let detail = format!("cannot reach replica {}, which hosts this transaction: {cause}", id.replica());
     Rejection::new(Code::NotReady, detail).with_hint("start a new transaction")
 }
@@ -148,7 +99,7 @@ impl Remote {
     /// # Errors
     ///
     /// Returns the remote replica's error, or `not-ready` if it is unreachable.
-    pub async fn act(
+    pub(super) async fn act(
         &self,
         id: &TransactionId,
         db: &DatabaseName,

@@ -1,41 +1,104 @@
 //! Interactive transactions. A transaction is hosted by the replica that started it and can be used through any
-//! replica.
+//! replica. [`d3b_driver::transactions`] makes the decisions.
 
-use std::sync::Weak;
+mod executor;
+pub(crate) mod remote;
+mod sequences;
+
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use d3b::api::TransactionMode;
+use d3b::functions::{MissingResults, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId, Slot,
-    Transaction, Value,
+    ApiError, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId,
+    ResultParts, Slot, Statement, StatementResult, Value,
 };
+use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId};
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::StepResult;
-use d3b_engine::reader::{Demand, Inspection, Readers, timed_out};
+use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 
 use super::{
-    Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, busy, client, stopping,
-    unavailable,
-};
-use crate::api::open_transactions::{
-    BeginOptions, Finished, HeldLock, StatementRequest, TransactionAction, TransactionHost, TransactionId,
-    TransactionReply, unreachable_host,
+    Handle, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, busy, client, stopping, unavailable,
 };
 use crate::metrics;
 use crate::tasks::blocking::blocking;
+pub(crate) use executor::Transactions;
+use remote::unreachable_host;
 
-/// How long the leader's reply to a lock request may take after the busy timeout.
-const LOCK_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A transaction that is idle for this long is rolled back.
+pub const IDLE_MAX: Duration = Duration::from_millis(d3b_driver::transactions::IDLE_MAX.0);
 /// How long the hosting replica may take to record the outcome of a commit.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a rowid reservation waits for the write lock. It then goes ahead, and leaves [`LOCK_HOLDER_ROWIDS`].
 const RESERVE_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 /// How many rowids such a reservation skips, because the lock holder may have used them.
 const LOCK_HOLDER_ROWIDS: u32 = 10_000;
+
+/// A statement to run in a transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatementRequest {
+    pub statement: Statement,
+    /// The client's functions, and the results so far.
+    pub functions: Option<Box<StepFunctions>>,
+    /// The [`MissingResults::context`] of the previous round.
+    pub context: Option<String>,
+    /// The parts of the result that the client will see.
+    pub shown: ResultParts,
+    /// Whether the client still has the right to write. If not, the transaction loses its write lock.
+    pub may_write: bool,
+    /// The number of statements that the client has seen complete. It prevents a statement from running twice.
+    pub after: Option<u64>,
+    /// How long to wait for the write lock. Defaults to the request timeout.
+    pub busy_timeout: Option<Duration>,
+    /// How long the statement may run, or wait for a long write, beyond the request timeout.
+    pub extension: Duration,
+}
+
+/// Options for starting a transaction.
+#[derive(Debug, Clone)]
+pub struct BeginOptions {
+    pub mode: TransactionMode,
+    /// Whether SQLite enforces foreign keys.
+    pub foreign_keys: bool,
+    /// Connection state carried over from earlier statements.
+    pub counters: Counters,
+    /// The client's identity if it may write to the database. Other clients never get the write lock.
+    pub author: Option<Author>,
+    /// The client whose fair-share limit applies.
+    pub client: Client,
+    /// How long to wait for the write lock. Defaults to the request timeout.
+    pub busy_timeout: Option<Duration>,
+    /// When the request times out.
+    pub deadline: Instant,
+    /// How much longer to wait for a long write to finish.
+    pub extension: Duration,
+}
+
+/// An operation on an open transaction.
+#[derive(Debug, Serialize, Deserialize)]
+enum TransactionAction {
+    Run(StatementRequest),
+    Inspect { sql: Sql },
+    Finish,
+    Settle(Settlement),
+    RollBack,
+}
+
+/// The response to a [`TransactionAction`].
+#[derive(Debug, Serialize, Deserialize)]
+enum TransactionReply {
+    Ran { result: Result<StatementResult, Rejection>, open: bool },
+    Incomplete(MissingResults),
+    Inspected(Option<Inspection>),
+    Finished(Finished),
+    RolledBack { may_commit: bool },
+    Done,
+}
 
 /// Runs interactive transactions.
 #[derive(Clone, Copy)]
@@ -52,7 +115,8 @@ impl TransactionApi<'_> {
     pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         self.handle.check_quarantine()?;
         self.check_transactions_supported(&db, options.deadline).await?;
-        self.handle.parts().transactions.begin(db.clone(), options).await.map_err(|error| error.with_db(db.as_str()))
+        let begun = self.handle.parts().transactions.begin(self.handle, db.clone(), options).await;
+        begun.map_err(|rejection| about(&db, rejection))
     }
 
     /// Checks that a database supports transactions. If it is not found, catches up and checks again.
@@ -77,15 +141,11 @@ impl TransactionApi<'_> {
         checked.map(|_| ()).map_err(|rejection| about(db, rejection))
     }
 
-    async fn wait_until_newest(
-        self,
-        db: &DatabaseName,
-        deadline: Instant,
-        extension: Duration,
-    ) -> Result<(), Rejection> {
+    /// Waits until the replica has applied every previously acknowledged write to `db`.
+    async fn catch_up(self, db: &DatabaseName, deadline: Instant, extension: Duration) -> Result<(), ApiError> {
         self.handle.check_quarantine()?;
         let slot = self.handle.read_index(deadline).await?;
-        Ok(self.wait_for_slot(db, slot, deadline, extension).await?)
+        self.wait_for_slot(db, slot, deadline, extension).await
     }
 
     /// Waits until `db` has applied `slot`. The slot must be chosen by the deadline, but long writes get `extension` to finish.
@@ -122,31 +182,19 @@ impl TransactionApi<'_> {
         Ok(time.after(Ticks(elapsed)))
     }
 
-    async fn acquire_lock(
-        self,
-        owner: LockOwner,
-        busy_until: Instant,
-        deadline: Instant,
-    ) -> Result<(HeldLock, LockGrant), ApiError> {
+    async fn acquire_lock(self, owner: LockOwner, busy_until: Ticks, deadline: Ticks) -> Result<LockGrant, ApiError> {
         let ticket = self.handle.ticket();
         let parts = self.handle.parts();
         let reply = parts.replies.locks.expect(ticket);
-        let deadline = parts.ticks(deadline.max(busy_until + LOCK_REPLY_TIMEOUT));
-        parts.send(Event::Lock(LockRequest {
-            ticket,
-            owner: owner.clone(),
-            busy_until: parts.ticks(busy_until),
-            deadline,
-        }))?;
-        // Dropping this withdraws the request if the client disconnects while waiting.
-        let held = HeldLock::new(owner, parts.events.clone());
+        parts.send(Event::Lock(LockRequest { ticket, owner, busy_until, deadline }))?;
         match reply.await.ok_or_else(stopping)? {
-            Ok(grant) => Ok((held, grant)),
+            Ok(grant) => Ok(grant),
             Err(LockFailure::Busy) => Err(busy()),
             Err(LockFailure::Unavailable(reason)) => Err(unavailable(reason)),
         }
     }
 
+    /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
     async fn wait_for_granted(
         self,
         db: &DatabaseName,
@@ -161,11 +209,11 @@ impl TransactionApi<'_> {
         tokio::select! {
             biased;
             applied = self.wait_for_slot(db, slot, deadline, extension) => applied,
-            // The lock is lost, and the slot may stay empty. Validation decides about the commit.
             _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
         }
     }
 
+    /// Reserves `count` rowids, and returns the first.
     async fn reserve_rowids(
         self,
         db: DatabaseName,
@@ -271,40 +319,24 @@ impl TransactionApi<'_> {
         deadline: Instant,
         extension: Duration,
     ) -> Result<Slot, ApiError> {
-        let transaction = match self.act(&db, id, TransactionAction::Finish, deadline).await {
-            Ok(TransactionReply::Finished(Finished::Reads(slot))) => {
-                self.notify(&db, id, TransactionAction::RollBack).await;
-                return Ok(slot);
-            }
-            Ok(TransactionReply::Finished(Finished::Writes(transaction))) => transaction,
+        let statements = match self.act(&db, id, TransactionAction::Finish, deadline).await {
+            Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
+            Ok(TransactionReply::Finished(Finished::Writes(transaction))) => Ok(transaction),
             Ok(other) => return Err(unexpected(&other)),
-            // An earlier request may have committed it. If not, committing an empty transaction under the same key
-            // ensures that none will.
-            Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
-                let counters = Counters::default();
-                let steps = Vec::new();
-                Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys: true, counters, steps }
-            }
-            Err(rejection) => return Err(about(&db, rejection)),
+            Err(rejection) => Err(rejection),
         };
+        let (commit, transaction) = Commit::new(&db, statements).map_err(|rejection| about(&db, rejection))?;
         let request = Digest::of(id.to_string().as_bytes());
         let key = Some(id.key());
         let options =
             WriteOptions { key, request, author, busy_timeout, deadline, extension, counters: Counters::default() };
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
-        let action = match &committed {
-            Ok(_) => TransactionAction::Committed,
-            Err(error) if matches!(error.code, Code::Busy | Code::Overloaded | Code::NoQuorum) => {
-                TransactionAction::Reopen
-            }
-            Err(error) if error.code == Code::Conflict => {
+        if let Some(settlement) = commit.settlement(committed.as_ref().err().cloned().map(Rejection::from)) {
+            if matches!(settlement, Settlement::Conflict(_)) {
                 metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
-                TransactionAction::Fail(error.clone().into())
             }
-            // The log has the outcome, or will have it after a repeated commit.
-            Err(_) => TransactionAction::RollBack,
-        };
-        self.notify(&db, id, action).await;
+            self.notify(&db, id, TransactionAction::Settle(settlement)).await;
+        }
         committed.map(|response| response.slot)
     }
 
@@ -326,7 +358,7 @@ impl TransactionApi<'_> {
     async fn notify(self, db: &DatabaseName, id: &TransactionId, action: TransactionAction) {
         let deadline = Instant::now() + NOTIFY_TIMEOUT;
         if id.replica() == self.handle.replica()
-            || matches!(action, TransactionAction::Reopen | TransactionAction::Fail(_))
+            || matches!(action, TransactionAction::Settle(Settlement::NotProposed | Settlement::Conflict(_)))
         {
             let _ = Box::pin(self.act(db, id, action, deadline)).await;
             return;
@@ -350,7 +382,7 @@ impl TransactionApi<'_> {
         let request = client::current().filter(|_| matches!(action, TransactionAction::Run(_)));
         let cancelled = client::cancelled(request.as_deref());
         if id.replica() == parts.replica {
-            return parts.transactions.act(id, db, time_max, cancelled, action).await;
+            return parts.transactions.act(self.handle, *id, db, time_max, cancelled, action).await;
         }
         let _permit = acquire_permit(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
@@ -366,77 +398,6 @@ impl TransactionApi<'_> {
         tokio::time::sleep_until(deadline.into()).await;
         let mut status = self.handle.parts().status.clone();
         let _ = status.wait_for(|status| !status.members.iter().any(|it| it.id == replica && it.reachable)).await;
-    }
-}
-
-/// A handle that does not keep the replica alive.
-pub(super) struct WeakHandle(pub Weak<Inner>);
-
-impl WeakHandle {
-    fn upgrade(&self) -> Option<Handle> {
-        self.0.upgrade().map(|inner| Handle { inner })
-    }
-}
-
-impl TransactionHost for WeakHandle {
-    fn wait_until_newest<'a>(
-        &self,
-        db: &'a DatabaseName,
-        deadline: Instant,
-        extension: Duration,
-    ) -> BoxFuture<'a, Result<(), Rejection>> {
-        let handle = self.upgrade();
-        async move { handle.ok_or_else(stopping)?.transactions().wait_until_newest(db, deadline, extension).await }
-            .boxed()
-    }
-
-    fn acquire_lock(
-        &self,
-        owner: LockOwner,
-        busy_until: Instant,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<(HeldLock, LockGrant), Rejection>> {
-        let handle = self.upgrade();
-        async move { Ok(handle.ok_or_else(stopping)?.transactions().acquire_lock(owner, busy_until, deadline).await?) }
-            .boxed()
-    }
-
-    fn wait_for_granted<'a>(
-        &self,
-        db: &'a DatabaseName,
-        slot: Slot,
-        deadline: Instant,
-        extension: Duration,
-    ) -> BoxFuture<'a, Result<(), Rejection>> {
-        let handle = self.upgrade();
-        async move { Ok(handle.ok_or_else(stopping)?.transactions().wait_for_granted(db, slot, deadline, extension).await?) }
-            .boxed()
-    }
-
-    fn reserve_rowids(
-        &self,
-        db: DatabaseName,
-        table: String,
-        count: u32,
-        author: Author,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<i64, Rejection>> {
-        let handle = self.upgrade();
-        async move {
-            Ok(handle.ok_or_else(stopping)?.transactions().reserve_rowids(db, table, count, author, deadline).await?)
-        }
-        .boxed()
-    }
-
-    fn readers(&self) -> Result<(Readers, u32), Rejection> {
-        let handle = self.upgrade().ok_or_else(stopping)?;
-        handle.check_release()?;
-        let execution = handle.parts().status.borrow().execution;
-        Ok((handle.parts().readers.clone(), execution))
-    }
-
-    fn log_time_ms(&self) -> Result<u64, Rejection> {
-        self.upgrade().ok_or_else(stopping)?.transactions().log_time_ms()
     }
 }
 
