@@ -102,6 +102,7 @@ impl<S: Storage> Active<S> {
         for envelope in send_now {
             ctx.send(envelope.to, PeerMessage::Paxos(envelope));
         }
+        debug_assert!(persist.is_some() || send_after_persist.is_empty(), "dependent messages need a log write");
         if let Some(batch) = persist {
             self.dependent.insert(batch.id, send_after_persist);
             self.writing_since = Some(ctx.now.ticks);

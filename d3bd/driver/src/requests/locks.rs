@@ -222,6 +222,13 @@ impl Locks {
             queue.holder.is_some()
         });
         self.waiting -= granted.len();
+        let total = |len: fn(&LockQueue) -> usize| self.queues.values().map(len).sum::<usize>();
+        debug_assert_eq!(
+            self.waiting,
+            total(|queue| queue.waiting.len()),
+            "a lock request was dropped without a reply"
+        );
+        debug_assert_eq!(self.held, total(|queue| queue.held.len()), "a held write was dropped without a reply");
         granted
     }
 
@@ -306,6 +313,7 @@ impl LockRequests {
         let Some(request) = self.pending.remove(&ticket) else { return false };
         self.by_deadline.remove(&(request.deadline, ticket));
         self.unsent.remove(&ticket);
+        debug_assert_eq!(self.by_deadline.len(), self.pending.len(), "each request must have exactly one deadline");
         true
     }
 

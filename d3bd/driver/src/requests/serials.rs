@@ -19,6 +19,7 @@ pub struct SerialCounter {
 impl SerialCounter {
     /// Assigns a serial to a write. The write must not be resent after [`SerialCounter::end`].
     pub fn begin(&mut self, ticket: Ticket) -> Serial {
+        debug_assert!(!self.by_ticket.contains_key(&ticket), "a second serial for a write would never be released");
         self.last += 1;
         self.open.insert(self.last);
         self.by_ticket.insert(ticket, self.last);

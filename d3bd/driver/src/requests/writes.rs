@@ -124,6 +124,7 @@ impl Writes {
             return Err(WriteFailure::Overloaded);
         }
         let WriteRequest { ticket, command, blob, busy_until, deadline, extension } = request;
+        debug_assert!(!self.pending.contains_key(&ticket), "a ticket identifies one write");
         self.bytes += command.len();
         self.by_deadline.insert((deadline, ticket));
         let stage = match &blob {
@@ -161,6 +162,7 @@ impl Writes {
         let mut completed = Vec::new();
         for ticket in self.offering.remove(&held.digest).unwrap_or_default() {
             if let Some(pending) = self.pending.get_mut(&ticket) {
+                debug_assert_eq!(pending.stage, WriteStage::Offering, "a write is not sent before its blob is stored");
                 if pending.command.is_empty() {
                     completed.push(ticket);
                 }
@@ -197,6 +199,7 @@ impl Writes {
         let mut routable = Routable::default();
         for ticket in std::mem::take(&mut self.routing) {
             let Some(pending) = self.pending.get_mut(&ticket) else { continue };
+            debug_assert_eq!(pending.stage, WriteStage::Routing, "a write is sent again only after it was requeued");
             match pending.blob {
                 Some(reference) if now.0 > pending.held_at.0 + BLOB_CONFIRMATION_TTL.0 => {
                     pending.stage = WriteStage::Offering;
@@ -328,6 +331,8 @@ impl Writes {
                 self.offering.remove(&reference.digest);
             }
         }
+        debug_assert_eq!(self.by_deadline.len(), self.pending.len(), "each write must have exactly one deadline");
+        debug_assert!(!self.pending.is_empty() || self.bytes == 0 && self.offering.is_empty(), "a write has leaked");
         true
     }
 
