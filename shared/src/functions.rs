@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::Value;
 use crate::hex::hex_id;
+use crate::{ApiError, Code, Value};
 
 /// The Hrana error code of an incomplete round. The error object also has the members of [`MissingResults`].
 pub const RESULTS_MISSING: &str = "FUNCTION_RESULTS_MISSING";
@@ -189,20 +189,38 @@ impl<'de> Deserialize<'de> for CallValue {
             return Value::deserialize(deserializer).map(CallValue);
         }
         let Tagged { r#type, value, base64 } = Tagged::deserialize(deserializer)?;
-        // SQLite also converts NaN to NULL.
-        let real = |real: f64| if real.is_nan() { Value::Null } else { Value::Real(real) };
         let value = match (r#type, value) {
             (Kind::Null, _) => Some(Value::Null),
-            (Kind::Integer, serde_json::Value::String(text)) => text.parse().ok().map(Value::Integer),
+            (Kind::Integer, serde_json::Value::String(text)) => {
+                let invalid = |_| D::Error::custom(format!("{text:?} is not a 64-bit integer"));
+                Some(Value::Integer(text.parse().map_err(invalid)?))
+            }
             (Kind::Integer, number) => number.as_i64().map(Value::Integer),
-            (Kind::Float, serde_json::Value::String(text)) => text.parse().ok().map(real),
-            (Kind::Float, number) => number.as_f64().map(real),
+            (Kind::Float, serde_json::Value::String(text)) => match text.as_str() {
+                "inf" => Some(Value::Real(f64::INFINITY)),
+                "-inf" => Some(Value::Real(f64::NEG_INFINITY)),
+                // As in SQLite.
+                "NaN" => Some(Value::Null),
+                _ => None,
+            },
+            (Kind::Float, number) => number.as_f64().map(Value::Real),
             (Kind::Text, serde_json::Value::String(text)) => Some(Value::Text(text)),
             (Kind::Text, _) => None,
             (Kind::Blob, _) => {
-                base64.and_then(|text| STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()).map(Value::Blob)
+                let text = base64.ok_or_else(|| D::Error::custom("the blob is missing the field base64"))?;
+                Some(Value::Blob(decode_blob(&text).map_err(D::Error::custom)?))
             }
         };
         value.map(CallValue).ok_or_else(|| D::Error::custom("the value does not match its declared type"))
     }
+}
+
+/// Decodes the base64 of a Hrana blob. Clients send it with and without padding.
+///
+/// # Errors
+///
+/// Returns `bad-request` for invalid base64.
+pub fn decode_blob(text: &str) -> Result<Vec<u8>, ApiError> {
+    let invalid = |error| ApiError::new(Code::BadRequest, format!("invalid base64 in blob: {error}"));
+    STANDARD_NO_PAD.decode(text.trim_end_matches('=')).map_err(invalid)
 }

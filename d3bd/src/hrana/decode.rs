@@ -4,12 +4,13 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use d3b::Value;
+use d3b::functions::CallValue;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{
-    Argument, BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count,
-    missing, request_types,
+    BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count, missing,
+    request_types,
 };
 use crate::Result;
 use crate::api::context::RequestContext;
@@ -137,9 +138,9 @@ fn stmt(bytes: &[u8], items: &ItemCount) -> Result<Stmt> {
     })
 }
 
-fn argument(bytes: &[u8]) -> Result<Argument> {
+fn argument(bytes: &[u8]) -> Result<CallValue> {
     let message = WireMessage::new(bytes)?;
-    Ok(Argument(match message.one_of(1..=5) {
+    Ok(CallValue(match message.one_of(1..=5) {
         Some((1, _)) => Value::Null,
         Some((2, WireValue::Number(zigzag))) => {
             Value::Integer((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())

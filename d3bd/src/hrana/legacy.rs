@@ -1,6 +1,6 @@
 //! libsql's pre-baton endpoints: Hrana 1 and plain statements. Each request uses a new stream.
 
-use base64::Engine as _;
+use d3b::functions::{CallValue, decode_blob};
 use d3b::json::{self, ObjectMembers, parse_value, write_list};
 use d3b::session::Nesting;
 use d3b::{Code, DatabaseName, Value};
@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use warp::reply::Response;
 
 use super::decode;
-use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
+use super::protocol::{Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
 use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
@@ -131,11 +131,10 @@ fn stmt(text: &str) -> Result<Stmt> {
     Ok(stmt)
 }
 
-fn argument(value: &RawValue) -> Result<Argument> {
+fn argument(value: &RawValue) -> Result<CallValue> {
     if !value.get().starts_with('{') {
-        return parse_value(value).map(Argument).map_err(|error| bad_request(error.to_string()));
+        return parse_value(value).map(CallValue).map_err(|error| bad_request(error.to_string()));
     }
     let PlainBlob { base64 } = read(value.get())?;
-    let bytes = BASE64.decode(base64).map_err(|error| bad_request(format!("invalid base64 in blob: {error}")))?;
-    Ok(Argument(Value::Blob(bytes)))
+    Ok(CallValue(Value::Blob(decode_blob(&base64)?)))
 }

@@ -1,10 +1,7 @@
 //! Hrana request types. Unknown fields are ignored, as the specification requires.
 
-use base64::Engine as _;
-use base64::alphabet;
-use base64::engine::DecodePaddingMode;
-use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use d3b::{ApiError, Code, Value};
+use d3b::functions::CallValue;
+use d3b::{ApiError, Code};
 use serde::Deserialize;
 
 use crate::Result;
@@ -66,7 +63,7 @@ pub(super) struct HranaRequest {
 pub(super) struct Stmt {
     pub sql: Option<String>,
     pub sql_id: Option<i32>,
-    pub args: Option<Vec<Argument>>,
+    pub args: Option<Vec<CallValue>>,
     pub named_args: Option<Vec<NamedArgument>>,
     pub want_rows: Option<bool>,
     pub functions: Option<d3b::functions::Functions>,
@@ -75,7 +72,7 @@ pub(super) struct Stmt {
 #[derive(Debug, Deserialize)]
 pub(super) struct NamedArgument {
     pub name: String,
-    pub value: Argument,
+    pub value: CallValue,
 }
 
 #[derive(Debug, Deserialize)]
@@ -135,68 +132,5 @@ impl TryFrom<ConditionBody> for Condition {
             ConditionKind::Or => conds.map(Condition::Or),
             ConditionKind::IsAutocommit => Ok(Condition::IsAutocommit),
         }
-    }
-}
-
-/// An SQL value.
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "ValueBody")]
-pub(super) struct Argument(pub Value);
-
-#[derive(Deserialize)]
-struct ValueBody {
-    r#type: ValueKind,
-    value: Option<Scalar>,
-    base64: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum ValueKind {
-    Null,
-    Integer,
-    Float,
-    Text,
-    Blob,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Scalar {
-    Text(String),
-    Integer(i64),
-    Real(f64),
-}
-
-/// Clients send base64 with and without padding.
-pub(super) const BASE64: GeneralPurpose = {
-    let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
-    GeneralPurpose::new(&alphabet::STANDARD, config)
-};
-
-impl TryFrom<ValueBody> for Argument {
-    type Error = String;
-
-    fn try_from(body: ValueBody) -> Result<Argument, String> {
-        Ok(Argument(match (body.r#type, body.value) {
-            (ValueKind::Null, _) => Value::Null,
-            (ValueKind::Integer, Some(Scalar::Integer(integer))) => Value::Integer(integer),
-            (ValueKind::Integer, Some(Scalar::Text(text))) => {
-                Value::Integer(text.parse().map_err(|_| format!("{text:?} is not a 64-bit integer"))?)
-            }
-            (ValueKind::Float, Some(Scalar::Real(real))) => Value::Real(real),
-            #[expect(clippy::cast_precision_loss, reason = "the client declared it as a float")]
-            (ValueKind::Float, Some(Scalar::Integer(integer))) => Value::Real(integer as f64),
-            (ValueKind::Float, Some(Scalar::Text(text))) if text == "inf" => Value::Real(f64::INFINITY),
-            (ValueKind::Float, Some(Scalar::Text(text))) if text == "-inf" => Value::Real(f64::NEG_INFINITY),
-            (ValueKind::Text, Some(Scalar::Text(text))) => Value::Text(text),
-            (ValueKind::Blob, _) => {
-                let text = body.base64.ok_or("the blob is missing the field base64")?;
-                Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64 in blob: {error}"))?)
-            }
-            (ValueKind::Integer | ValueKind::Float | ValueKind::Text, _) => {
-                return Err("the value does not match its declared type".to_owned());
-            }
-        }))
     }
 }

@@ -683,7 +683,8 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::super::protocol::Argument;
+    use d3b::functions::CallValue;
+
     use super::*;
 
     #[track_caller]
@@ -691,7 +692,7 @@ mod tests {
         let integers = |integers: &[i64]| integers.iter().copied().map(Value::Integer).collect::<Vec<_>>();
         let named = named
             .iter()
-            .map(|(name, value)| NamedArgument { name: (*name).to_owned(), value: Argument(Value::Integer(*value)) });
+            .map(|(name, value)| NamedArgument { name: (*name).to_owned(), value: CallValue(Value::Integer(*value)) });
         match (in_order(sql, integers(positional), named.collect()), expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, integers(expected), "{sql}"),
             (Err(found), Err(expected)) => assert!(found.detail.contains(expected), "{sql}: {found}"),
