@@ -185,9 +185,6 @@ pub struct ApiError {
     /// The `Retry-After` value in seconds. Not included in the JSON.
     #[serde(skip)]
     pub retry_after: Option<u32>,
-    /// The calls of an incomplete round. Only Hrana reports them.
-    #[serde(skip)]
-    pub missing_results: Option<Box<crate::functions::MissingResults>>,
 }
 
 impl ApiError {

@@ -95,6 +95,37 @@ pub fn row_size(row: &[CallValue]) -> usize {
     32 + row.iter().map(|value| size_of_val(value) + value.0.as_ref().size()).sum::<usize>()
 }
 
+/// How one run of a statement has ended, unless it failed.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Round<T> {
+    /// The statement has run, with this result.
+    Complete(T),
+    /// The statement has had no effect, and must run again with the results of these calls.
+    Incomplete(MissingResults),
+}
+
+impl<T> Round<T> {
+    /// Converts the result.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Round<U> {
+        match self {
+            Round::Complete(result) => Round::Complete(convert(result)),
+            Round::Incomplete(missing) => Round::Incomplete(missing),
+        }
+    }
+
+    /// Returns the result of a statement that has declared no functions.
+    ///
+    /// # Errors
+    ///
+    /// Returns `internal` if the round is incomplete nonetheless.
+    pub fn complete(self) -> Result<T, ApiError> {
+        match self {
+            Round::Complete(result) => Ok(result),
+            Round::Incomplete(_) => Err(ApiError::new(Code::Internal, "a statement called an undeclared function")),
+        }
+    }
+}
+
 /// The calls that the client must evaluate before the next round.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MissingResults {

@@ -111,7 +111,7 @@ pub(crate) async fn query(
         extension,
     };
     let StepResult { result, open } =
-        ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?;
+        ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?.complete()?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open || error.effect == Effect::RolledBack {

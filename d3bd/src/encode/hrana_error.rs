@@ -1,5 +1,6 @@
 //! Hrana error encoding. Codes and message prefixes match libsql-server 0.24, because clients match on them.
 
+use d3b::functions::{MissingResults, RESULTS_MISSING};
 use d3b::{ApiError, Code, Effect, Reason};
 use serde::Serialize;
 
@@ -15,7 +16,7 @@ pub(crate) struct Error {
     #[serde(skip_serializing_if = "Option::is_none")]
     extended_code: Option<String>,
     #[serde(flatten)]
-    missing_results: Option<Box<d3b::functions::MissingResults>>,
+    missing_results: Option<MissingResults>,
     /// The error as the REST API reports it, in [`Dialect::Extended`].
     #[serde(skip_serializing_if = "Option::is_none")]
     problem: Option<serde_json::Value>,
@@ -24,6 +25,43 @@ pub(crate) struct Error {
 impl Error {
     pub(crate) fn new(source: &ApiError, dialect: Dialect) -> Error {
         Error { problem: (dialect == Dialect::Extended).then(|| source.to_json()), ..Error::from(source) }
+    }
+
+    /// Hrana has no other way to report an incomplete round.
+    pub(crate) fn incomplete(missing: MissingResults) -> Error {
+        Error {
+            message: "the statement needs results of the client's functions".to_owned(),
+            code: RESULTS_MISSING.to_owned(),
+            extended_code: None,
+            missing_results: Some(missing),
+            problem: None,
+        }
+    }
+
+    pub(crate) fn encode(&self, dialect: Dialect) -> Vec<u8> {
+        let mut out = Vec::new();
+        if dialect.is_protobuf() {
+            write_bytes(&mut out, 1, &self.message);
+            write_bytes(&mut out, 2, &self.code);
+        } else {
+            d3b::json::write(&mut out, self);
+        }
+        out
+    }
+
+    /// Encodes the cursor entry for a failed step.
+    pub(crate) fn step_entry(&self, step: usize, dialect: Dialect) -> Vec<u8> {
+        let error = self.encode(dialect);
+        if !dialect.is_protobuf() {
+            return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"]
+                .concat();
+        }
+        let mut out = Vec::new();
+        write_entry(&mut out, 3, |out| {
+            write_number(out, 1, step as u64);
+            write_bytes(out, 2, error);
+        });
+        out
     }
 }
 
@@ -46,7 +84,7 @@ impl From<&ApiError> for Error {
         Error {
             message,
             code,
-            missing_results: source.missing_results.clone(),
+            missing_results: None,
             extended_code: source.sqlite_code.and_then(constraint_name),
             problem: None,
         }
@@ -54,38 +92,13 @@ impl From<&ApiError> for Error {
 }
 
 pub(crate) fn encode_error(source: &ApiError, dialect: Dialect) -> Vec<u8> {
-    let mut out = Vec::new();
-    let error = Error::new(source, dialect);
-    if dialect.is_protobuf() {
-        write_bytes(&mut out, 1, error.message);
-        write_bytes(&mut out, 2, error.code);
-    } else {
-        d3b::json::write(&mut out, &error);
-    }
-    out
-}
-
-/// Encodes the cursor entry for a failed step.
-pub(crate) fn step_error(step: usize, source: &ApiError, dialect: Dialect) -> Vec<u8> {
-    let error = encode_error(source, dialect);
-    if !dialect.is_protobuf() {
-        return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"].concat();
-    }
-    let mut out = Vec::new();
-    write_entry(&mut out, 3, |out| {
-        write_number(out, 1, step as u64);
-        write_bytes(out, 2, error);
-    });
-    out
+    Error::new(source, dialect).encode(dialect)
 }
 
 fn code(source: &ApiError) -> String {
     /// SQLite's primary result codes, starting at 2. Code 1, SQLITE_ERROR, is too generic to be useful.
     const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
         CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
-    if source.missing_results.is_some() {
-        return d3b::functions::RESULTS_MISSING.to_owned();
-    }
     let by_reason = match source.reason {
         Some(Reason::Syntax | Reason::IncompleteInput) => Some("SQL_PARSE_ERROR"),
         Some(Reason::NoStatement) => Some("SQL_NO_STATEMENT"),

@@ -237,7 +237,9 @@ impl Encoder {
                 line.push(b'\n');
                 Some(line)
             }
-            Form::HranaEntries { step, dialect, .. } => Some(hrana_error::step_error(step, error, dialect)),
+            Form::HranaEntries { step, dialect, .. } => {
+                Some(hrana_error::Error::new(error, dialect).step_entry(step, dialect))
+            }
             Form::Json(..) | Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } => None,
         }
     }

@@ -16,7 +16,7 @@ use crate::Result;
 use crate::api::context::{RequestContext, json_line, request_digest, respond, set_header};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
-use crate::encode::hrana_error::step_error;
+use crate::encode::hrana_error::Error;
 use crate::encode::protobuf::{write_bytes, write_delimited};
 use crate::encode::{self, RowCounts};
 use crate::server::error::bad_request;
@@ -91,9 +91,8 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
 /// Takes a step's encoded entries. The outcome keeps its status for later conditions.
 fn take_entries(outcome: &mut HranaOutcome, step: usize, dialect: Dialect) -> Vec<u8> {
     match outcome {
-        HranaOutcome::Skipped => Vec::new(),
         HranaOutcome::Done(entries) => std::mem::take(entries),
-        HranaOutcome::Failed(error) => step_error(step, error, dialect),
+        other => other.error(dialect).map_or_else(Vec::new, |error| error.step_entry(step, dialect)),
     }
 }
 
@@ -118,7 +117,10 @@ impl CursorReads {
         let (chunk, outcome) = match self.read().await {
             Ok(chunk) if self.running.is_some() => return Some(chunk),
             Ok(chunk) => (chunk, HranaOutcome::Done(Vec::new())),
-            Err(error) => (step_error(self.outcomes.len(), &error, self.dialect).into(), HranaOutcome::Failed(error)),
+            Err(error) => {
+                let entry = Error::new(&error, self.dialect).step_entry(self.outcomes.len(), self.dialect);
+                (entry.into(), HranaOutcome::Failed(error))
+            }
         };
         self.outcomes.push(outcome);
         Some(chunk)
@@ -132,7 +134,7 @@ impl CursorReads {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form).await?,
             // No rows are returned, so no streaming permit is needed.
-            None => return self.stream.run(statement.clone()?, None, form).await.map(Bytes::from),
+            None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };
         Ok(match result.next().await? {
             Continue(chunk) => {

@@ -18,7 +18,6 @@ use crate::Result;
 use crate::api::context::{self, RequestContext};
 use crate::api::statement::read;
 use crate::encode::dialect::Dialect;
-use crate::encode::hrana_error::Error;
 use crate::server::body::utf8;
 use crate::server::error::bad_request;
 use crate::server::streams;
@@ -29,12 +28,11 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
     let mut stream = Stream::open(ctx, db, None)?;
     let steps = [steps::from_stmt(&mut stream, None, stmt)];
     let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
-    match outcomes.remove(0).into_result() {
+    match outcomes.remove(0) {
+        HranaOutcome::Done(result) => Ok(respond(&HranaResponse::Statement(result), stream)),
+        HranaOutcome::Failed(error) if !matches!(error.code, Code::Constraint | Code::StatementDenied) => Err(error),
         // django-libsql-backend treats any other status as a server failure.
-        Err(error) if matches!(error.code, Code::Constraint | Code::StatementDenied) => {
-            Ok(context::with_status(context::json(&Error::from(&error)), StatusCode::BAD_REQUEST))
-        }
-        result => Ok(respond(&HranaResponse::Statement(result?), stream)),
+        other => Ok(context::with_status(context::json(&other.error(Dialect::Json)), StatusCode::BAD_REQUEST)),
     }
 }
 
@@ -109,8 +107,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
     let mut out = Vec::new();
     write_list(&mut out, run(&mut stream, &steps, Encoding::Plain).await, |out, outcome| match outcome {
         HranaOutcome::Done(result) => out.extend(result),
-        HranaOutcome::Failed(error) => json::write(out, &serde_json::json!({"error": Error::from(&error).message})),
-        HranaOutcome::Skipped => out.extend_from_slice(b"null"),
+        other => json::write(out, &other.error(Dialect::Json).map(|error| serde_json::json!({"error": error.message}))),
     });
     Ok(streams::whole("application/json", out, stream.into_memory()))
 }

@@ -29,6 +29,7 @@ use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
 use crate::Result;
 use crate::api::context::RequestContext;
+use crate::encode::hrana_error::Error;
 use crate::server::error::bad_request;
 use crate::server::streams;
 
@@ -50,12 +51,12 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
     while let Some(request) = requests.next() {
         let name = request.r#type.clone();
         if closed {
-            response.push(&name, Err(bad_request("the stream is closed")));
+            response.push(&name, Err(Error::new(&bad_request("the stream is closed"), dialect)));
         } else if name == "execute" {
             let steps = executes(&mut stream, request, &mut requests);
             stream.is_ending = requests.peek().is_some_and(is_close);
             for outcome in steps::run(&mut stream, &steps, encoding).await {
-                response.push(&name, outcome.into_result().map(HranaResponse::Statement));
+                response.push(&name, outcome.into_result(dialect).map(HranaResponse::Statement));
             }
         } else if name == "close" {
             closed = true;
@@ -63,7 +64,8 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
             response.push(&name, Ok(HranaResponse::Empty));
         } else {
             stream.is_ending = requests.peek().is_some_and(is_close);
-            response.push(&name, Box::pin(respond(&mut stream, request, encoding)).await);
+            let result = Box::pin(respond(&mut stream, request, encoding)).await;
+            response.push(&name, result.map_err(|error| Error::new(&error, dialect)));
         }
     }
     let out = response.finish((!closed).then(|| stream.baton()));
@@ -119,5 +121,7 @@ async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result
     });
     let steps: Vec<Step> = steps.collect();
     let outcomes = steps::run(stream, &steps, encoding).await;
-    outcomes.iter().find_map(HranaOutcome::error).cloned().map_or(Ok(()), Err)
+    outcomes
+        .into_iter()
+        .try_for_each(|outcome| if let HranaOutcome::Failed(error) = outcome { Err(error) } else { Ok(()) })
 }

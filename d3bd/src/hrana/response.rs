@@ -6,10 +6,9 @@ use serde_json::json;
 
 use super::protocol::tag_of;
 use super::steps::HranaOutcome;
-use crate::Result;
 use crate::encode::INITIAL_CAPACITY;
 use crate::encode::dialect::Dialect;
-use crate::encode::hrana_error::{Error, encode_error};
+use crate::encode::hrana_error::Error;
 use crate::encode::protobuf::{write_bytes, write_message, write_number};
 
 /// The response to a successful request.
@@ -35,10 +34,12 @@ impl HranaResponse {
                 out.extend_from_slice(b"\"result\":{\"step_results\":");
                 write_list(out, outcomes, |out, outcome| match outcome {
                     HranaOutcome::Done(result) => out.extend_from_slice(result),
-                    HranaOutcome::Failed(_) | HranaOutcome::Skipped => out.extend_from_slice(b"null"),
+                    HranaOutcome::Failed(_) | HranaOutcome::Incomplete(_) | HranaOutcome::Skipped => {
+                        out.extend_from_slice(b"null")
+                    }
                 });
                 out.extend_from_slice(b",\"step_errors\":");
-                write_list(out, outcomes, |out, outcome| json::write(out, &outcome.error().map(Error::from)));
+                write_list(out, outcomes, |out, outcome| json::write(out, &outcome.error(Dialect::Json)));
                 out.push(b'}');
             }
             HranaResponse::Description(Inspection { parameters, columns, is_explain, is_readonly }) => {
@@ -59,10 +60,10 @@ impl HranaResponse {
             HranaResponse::Statement(result) => write_bytes(out, 1, result),
             HranaResponse::Batch(outcomes) => write_message(out, 1, |out| {
                 for (step, outcome) in (0..).zip(outcomes) {
-                    let (map, value) = match outcome {
-                        HranaOutcome::Done(result) => (1, result),
-                        HranaOutcome::Failed(error) => (2, &encode_error(error, Dialect::Protobuf)),
-                        HranaOutcome::Skipped => continue,
+                    let (map, value) = match (outcome, outcome.error(Dialect::Protobuf)) {
+                        (HranaOutcome::Done(result), _) => (1, result),
+                        (_, Some(error)) => (2, &error.encode(Dialect::Protobuf)),
+                        (_, None) => continue,
                     };
                     write_message(out, map, |out| {
                         write_number(out, 1, step);
@@ -104,7 +105,7 @@ impl PipelineResponse {
     }
 
     /// Appends the result of a request of type `name`.
-    pub fn push(&mut self, name: &str, result: Result<HranaResponse>) {
+    pub fn push(&mut self, name: &str, result: Result<HranaResponse, Error>) {
         let out = &mut self.out;
         let dialect = self.dialect;
         match (result, dialect.is_protobuf()) {
@@ -113,7 +114,7 @@ impl PipelineResponse {
                 let write_response = |out: &mut Vec<u8>| write_message(out, tag, |out| response.write_protobuf(out));
                 write_message(out, 3, |out| write_message(out, 1, write_response));
             }
-            (Err(error), true) => write_message(out, 3, |out| write_bytes(out, 2, encode_error(&error, dialect))),
+            (Err(error), true) => write_message(out, 3, |out| write_bytes(out, 2, error.encode(dialect))),
             (Ok(response), false) => {
                 out.extend_from_slice(b"{\"type\":\"ok\",\"response\":{\"type\":");
                 json::write_string(out, name);
@@ -124,7 +125,7 @@ impl PipelineResponse {
             }
             (Err(error), false) => {
                 out.extend_from_slice(b"{\"type\":\"error\",\"error\":");
-                out.extend(encode_error(&error, dialect));
+                out.extend(error.encode(dialect));
                 out.extend_from_slice(b"},");
             }
         }

@@ -4,7 +4,7 @@
 //! succeeding, and COMMIT. Such a run is executed as one replicated operation. Only transactions that span requests
 //! need to be interactive.
 
-use d3b::functions::Functions;
+use d3b::functions::{Functions, MissingResults, Round};
 use d3b::session::{Flag, Setting};
 use d3b::sql::{StatementInfo, TransactionControl};
 use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement, StatementResult};
@@ -13,6 +13,9 @@ use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
 use super::stream::{Encoding, Stream};
 use crate::Result;
+use crate::encode::dialect::Dialect;
+use crate::encode::hrana_error::Error;
+use crate::server::error::bad_request;
 
 /// A statement with its condition.
 #[derive(Debug)]
@@ -97,6 +100,8 @@ pub(super) enum HranaOutcome {
     Skipped,
     /// The encoded result.
     Done(Vec<u8>),
+    /// The statement needs the results of the client's functions.
+    Incomplete(MissingResults),
     Failed(ApiError),
 }
 
@@ -106,16 +111,22 @@ impl HranaOutcome {
     /// # Errors
     ///
     /// Fails if the step failed or was skipped.
-    pub fn into_result(self) -> Result<Vec<u8>> {
+    pub fn into_result(self, dialect: Dialect) -> Result<Vec<u8>, Error> {
         match self {
             HranaOutcome::Done(result) => Ok(result),
-            HranaOutcome::Failed(error) => Err(error),
-            HranaOutcome::Skipped => Err(ApiError::new(Code::BadRequest, "the statement was not run")),
+            other => Err(other
+                .error(dialect)
+                .unwrap_or_else(|| Error::new(&bad_request("the statement was not run"), dialect))),
         }
     }
 
-    pub fn error(&self) -> Option<&ApiError> {
-        if let HranaOutcome::Failed(error) = self { Some(error) } else { None }
+    /// The error that the client receives, if any.
+    pub fn error(&self, dialect: Dialect) -> Option<Error> {
+        match self {
+            HranaOutcome::Failed(error) => Some(Error::new(error, dialect)),
+            HranaOutcome::Incomplete(missing) => Some(Error::incomplete(missing.clone())),
+            HranaOutcome::Done(_) | HranaOutcome::Skipped => None,
+        }
     }
 }
 
@@ -142,7 +153,7 @@ fn holds(condition: &Condition, status_of: &dyn Fn(usize) -> StepStatus, autocom
 fn status(outcomes: &[HranaOutcome], step: usize) -> StepStatus {
     match outcomes.get(step) {
         Some(HranaOutcome::Done(_)) => StepStatus::Ok,
-        Some(HranaOutcome::Failed(_)) => StepStatus::Error,
+        Some(HranaOutcome::Failed(_) | HranaOutcome::Incomplete(_)) => StepStatus::Error,
         Some(HranaOutcome::Skipped) | None => StepStatus::None,
     }
 }
@@ -181,7 +192,11 @@ pub(super) async fn resume(
             }
             Err(error) => Err(error.clone()),
         };
-        outcomes.push(result.map_or_else(HranaOutcome::Failed, HranaOutcome::Done));
+        outcomes.push(match result {
+            Ok(Round::Complete(result)) => HranaOutcome::Done(result),
+            Ok(Round::Incomplete(missing)) => HranaOutcome::Incomplete(missing),
+            Err(error) => HranaOutcome::Failed(error),
+        });
     }
     outcomes
 }
@@ -231,7 +246,7 @@ async fn run_as_one_operation(
         0 => Ok(Vec::new()),
         // A read needs no log entry.
         1 if !statements[0].sql.info().may_write() && Setting::of(statements[0].sql.info()).is_none() => {
-            let result = stream.run(statements.remove(0), None, form(first)).await;
+            let result = stream.run(statements.remove(0), None, form(first)).await.and_then(Round::complete);
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
         _ => stream.write(statements, false).await.map(|results| {
@@ -316,11 +331,7 @@ mod tests {
 
     #[test]
     fn evaluates_conditions() {
-        let outcomes = [
-            HranaOutcome::Done(Vec::new()),
-            HranaOutcome::Failed(crate::server::error::bad_request("")),
-            HranaOutcome::Skipped,
-        ];
+        let outcomes = [HranaOutcome::Done(Vec::new()), HranaOutcome::Failed(bad_request("")), HranaOutcome::Skipped];
         let check = |json: &str, expected: bool| {
             let due = step("a", Some(json)).condition_holds(&|step| status(&outcomes, step), true);
             assert_eq!(due, expected, "{json}");

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
-use d3b::functions::{Functions, StepFunctions, row_size};
+use d3b::functions::{Functions, Round, StepFunctions, row_size};
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
@@ -280,7 +280,12 @@ impl Stream {
     /// # Errors
     ///
     /// Fails if the statement fails, is not allowed in the stream's current state, or the results exceed their limit.
-    pub async fn run(&mut self, statement: Statement, functions: Option<&Functions>, form: Form) -> Result<Vec<u8>> {
+    pub async fn run(
+        &mut self,
+        statement: Statement,
+        functions: Option<&Functions>,
+        form: Form,
+    ) -> Result<Round<Vec<u8>>> {
         self.check_results()?;
         let info = statement.sql.info().clone();
         let action = self.state.session.route(&info)?;
@@ -289,12 +294,16 @@ impl Stream {
         }
         let result = match action {
             Action::Execute if !info.is_savepoint() => self.run_on_database(statement, functions, form).await,
-            Action::Reply(result) => Ok(self.encode(&result, form)),
-            action => {
-                Box::pin(self.control(action, statement)).await.map(|()| self.encode(&StatementResult::default(), form))
-            }
+            Action::Reply(result) => Ok(Round::Complete(self.encode(&result, form))),
+            action => Box::pin(self.control(action, statement))
+                .await
+                .map(|()| Round::Complete(self.encode(&StatementResult::default(), form))),
         };
-        self.state.session.follow_outcome(&info, result.is_ok(), self.state.transaction.is_some());
+        self.state.session.follow_outcome(
+            &info,
+            matches!(result, Ok(Round::Complete(_))),
+            self.state.transaction.is_some(),
+        );
         result
     }
 
@@ -304,18 +313,18 @@ impl Stream {
         statement: Statement,
         functions: Option<&Functions>,
         form: Form,
-    ) -> Result<Vec<u8>> {
+    ) -> Result<Round<Vec<u8>>> {
         let result = if !self.is_autocommit() {
             Box::pin(self.run_round(statement, functions, form.shown())).await?
         } else if self.needs_transaction(&statement.sql, functions.is_some()) {
             Box::pin(self.run_in_own_transaction(statement, functions, form.shown())).await?
         } else if self.needs_counters(&statement.sql) {
             // Run reads as writes too, because read connections do not have the counters.
-            Box::pin(self.write(vec![statement], true)).await?.into_iter().next().unwrap_or_default()
+            Round::Complete(Box::pin(self.write(vec![statement], true)).await?.into_iter().next().unwrap_or_default())
         } else {
-            return self.execute(statement, form).await;
+            return self.execute(statement, form).await.map(Round::Complete);
         };
-        Ok(self.encode(&result, form))
+        Ok(result.map(|result| self.encode(&result, form)))
     }
 
     /// Whether the statement reads counters set by earlier statements, such as `last_insert_rowid()`.
@@ -525,7 +534,7 @@ impl Stream {
     /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
     /// ends it. Otherwise they would be autocommitted one by one.
     async fn run_in_transaction(&mut self, statement: Statement, shown: ResultParts) -> Result<StatementResult> {
-        self.run_round(statement, None, shown).await
+        self.run_round(statement, None, shown).await?.complete()
     }
 
     /// Like [`Stream::run_in_transaction`], with the client's functions.
@@ -534,7 +543,7 @@ impl Stream {
         statement: Statement,
         functions: Option<&Functions>,
         shown: ResultParts,
-    ) -> Result<StatementResult> {
+    ) -> Result<Round<StatementResult>> {
         let BatonTransaction { id, statements, committing, .. } =
             *self.state.transaction.as_ref().ok_or_else(no_transaction)?;
         if committing {
@@ -561,20 +570,22 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };
-        let reply = self.handle().transactions().run(db, &id, request, self.deadline()).await;
-        if let Err(ApiError { missing_results: Some(missing), .. }) = &reply {
-            self.result_bytes +=
-                missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum::<usize>();
-            let _ = self.memory.grow(self.result_bytes);
-        }
-        let reply = reply?;
+        let reply = match self.handle().transactions().run(db, &id, request, self.deadline()).await? {
+            Round::Complete(reply) => reply,
+            Round::Incomplete(missing) => {
+                self.result_bytes +=
+                    missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum::<usize>();
+                let _ = self.memory.grow(self.result_bytes);
+                return Ok(Round::Incomplete(missing));
+            }
+        };
         match &mut self.state.transaction {
             Some(transaction) if reply.open => transaction.statements += 1,
             transaction => *transaction = None,
         }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.session.counters = result.counters;
-        Ok(result)
+        Ok(Round::Complete(result))
     }
 
     /// Runs an autocommit statement for which [`Stream::needs_transaction`] is true.
@@ -586,7 +597,7 @@ impl Stream {
         statement: Statement,
         functions: Option<&Functions>,
         shown: ResultParts,
-    ) -> Result<StatementResult> {
+    ) -> Result<Round<StatementResult>> {
         let counters = self.state.session.counters;
         let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
@@ -594,9 +605,9 @@ impl Stream {
             self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }).await?;
         }
         let result = match self.run_round(statement, functions, shown).await {
-            Err(error) if error.missing_results.is_some() => {
+            Ok(incomplete @ Round::Incomplete(_)) => {
                 self.state.suspended = self.state.transaction.take();
-                return Err(error);
+                return Ok(incomplete);
             }
             Ok(result) if !writes => Ok(result),
             Ok(result) if self.request.is_some() => return Ok(result),

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
-use d3b::functions::{MissingResults, StepFunctions};
+use d3b::functions::{MissingResults, Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId,
@@ -259,7 +259,7 @@ impl TransactionApi<'_> {
         id: &TransactionId,
         request: StatementRequest,
         deadline: Instant,
-    ) -> Result<StepResult, ApiError> {
+    ) -> Result<Round<StepResult>, ApiError> {
         let running = self.handle.inner.running.begin(&db, StatementKind::read(&request.statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
@@ -271,12 +271,9 @@ impl TransactionApi<'_> {
                 if let Ok(result) = &result {
                     running.statement.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
-                Ok(StepResult { result, open })
+                Ok(Round::Complete(StepResult { result, open }))
             }
-            Ok(TransactionReply::Incomplete(missing)) => Err(ApiError {
-                missing_results: Some(Box::new(missing)),
-                ..ApiError::new(Code::SqlError, "the statement needs results of the client's functions")
-            }),
+            Ok(TransactionReply::Incomplete(missing)) => Ok(Round::Incomplete(missing)),
             Ok(other) => Err(unexpected(&other)),
             Err(rejection) => Err(about(&db, rejection)),
         }
