@@ -143,6 +143,13 @@ impl Stream {
         }
     }
 
+    /// Rolls back an autocommit statement that is between rounds. Its write lock would block the stream's next write.
+    async fn abandon_rounds(&mut self) {
+        if self.state.suspended.is_some() {
+            self.close().await;
+        }
+    }
+
     /// Whether no transaction is open. One whose COMMIT has failed stays open until it is rolled back.
     pub fn is_autocommit(&self) -> bool {
         self.state.transaction.is_none()
@@ -289,8 +296,8 @@ impl Stream {
         self.check_results()?;
         let info = statement.sql.info().clone();
         let action = self.state.session.route(&info)?;
-        if self.state.suspended.is_some() && functions.is_none() && info.may_write() {
-            self.close().await;
+        if functions.is_none() && info.may_write() {
+            self.abandon_rounds().await;
         }
         let result = match action {
             Action::Execute if !info.is_savepoint() => self.run_on_database(statement, functions, form).await,
@@ -379,9 +386,7 @@ impl Stream {
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
         self.check_results()?;
-        if self.state.suspended.is_some() {
-            self.close().await;
-        }
+        self.abandon_rounds().await;
         let operation =
             Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None, autocommit };
         let reply = self.handle().write(operation, self.write_options()).await?;
@@ -429,9 +434,7 @@ impl Stream {
     }
 
     async fn begin(&mut self, mode: TransactionMode) -> Result<()> {
-        if self.state.suspended.is_some() {
-            self.close().await;
-        }
+        self.abandon_rounds().await;
         let options = BeginOptions {
             mode,
             foreign_keys: self.state.session.settings.is_on(Flag::ForeignKeys),
