@@ -454,6 +454,20 @@ fn table_valued_functions_are_qualified_with_temp() {
     check(violations);
 }
 
+/// Programs decide by an error's code, reason and effect. One module translates SQLite's messages to those.
+#[test]
+fn no_decisions_from_message_text() {
+    let texts = [".detail", ".message", ".hint", "error.to_string()", ".hint.as_deref()"];
+    let tests = [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", ".split_once(", " == \"", " == Some("];
+    let patterns: Vec<String> = texts.iter().flat_map(|text| tests.map(|test| format!("{text}{test}"))).collect();
+    let mut violations = Vec::new();
+    for source in rust("").iter().filter(|source| !source.is_test()) {
+        let found = source.shipped().filter(|(_, line)| patterns.iter().any(|pattern| line.contains(pattern)));
+        violations.extend(found.map(|(number, _)| format!("{}:{number}: use a Reason", source.path)));
+    }
+    check(violations);
+}
+
 #[test]
 fn no_todos_or_ignored_tests() {
     let words = [

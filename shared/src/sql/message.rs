@@ -60,6 +60,12 @@ pub fn about_filter(message: &str) -> String {
     message.replace("partial index WHERE clauses", "filters")
 }
 
+/// Whether a line of `PRAGMA integrity_check` output refers to `index`.
+pub fn is_about(finding: &str, index: &str) -> bool {
+    finding.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
+        || finding.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
+}
+
 /// A row of [`PRAGMA integrity_check`](https://sqlite.org/pragma.html#pragma_integrity_check).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Finding<'a> {

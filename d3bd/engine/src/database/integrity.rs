@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
-use d3b::sql::message::Finding;
+use d3b::sql::message::{Finding, is_about};
 use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
-use d3b_sqlite::indexes::is_about;
 use d3b_sqlite::missing;
 use rusqlite::{Connection, ErrorCode, ffi};
 

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 
+use d3b::sql::message::is_about;
 use d3b::sql::{TokenKind, quoted_name, tokens};
 use rusqlite::{Connection, ErrorCode, ffi};
 
@@ -91,12 +92,6 @@ impl IndexDefinition {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
         connection.execute(sql, []).map(drop)
     }
-}
-
-/// Whether a line of `PRAGMA integrity_check` output refers to `index`.
-pub fn is_about(finding: &str, index: &str) -> bool {
-    finding.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
-        || finding.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
 }
 
 /// Returns a database's computed indexes.
