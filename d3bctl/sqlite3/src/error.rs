@@ -80,3 +80,23 @@ impl From<ClientError> for Error {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_the_messages_that_programs_match_on() {
+        let convert = |code, detail| {
+            let Error { code, message } = ApiError::new(code, detail).with_hint("a hint").into();
+            (code, message)
+        };
+        let unique = "UNIQUE constraint failed: t.x";
+        assert_eq!(convert(Code::Constraint, unique), (ffi::SQLITE_CONSTRAINT, unique.to_owned()));
+        assert_eq!(
+            convert(Code::Busy, "a transaction holds the lock"),
+            (ffi::SQLITE_BUSY, "database is locked".to_owned())
+        );
+        assert_eq!(convert(Code::NoQuorum, "no quorum"), (ffi::SQLITE_IOERR, "d3b: no quorum (a hint)".to_owned()));
+    }
+}

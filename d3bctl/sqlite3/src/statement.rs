@@ -313,3 +313,18 @@ fn expands_star(sql: &Sql) -> bool {
         && !sql.info().is_ddl()
         && tokens().zip(tokens().skip(1)).any(|(before, token)| token.text == "*" && starts_column(before))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_star_in_a_column_list_depends_on_the_schema() {
+        for sql in ["SELECT * FROM t", "SELECT 1, t.* FROM t", "DELETE FROM t RETURNING *"] {
+            assert!(expands_star(&sql.into()), "{sql}");
+        }
+        for sql in ["SELECT count(*), 2 * 3, '*' /* * */ FROM t", "CREATE VIEW v AS SELECT * FROM t"] {
+            assert!(!expands_star(&sql.into()), "{sql}");
+        }
+    }
+}

@@ -12,7 +12,7 @@ pub struct Link {
     /// Path that the program opens; an existing file is kept as PATH.before-d3b
     #[arg(value_hint = ValueHint::FilePath)]
     pub path: PathBuf,
-    /// Link even if the file has changes that the database lacks, or is linked to another database
+    /// Link even if the file has changes that are not in the database, or is linked to another database
     #[arg(long)]
     pub force: bool,
 }

@@ -79,7 +79,8 @@ pub(crate) fn find(name: &str) -> Option<*mut c_void> {
 
 /// Ends the process, as the dynamic linker does when a program calls an undefined function.
 pub(crate) fn missing(name: &str) -> ! {
-    let cause = if *LIBRARY == 0 { "cannot load the real SQLite" } else { "the real SQLite lacks this function" };
+    let cause =
+        if *LIBRARY == 0 { "cannot load the real SQLite" } else { "the real SQLite does not have this function" };
     eprintln!("d3b: {name}: {cause}; set D3B_SQLITE_LIBRARY to the path of the program's libsqlite3.so.0");
     // SAFETY: it has no preconditions.
     unsafe { libc::_exit(127) }

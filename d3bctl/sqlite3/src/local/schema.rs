@@ -273,3 +273,14 @@ unsafe extern "C" fn authorize(
     copy.has_ignored.set(copy.has_ignored.get() || verdict == ffi::SQLITE_IGNORE);
     verdict
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_functions_behind_calls_and_operators() {
+        let called = called_functions("SELECT \"Slug\" (a), b REGEXP 'f(x)', c->>'$.d' /* g() */ FROM t");
+        assert_eq!(called, ["slug", "regexp", "->", "->>"].map(str::to_owned).into());
+    }
+}

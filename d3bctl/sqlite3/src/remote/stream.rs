@@ -84,7 +84,7 @@ struct Transaction {
     failure: Option<Error>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Autocommit,
     InTransaction,
@@ -93,7 +93,7 @@ enum Kind {
 }
 
 /// What to do about a failure.
-#[derive(PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Recovery {
     None,
     Repeat,
@@ -367,6 +367,32 @@ impl Stream {
                 Failure::Local(Error::new(code, format!("{message}; the transaction may or may not have committed")))
             }
             _ => failure,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks the table at the top of this file.
+    #[test]
+    fn recovery_never_runs_a_statement_twice_in_one_transaction() {
+        let server = |code| Failure::Server(Box::new(ApiError::new(code, "")));
+        let lost = || Failure::Transport(Error::io("connection reset"));
+        for (failure, kind, expected) in [
+            (lost(), Kind::Autocommit, Recovery::Repeat),
+            (lost(), Kind::Commit, Recovery::Repeat),
+            (lost(), Kind::InTransaction, Recovery::Replay),
+            (server(Code::OutcomeUnknown), Kind::Commit, Recovery::Repeat),
+            (server(Code::NotReady), Kind::InTransaction, Recovery::Replay),
+            (server(Code::Overloaded), Kind::InTransaction, Recovery::Repeat),
+            (server(Code::TransactionNotFound), Kind::Commit, Recovery::Replay),
+            (server(Code::TransactionNotFound), Kind::Autocommit, Recovery::None),
+            (server(Code::Constraint), Kind::InTransaction, Recovery::None),
+            (server(Code::DiskFull), Kind::Autocommit, Recovery::None),
+        ] {
+            assert_eq!(Recovery::after(&failure, kind), expected, "{kind:?}: {:?}", Error::from(failure));
         }
     }
 }
