@@ -42,21 +42,17 @@ impl<'a> SqlToken<'a> {
         self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 
-    /// Returns the unquoted identifier.
+    /// Returns the unquoted identifier, or `None` if the token is something else or unterminated.
     pub fn name(&self) -> Option<String> {
         match self.kind {
             TokenKind::Word => Some(self.text.to_owned()),
-            TokenKind::Quoted => {
-                let mut inner = self.text.chars();
-                let open = inner.next()?;
-                let close = inner.next_back()?;
-                let inner = inner.as_str();
-                if open == '[' {
-                    Some(inner.to_owned())
-                } else {
-                    Some(inner.replace(&format!("{close}{close}"), &close.to_string()))
+            TokenKind::Quoted => match self.text.split_at(1) {
+                ("[", rest) => rest.strip_suffix(']').map(str::to_owned),
+                (quote, rest) => {
+                    let is_closed = rest.matches(quote).count() % 2 == 1;
+                    rest.strip_suffix(quote).filter(|_| is_closed).map(|inner| inner.replace(&quote.repeat(2), quote))
                 }
-            }
+            },
             _ => None,
         }
     }
@@ -171,7 +167,9 @@ mod tests {
         assert_eq!(name("\"a\"\"b\" x").as_deref(), Some("a\"b"));
         assert_eq!(name("[a b]").as_deref(), Some("a b"));
         assert_eq!(name("ab-c").as_deref(), Some("ab"));
-        assert_eq!(name("'"), None);
+        for unterminated in ["'", "\"ab", "\"a\"\"", "[ab"] {
+            assert_eq!(name(unterminated), None, "{unterminated}");
+        }
         assert_eq!(name("1"), None);
     }
 

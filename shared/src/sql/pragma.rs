@@ -116,13 +116,12 @@ pub fn rule(name: &str) -> Option<PragmaRule> {
     PRAGMAS.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule)
 }
 
-/// Parses a boolean PRAGMA value the way SQLite does.
+/// Parses a boolean PRAGMA value the way SQLite does. Of a number, only the lowest byte of its integer part counts.
 pub fn is_true(value: &str) -> bool {
-    ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
-        || value
-            .strip_prefix("0x")
-            .map_or_else(|| value.parse(), |hex| u64::from_str_radix(hex, 16))
-            .is_ok_and(|number| number != 0)
+    let number = value.strip_prefix('+').unwrap_or(value).to_ascii_lowercase();
+    let (digits, radix) = number.strip_prefix("0x").map_or((number.as_str(), 10), |hex| (hex, 16));
+    let digits = digits.split(|c: char| !c.is_digit(radix)).next().unwrap_or_default();
+    ["on", "yes", "true"].contains(&number.as_str()) || i32::from_str_radix(digits, radix).is_ok_and(|it| it % 256 != 0)
 }
 
 /// Whether setting a [`PragmaRule::Pinned`] PRAGMA to `value` asks for the behavior that it already has.
@@ -144,6 +143,11 @@ pub struct Pragma {
     pub value: Option<String>,
 }
 
+/// Whether tokens can be the parts of one number. An exponent directly after the decimal point is a word.
+fn is_number(parts: &[SqlToken<'_>]) -> bool {
+    parts[0].kind == TokenKind::Other && parts.windows(2).all(|it| it[1].kind == TokenKind::Other || it[0].text == ".")
+}
+
 impl Pragma {
     /// Parses the tokens after `PRAGMA`. Returns `None` if they are malformed, or name a schema other than `main` and `temp`.
     pub(super) fn parse(words: &[SqlToken<'_>]) -> Option<Pragma> {
@@ -162,9 +166,7 @@ impl Pragma {
             None => None,
             Some([value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
             // The lexer splits a number at its signs and decimal point.
-            Some(number @ [_, _, ..]) if number.iter().all(|part| part.kind == TokenKind::Other) => {
-                Some(number.iter().map(|part| part.text).collect())
-            }
+            Some(number @ [_, _, ..]) if is_number(number) => Some(number.iter().map(|part| part.text).collect()),
             Some(_) => return None,
         };
         Some(Pragma { name: name.name()?.to_ascii_lowercase(), value })

@@ -29,6 +29,8 @@ const CASES: &[&str] = &[
     "SAVEPOINT a; RELEASE a; ROLLBACK TO a",
     // PRAGMAs.
     "PRAGMA foreign_keys; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; INSERT INTO t VALUES(1, 7); SELECT p FROM t",
+    "PRAGMA foreign_keys = 1.0; PRAGMA foreign_keys; PRAGMA foreign_keys = 256; PRAGMA foreign_keys; \
+     PRAGMA foreign_keys = +0X1; PRAGMA foreign_keys; PRAGMA foreign_keys = -1; PRAGMA foreign_keys",
     "BEGIN; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; COMMIT; PRAGMA foreign_keys",
     "PRAGMA defer_foreign_keys = ON; BEGIN; INSERT INTO t VALUES(1, 2); PRAGMA defer_foreign_keys; \
      INSERT INTO p VALUES(2); COMMIT; PRAGMA defer_foreign_keys",
