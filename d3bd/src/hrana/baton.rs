@@ -63,6 +63,7 @@ impl Baton {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok();
         let body = bytes.as_deref().and_then(|bytes| bytes.strip_prefix(&[VERSION]));
         let state = body.and_then(|body| postcard::take_from_bytes::<Baton>(body).ok());
+        let state = state.filter(|(state, _)| state.session.is_within_limits());
         let Some((state, [])) = state else {
             return Err(bad_request("invalid baton").with_hint("open a new stream"));
         };

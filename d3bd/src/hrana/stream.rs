@@ -265,6 +265,7 @@ impl Stream {
         self.state.transaction.is_none()
             && self.state.temporary.is_empty()
             && !self.is_like_case_sensitive()
+            && !self.state.session.settings.is_on(Flag::DeferForeignKeys)
             && sql.info().is_query()
             && !sql.info().involves_pragma()
             && !self.needs_counters(sql)

@@ -55,6 +55,11 @@ impl Session {
         self.nesting.is_open()
     }
 
+    /// Whether a session that a client has supplied is within the limits that [`Session::route`] enforces.
+    pub fn is_within_limits(&self) -> bool {
+        self.nesting.is_within_limits()
+    }
+
     /// Whether foreign keys are enforced although the client has not asked for that, or has tried to turn them off. SQLite's
     /// default is off, so the author of a file would not expect cascades.
     pub fn has_unexpected_keys(&self) -> bool {
@@ -105,7 +110,7 @@ impl Session {
                 self.settings.set(setting, value);
             }
         }
-        if !self.in_transaction() && (was_open || statement.may_write()) {
+        if !self.in_transaction() && (was_open || commits(statement)) {
             self.end_transaction();
         }
     }
@@ -118,7 +123,7 @@ impl Session {
         }
         match (self.in_transaction(), in_transaction) {
             (false, true) => self.nesting.follow(&TransactionControl::Begin(TransactionMode::Deferred)),
-            (was_open, false) if was_open || statement.may_write() => self.end_transaction(),
+            (was_open, false) if was_open || commits(statement) => self.end_transaction(),
             _ => {}
         }
     }
@@ -129,6 +134,11 @@ impl Session {
         self.expects_no_keys = false;
         self.settings.reset(Flag::DeferForeignKeys);
     }
+}
+
+/// Whether SQLite runs a statement in a transaction of its own, unless one is open.
+fn commits(statement: &StatementInfo) -> bool {
+    statement.may_write() || *statement == StatementInfo::Query
 }
 
 fn setting_of(statement: &StatementInfo) -> Option<(Setting, &Pragma)> {
@@ -170,6 +180,16 @@ mod tests {
     #[test]
     fn state_does_not_grow_with_savepoints_after_begin() {
         assert_eq!(after(&format!("BEGIN; {}", "SAVEPOINT a; ROLLBACK TO a;".repeat(100))), after("BEGIN"));
+    }
+
+    #[test]
+    fn remembered_savepoints_are_limited() {
+        let mut session = after(&"SAVEPOINT a;".repeat(1_000));
+        let savepoint = StatementInfo::of("SAVEPOINT a");
+        assert!(session.is_within_limits());
+        assert_eq!(session.route(&savepoint).unwrap_err().code, Code::TooLarge);
+        session.follow(&savepoint);
+        assert!(!session.is_within_limits());
     }
 
     #[test]

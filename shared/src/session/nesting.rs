@@ -6,8 +6,10 @@ use super::{Action, sqlite_error};
 use crate::sql::TransactionControl;
 use crate::{Code, Rejection};
 
-/// Maximum total size of the savepoint names that are remembered, in bytes. Each counts one byte more than its length.
-const NAMES_BYTES_MAX: usize = 512 << 10;
+/// Maximum number of savepoints that are remembered.
+const NAMES_MAX: usize = 1_000;
+/// Maximum length of a remembered name, in bytes.
+const NAME_BYTES_MAX: usize = 500;
 
 const SQLITE_ERROR: i32 = 1;
 
@@ -44,14 +46,19 @@ impl Nesting {
             (T::Commit, false) => refuse("cannot commit - no transaction is active"),
             (T::Rollback, true) => Ok(Action::Rollback),
             (T::Rollback, false) => refuse("cannot rollback - no transaction is active"),
-            (T::Savepoint(name), _) if !self.has_room_for(name) => {
-                let detail = format!("the names of the open savepoints exceed {} KiB", NAMES_BYTES_MAX >> 10);
-                Err(Rejection::new(Code::TooLarge, detail).with_hint("release savepoints, or use shorter names"))
+            // Only SQLite tracks these.
+            (T::Savepoint(_) | T::Release(_) | T::RollbackTo(_), _) if *self == Nesting::Begun => Ok(Action::Execute),
+            (T::Savepoint(name), _) if self.names().len() >= NAMES_MAX || name.len() > NAME_BYTES_MAX => {
+                let detail =
+                    format!("at most {NAMES_MAX} savepoints can be open, with names of at most {NAME_BYTES_MAX} bytes");
+                Err(Rejection::new(Code::TooLarge, detail).with_hint("release savepoints, or start with BEGIN"))
             }
             (T::Savepoint(_), false) => Ok(Action::BeginWithSavepoint),
-            (T::Release(name) | T::RollbackTo(name), false) => refuse(&format!("no such savepoint: {name}")),
-            (T::Release(name), true) if self.depth_of(name) == Some(0) => Ok(Action::Commit),
-            (T::Savepoint(_) | T::Release(_) | T::RollbackTo(_), true) => Ok(Action::Execute),
+            (T::Release(name) | T::RollbackTo(name), _) if self.depth_of(name).is_none() => {
+                refuse(&format!("no such savepoint: {name}"))
+            }
+            (T::Release(name), _) if self.depth_of(name) == Some(0) => Ok(Action::Commit),
+            (T::Savepoint(_) | T::Release(_) | T::RollbackTo(_), _) => Ok(Action::Execute),
         }
     }
 
@@ -79,7 +86,7 @@ impl Nesting {
         self.names().iter().rposition(|known| known.eq_ignore_ascii_case(name))
     }
 
-    fn has_room_for(&self, name: &str) -> bool {
-        self.names().iter().map(|known| known.len() + 1).sum::<usize>() + name.len() < NAMES_BYTES_MAX
+    pub(super) fn is_within_limits(&self) -> bool {
+        self.names().len() <= NAMES_MAX && self.names().iter().all(|name| name.len() <= NAME_BYTES_MAX)
     }
 }

@@ -27,6 +27,7 @@ const CASES: &[&str] = &[
     "ROLLBACK",
     "RELEASE a",
     "SAVEPOINT a; RELEASE a; ROLLBACK TO a",
+    "SAVEPOINT a; RELEASE b",
     // PRAGMAs.
     "PRAGMA foreign_keys; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; INSERT INTO t VALUES(1, 7); SELECT p FROM t",
     "PRAGMA foreign_keys = 1.0; PRAGMA foreign_keys; PRAGMA foreign_keys = 256; PRAGMA foreign_keys; \
@@ -35,6 +36,7 @@ const CASES: &[&str] = &[
     "PRAGMA defer_foreign_keys = ON; BEGIN; INSERT INTO t VALUES(1, 2); PRAGMA defer_foreign_keys; \
      INSERT INTO p VALUES(2); COMMIT; PRAGMA defer_foreign_keys",
     "PRAGMA defer_foreign_keys = ON; INSERT INTO p VALUES(2); PRAGMA defer_foreign_keys",
+    "PRAGMA defer_foreign_keys = ON; SELECT * FROM p; PRAGMA defer_foreign_keys",
     "PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES(-1, 1); PRAGMA ignore_check_constraints = 0; \
      INSERT INTO t VALUES(-2, 1)",
     "BEGIN; PRAGMA recursive_triggers = 1; ROLLBACK; PRAGMA recursive_triggers; PRAGMA legacy_alter_table",

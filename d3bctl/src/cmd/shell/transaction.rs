@@ -80,6 +80,7 @@ impl Shell {
     pub(super) fn check_transaction(&mut self, error: &CliError) {
         if error.api_error().is_some_and(|error| error.effect == Effect::RolledBack) {
             self.transaction = None;
+            self.state.end_transaction();
         }
         let lost = match error {
             // After Ctrl-C it may still be open.
