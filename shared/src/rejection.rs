@@ -58,11 +58,12 @@ pub enum Reason {
     Other,
 }
 
-/// What a failed statement or operation has done.
+/// What a failed request has done. This says nothing about an earlier attempt with the same idempotency key, unless the
+/// log has rejected the retry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {
-    /// Nothing. An open transaction stays open.
+    /// It has changed nothing. After `conflict`, the client must still roll back its transaction.
     #[default]
     None,
     /// Its changes remain, as with [`OR FAIL`](https://sqlite.org/lang_conflict.html).

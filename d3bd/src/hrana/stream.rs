@@ -522,7 +522,8 @@ impl Stream {
             {
                 Ok(_) => {
                     self.note_committed();
-                    return Err(state_error("cannot rollback - the transaction was committed"));
+                    let error = state_error("cannot rollback - the transaction was committed");
+                    return Err(ApiError { effect: Effect::Kept, ..error });
                 }
                 Err(error) if committing && (!is_rejection(&error) || error.code == Code::Busy) => {
                     self.state.transaction.iter_mut().for_each(|transaction| transaction.committing = true);

@@ -3,6 +3,7 @@
 //! The wording is that of SQLite 3.55 and of the older versions that linked programs use. The engine's `messages` test
 //! checks it against the bundled SQLite.
 
+use super::lexer::{TokenKind, tokens};
 use crate::Reason;
 
 /// Messages that consist of a prefix and a name.
@@ -24,7 +25,8 @@ const NAMED: &[(&str, Reason)] = &[
 /// Returns the reason for one of SQLite's error messages, and the name of the object that it is about.
 pub fn translate(message: &str) -> Option<(Reason, Option<&str>)> {
     let named = NAMED.iter().find_map(|(prefix, reason)| Some((*reason, message.strip_prefix(prefix)?)));
-    let missing_column = || Some((Reason::NoSuchColumn, message.split_once(" has no column named ")?.1));
+    let missing_column =
+        || Some((Reason::NoSuchColumn, message.strip_prefix("table ")?.split_once(" has no column named ")?.1));
     let existing = || Some((Reason::ObjectExists, message.strip_suffix(" already exists")?.split_once(' ')?.1));
     let reason = match message {
         "incomplete input" => Reason::IncompleteInput,
@@ -44,10 +46,10 @@ pub fn reason(message: &str) -> Option<Reason> {
     translate(message).map(|(reason, _)| reason)
 }
 
-/// Removes what SQLite adds to a name: double quotes, advice after them, and the parentheses of a function.
+/// Removes what SQLite adds to a name: quotes, advice after them, and the parentheses of a function.
 fn bare(name: &str) -> &str {
-    let quoted = name.strip_prefix('"').and_then(|rest| rest.rsplit_once('"'));
-    quoted.map_or(name.trim_end_matches("()"), |(name, _)| name)
+    let quoted = tokens(name).next().filter(|token| token.kind == TokenKind::Quoted && token.name().is_some());
+    quoted.map_or(name.trim_end_matches("()"), |token| &token.text[1..token.text.len() - 1])
 }
 
 /// Whether a message may contain the schema name of the copy that `VACUUM` makes, which SQLite chooses at random.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use d3b::functions::CallValue;
 use d3b::sql::quoted_name;
-use d3b::{Value, sql};
+use d3b::{Reason, Value, sql};
 use libsqlite3_sys as ffi;
 
 use super::handles::{Db, Handle, Locked, Shared, Stmt, Text, export, lookup, register, unregister};
@@ -101,7 +101,11 @@ impl Blob {
         // SQLite would take the unqualified name of a missing column for a string.
         let query =
             format!("SELECT typeof(t.{column}), CAST(t.{column} AS BLOB) FROM {table} t WHERE _rowid_ = {rowid}");
-        let message = match db.query(&query)?.pop().as_deref_mut() {
+        let rows = db.query(&query).map_err(|error| match error.reason() {
+            Some(Reason::NoSuchColumn) => Error::new(error.code, format!("no such column: {column}")),
+            _ => error,
+        });
+        let message = match rows?.pop().as_deref_mut() {
             Some([Value::Text(kind), Value::Blob(bytes)]) if kind == "blob" || kind == "text" => {
                 self.bytes.replace(std::mem::take(bytes));
                 self.rowid.set(rowid);

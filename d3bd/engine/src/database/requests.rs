@@ -182,13 +182,9 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
             if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
                 && (has_expired || may_have_expired(database, key_ms, time_ms)?) =>
         {
-            Verdict::Rejected(
-                Rejection::new(
-                    Code::KeyExpired,
-                    "the idempotency key is older than 24 hours, so it can no longer be checked for duplicates",
-                )
-                .with_hint("check whether the request took effect, then use a new key"),
-            )
+            let detail = "the idempotency key is older than 24 hours, so it can no longer be checked for duplicates";
+            let expired = Rejection { effect: Effect::Unknown, ..Rejection::new(Code::KeyExpired, detail) };
+            Verdict::Rejected(expired.with_hint("check whether the request took effect, then use a new key"))
         }
         Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Rejected(
             Rejection::new(Code::KeyExpired, "the idempotency key's timestamp is more than 5 minutes in the future")

@@ -28,6 +28,7 @@ fn translates_the_messages_of_the_bundled_sqlite() {
         ("CREATE VIRTUAL TABLE v USING fts5(x, tokenize=k)", Reason::NoSuchTokenizer, Some("k")),
         ("CREATE VIRTUAL TABLE v USING fts4(x, tokenize=k)", Reason::NoSuchTokenizer, Some("k")),
         ("CREATE TABLE \"a b\"(x)", Reason::ObjectExists, Some("a b")),
+        ("CREATE TABLE [a b](x)", Reason::ObjectExists, Some("a b")),
         ("CREATE INDEX i ON t(x)", Reason::ObjectExists, Some("i")),
         ("SELECT * FROM t INDEXED BY i", Reason::NoQueryPlan, None),
     ] {
