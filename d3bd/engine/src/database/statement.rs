@@ -1,6 +1,6 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
-use d3b::sql::{Sql, SqlToken, StatementInfo, quoted_name, significant_tokens};
+use d3b::sql::{Sql, StatementInfo, quoted_name, significant_tokens};
 use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
@@ -47,7 +47,7 @@ pub(crate) fn run(
     let mut resize = None;
     let mut has_indexed_vector = false;
     let has_virtual_tables = database.has_virtual_tables()?;
-    if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables) {
+    if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables, &database.guard) {
         database.recorder.meter().may_add.set(true);
     }
     if !is_data {
@@ -130,18 +130,26 @@ pub(crate) fn run(
 }
 
 /// Whether a statement only reads or deletes, apart from its triggers. See [`super::size::Size::may_follow`].
-fn only_removes(sql: &Sql, has_virtual_tables: bool) -> bool {
-    // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
-    let is_delete_command = || {
-        let head: Vec<_> = significant_tokens(sql).skip_while(|token| token.text == ";").take(7).collect();
-        let names_table = |it: &[SqlToken<'_>]| it[0].name().is_some_and(|table| it[2].names(&table));
-        let has_command = head.windows(3).any(|it| it[1].text == "(" && names_table(it));
-        head[0].is("INSERT") && has_command && sql.contains("'delete'")
-    };
+fn only_removes(sql: &Sql, has_virtual_tables: bool, guard: &Guard) -> bool {
+    use StatementInfo as S;
     match sql.info() {
-        StatementInfo::Insert => has_virtual_tables && is_delete_command(),
-        info => *info == StatementInfo::Delete || !info.may_write(),
+        S::Delete => true,
+        S::Insert => has_virtual_tables && is_delete_command(sql, guard),
+        info @ (S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid) => !info.may_write(),
+        S::Update | S::Create { .. } | S::Alter | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => false,
     }
+}
+
+/// FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
+fn is_delete_command(sql: &Sql, guard: &Guard) -> bool {
+    let mut tokens = significant_tokens(sql);
+    let Some(table) = tokens.by_ref().take_while(|token| token.text != "(").last().and_then(|token| token.name())
+    else {
+        return false;
+    };
+    let has_command_column = guard.is_virtual_table(&table) && tokens.next().is_some_and(|column| column.names(&table));
+    let values = tokens.skip_while(|token| !token.is_any(&["VALUES", "SELECT"])).skip(1);
+    has_command_column && values.filter(|token| token.text != "(").take(1).any(|token| token.text == "'delete'")
 }
 
 /// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.

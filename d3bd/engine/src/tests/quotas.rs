@@ -123,7 +123,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
 fn deletes_may_grow_a_full_database_within_a_bound() {
     let mut lab = shop();
     let schema = "CREATE VIRTUAL TABLE f USING fts5(x, content=''); INSERT INTO f(rowid, x) VALUES(1, 'a b c');
-        INSERT INTO t(x) VALUES(100), (200), (1000000); CREATE TABLE audit(x);
+        INSERT INTO t(x) VALUES(100), (200), (1000000); CREATE TABLE audit(x); CREATE TABLE p(p, x);
         CREATE TRIGGER audit AFTER DELETE ON t BEGIN INSERT INTO audit VALUES(zeroblob(old.x)); END";
     results(&lab.one(script(schema)));
     lab.one(quota(Some("shop"), QuotaSetting::Bytes(1)));
@@ -136,6 +136,9 @@ fn deletes_may_grow_a_full_database_within_a_bound() {
         results(&lab.one(sql("shop", &[text])));
     }
     check_code(&lab.one(script("DELETE FROM t")), Code::QuotaExceeded);
+    for text in ["INSERT INTO p(p, x) VALUES('delete', 1)", "INSERT INTO f(f, rowid, x) VALUES(NULL, 2, 'delete')"] {
+        check_code(&lab.one(sql("shop", &[text])), Code::QuotaExceeded);
+    }
 }
 
 #[test]

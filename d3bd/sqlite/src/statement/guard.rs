@@ -314,6 +314,11 @@ impl Guard {
         *lock(&self.shared.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
     }
 
+    /// Whether [`Guard::set_virtual_tables`] has named a table.
+    pub fn is_virtual_table(&self, name: &str) -> bool {
+        lock(&self.shared.virtual_tables).contains(&name.to_ascii_lowercase())
+    }
+
     /// Whether a statement prepared since the last call uses a virtual table, directly or through a view or trigger.
     pub fn take_used_virtual(&self) -> bool {
         self.shared.used_virtual.swap(false, Ordering::Relaxed)
