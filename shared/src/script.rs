@@ -1,6 +1,7 @@
 //! SQL scripts of any length, such as dumps and migrations. The engine and `d3bctl` parse them with the same code.
 
 mod reader;
+mod reserved;
 mod tokens;
 
 use std::time::Duration;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::sql::{self, StatementInfo};
 use crate::{BlobReference, Code, Rejection};
 pub use reader::{ScriptError, ScriptReader, ScriptStatement};
+pub use reserved::ReservedWrite;
 pub use tokens::{ScriptToken, ScriptTokens};
 
 /// Maximum size of a script stored inline in the log, in bytes.

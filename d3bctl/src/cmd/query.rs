@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
-use d3b::script::INLINE_BYTES_MAX;
+use d3b::script::{INLINE_BYTES_MAX, ReservedWrite};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{Counters, IdempotencyKey, sql};
 use serde::Deserialize;
@@ -83,7 +83,7 @@ fn is_script(text: &str) -> bool {
     let has_state = |sql: &&str| {
         let sql = Sql::from(*sql);
         let is_special = matches!(sql.info(), StatementInfo::Vacuum(_) | StatementInfo::Drop { .. });
-        script::concerns_session(sql.info()) || is_special || script::writes_reserved(&sql)
+        script::concerns_session(sql.info()) || is_special || ReservedWrite::of(&sql).is_some()
     };
     let is_for_shell = statements.iter().any(|sql| sql.starts_with(['#', '.']));
     is_for_shell || statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)

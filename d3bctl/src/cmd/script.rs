@@ -5,7 +5,7 @@ use std::io::BufReader;
 use d3b::client::{Body, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::session::Setting;
-use d3b::sql::{self, Sql, StatementInfo};
+use d3b::sql::StatementInfo;
 
 use crate::error::{CliError, ErrorLocation, Result};
 use crate::session::Session;
@@ -53,10 +53,4 @@ pub(super) fn locate_in_file(
 /// Returns true if a statement controls a transaction, or sets or queries a flag. A query or batch has no such state.
 pub(super) fn concerns_session(statement: &StatementInfo) -> bool {
     statement.control().is_some() || matches!(Setting::of(statement), Some(Setting::Flag(_)))
-}
-
-/// Returns true if a statement writes to one of SQLite's internal tables, as dumps do. Only scripts may do that.
-pub(super) fn writes_reserved(statement: &Sql) -> bool {
-    matches!(statement.info(), StatementInfo::Insert | StatementInfo::Delete | StatementInfo::Create { .. })
-        && sql::plain_words(statement).take(6).any(|word| word.starts_with("sqlite_s") || word == "sqlite_master")
 }

@@ -110,10 +110,8 @@ pub fn schema_edit_query(sql: &Sql) -> Option<String> {
 
 /// The tokens between a statement's first keyword and its end. Returns `None` if another statement follows.
 fn after_verb(sql: &str) -> Option<Vec<SqlToken<'_>>> {
-    let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
-    let mut rest = sql::significant_tokens(sql).skip_while(is_end).skip(1);
-    let words = rest.by_ref().take_while(|token| !is_end(token)).take(TOKENS_MAX).collect();
-    rest.all(|token| is_end(&token)).then_some(words)
+    let tokens = sql::significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon);
+    sql::rest_of_statement(tokens.skip(1), TOKENS_MAX)
 }
 
 /// The tokens up to the comma or parenthesis that ends a list item.

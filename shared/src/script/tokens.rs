@@ -67,7 +67,9 @@ impl<R: BufRead> ScriptTokens<R> {
             length = self.limit - self.start;
         }
         let bytes = &self.buffer[self.start..][..length];
-        self.line += bytes.iter().filter(|byte| **byte == b'\n').count();
+        if matches!(kind, TokenKind::Space | TokenKind::Quoted) {
+            self.line += bytes.iter().filter(|byte| **byte == b'\n').count();
+        }
         self.start += length;
         self.resume = 0;
         Ok(Some(ScriptToken { kind, bytes, line }))

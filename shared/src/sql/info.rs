@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
 use super::pragma::Pragma;
+use super::split::rest_of_statement;
 use crate::api::TransactionMode;
 
 /// The text of one statement, with its [`StatementInfo`]. It is serialized as the text alone.
@@ -269,10 +270,8 @@ fn after_with<'a>(tokens: &mut impl Iterator<Item = SqlToken<'a>>) -> Option<Sql
 }
 
 /// Collects the rest of a short statement. Returns `None` if it is long, or another statement follows.
-fn short<'a>(mut tokens: impl Iterator<Item = SqlToken<'a>>) -> Option<Vec<SqlToken<'a>>> {
-    let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
-    let rest = tokens.by_ref().take_while(|token| !is_end(token)).take(SHORT_TOKENS_MAX).collect();
-    tokens.all(|token| is_end(&token)).then_some(rest)
+fn short<'a>(tokens: impl Iterator<Item = SqlToken<'a>>) -> Option<Vec<SqlToken<'a>>> {
+    rest_of_statement(tokens, SHORT_TOKENS_MAX)
 }
 
 fn create<'a>(tokens: impl Iterator<Item = SqlToken<'a>>) -> StatementInfo {

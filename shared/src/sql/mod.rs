@@ -10,7 +10,7 @@ use std::collections::HashMap;
 
 pub use info::{Sql, StatementInfo, TransactionControl, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
-pub use split::{first_complete, is_blank, statements};
+pub use split::{first_complete, is_blank, rest_of_statement, statements};
 
 /// SQLite's highest parameter number.
 pub const PARAMETERS_MAX: usize = 250_000;

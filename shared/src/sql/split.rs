@@ -19,6 +19,17 @@ pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Collects significant tokens up to the end of their statement. Returns `None` if there are more than `count_max`, or if
+/// another statement follows.
+pub fn rest_of_statement<'a>(
+    mut tokens: impl Iterator<Item = SqlToken<'a>>,
+    count_max: usize,
+) -> Option<Vec<SqlToken<'a>>> {
+    let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
+    let rest = tokens.by_ref().take_while(|token| !is_end(token)).take(count_max).collect();
+    tokens.all(|token| is_end(&token)).then_some(rest)
+}
+
 /// Returns true if the SQL contains only whitespace and complete comments.
 pub fn is_blank(sql: &str) -> bool {
     let is_open = |text: &str| text.starts_with("/*") && (text.len() < "/**/".len() || !text.ends_with("*/"));

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use d3b::api::TransactionMode;
 use d3b::client::Body;
-use d3b::script::{ScriptError, ScriptReader};
+use d3b::script::{ReservedWrite, ScriptError, ScriptReader};
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::pragma::{Pragma, is_true};
 use d3b::sql::{Sql, StatementInfo, TransactionControl};
@@ -281,7 +281,7 @@ fn needs_script(input: &InputStatement) -> bool {
         && Setting::of(input.info()) == Some(Setting::Flag(Flag::ForeignKeys))
         && input.info().pragma().is_some_and(turns_off);
     let drops = input.source.is_some() && matches!(input.info(), StatementInfo::Drop { .. });
-    is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
+    is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || ReservedWrite::of(&input.statement.sql).is_some()
 }
 
 /// Reports a statement that the session has refused.

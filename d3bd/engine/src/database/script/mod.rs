@@ -10,7 +10,7 @@ mod reserved;
 
 use std::io::BufRead;
 
-use d3b::script::{ScriptError, ScriptReader, cascade_query, cascade_rejection};
+use d3b::script::{ReservedWrite, ScriptError, ScriptReader, cascade_query, cascade_rejection};
 use d3b::session::{Action, Flag, Session};
 use d3b::sql::{Sql, StatementInfo, TransactionControl, Vacuum, quoted_name};
 use d3b::{BlobReference, Code, Rejection, StatementResult};
@@ -26,7 +26,7 @@ pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
 use crate::database::{Database, statement, transaction};
 use crate::error::InstallError;
-use reserved::{ReservedWrite, VirtualTables};
+use reserved::VirtualTables;
 
 /// Steps charged per statement in addition to its own: the base cost, and the cost of a possible schema reload.
 pub(super) const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
@@ -206,7 +206,7 @@ impl ScriptRun {
             charge(database, STATEMENT_STEPS.1)?;
         }
         if let Some(reserved) = reserved {
-            return reserved.run(database, &statement, &mut self.virtual_tables);
+            return reserved::run(reserved, database, &statement, &mut self.virtual_tables);
         }
         let before = database.counters().total_changes;
         let result = statement::run(database, &statement, Mode::Write, &mut self.budget)?;

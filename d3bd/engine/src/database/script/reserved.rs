@@ -5,6 +5,7 @@
 //! tables as ordinary tables, before or after that. No user SQL runs while the schema is writable: d3b validates the
 //! row and inserts it when the transaction ends. From then on SQLite protects the shadow tables.
 
+use d3b::script::ReservedWrite;
 use d3b::sql;
 use d3b::sql::quoted_name;
 use d3b::{Code, Rejection, Statement, Value};
@@ -12,7 +13,6 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::text::starts_with;
 
 use crate::database::changes::Definitions;
 use crate::database::shadow_tables;
@@ -28,68 +28,33 @@ const ROW_BYTES_MAX: u64 = 64 << 10;
 const NOT_IN_SHADOWS: [&str; 9] =
     ["AS", "CHECK", "COLLATE", "CONFLICT", "DEFAULT", "INDEX", "REFERENCES", "TRIGGER", "VIRTUAL"];
 
-#[derive(Clone, Copy)]
-pub(super) enum ReservedWrite {
-    /// Inserts into `sqlite_schema`.
-    Schema,
-    /// Creates `sqlite_sequence`.
-    CreateSequence,
-    /// Deletes from `sqlite_sequence`. Dumps do this even if the last AUTOINCREMENT table was dropped.
-    ClearSequence,
-    /// Modifies the statistics tables.
-    Statistics,
-    /// A no-op: creates a table that ANALYZE creates, or writes statistics that SQLite no longer reads.
-    NoOp,
-}
-
-impl ReservedWrite {
-    pub fn of(sql: &str) -> Option<ReservedWrite> {
-        let before_name = ["INTO", "FROM", "TABLE", "IF", "NOT", "EXISTS"];
-        let mut tokens = sql::significant_tokens(sql);
-        let verb = tokens.next()?;
-        let table = tokens.find(|token| !before_name.iter().any(|word| token.is(word)))?.name();
-        let table = table.filter(|table| starts_with(table, "sqlite_"))?.to_ascii_lowercase();
-        match (verb.text.to_ascii_lowercase().as_str(), table.strip_prefix("sqlite_")?) {
-            ("insert", "schema" | "master") => Some(ReservedWrite::Schema),
-            ("create", "sequence") => Some(ReservedWrite::CreateSequence),
-            ("delete", "sequence") => Some(ReservedWrite::ClearSequence),
-            ("insert" | "delete", "stat1" | "stat4") => Some(ReservedWrite::Statistics),
-            ("create", "stat1" | "stat4") | ("create" | "insert" | "delete", "stat2" | "stat3") => {
-                Some(ReservedWrite::NoOp)
-            }
-            _ => None,
+/// # Errors
+///
+/// Fails if the statement is rejected or a local failure occurs.
+pub(super) fn run(
+    write: ReservedWrite,
+    database: &mut Database,
+    statement: &Statement,
+    tables: &mut VirtualTables,
+) -> Result<(), OperationError> {
+    const SEQUENCE: &str = "CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);";
+    let run =
+        |database: &mut Database| statement::run(database, statement, Mode::Write, &mut { ROW_BYTES_MAX }).map(|_| ());
+    match write {
+        ReservedWrite::Schema => tables.declare(database, &statement.sql),
+        ReservedWrite::CreateSequence => write_schema(database, SEQUENCE),
+        ReservedWrite::ClearSequence => write_schema(database, SEQUENCE).and_then(|()| run(database)),
+        ReservedWrite::Statistics => {
+            // Force a schema reload, so this process plans queries with the same statistics as a new process.
+            database.touched_schema = true;
+            database.guard.set_loads_statistics(true);
+            let result = run(database);
+            database.guard.set_loads_statistics(false);
+            // No cached statement may retain this permission.
+            database.schema_changed();
+            result.and_then(|()| statement::publish_statistics(database))
         }
-    }
-
-    /// # Errors
-    ///
-    /// Fails if the statement is rejected or a local failure occurs.
-    pub fn run(
-        self,
-        database: &mut Database,
-        statement: &Statement,
-        tables: &mut VirtualTables,
-    ) -> Result<(), OperationError> {
-        const SEQUENCE: &str = "CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);";
-        let run = |database: &mut Database| {
-            statement::run(database, statement, Mode::Write, &mut { ROW_BYTES_MAX }).map(|_| ())
-        };
-        match self {
-            ReservedWrite::Schema => tables.declare(database, &statement.sql),
-            ReservedWrite::CreateSequence => write_schema(database, SEQUENCE),
-            ReservedWrite::ClearSequence => write_schema(database, SEQUENCE).and_then(|()| run(database)),
-            ReservedWrite::Statistics => {
-                // Force a schema reload, so this process plans queries with the same statistics as a new process.
-                database.touched_schema = true;
-                database.guard.set_loads_statistics(true);
-                let result = run(database);
-                database.guard.set_loads_statistics(false);
-                // No cached statement may retain this permission.
-                database.schema_changed();
-                result.and_then(|()| statement::publish_statistics(database))
-            }
-            ReservedWrite::NoOp => Ok(()),
-        }
+        ReservedWrite::NoOp => Ok(()),
     }
 }
 
