@@ -8,6 +8,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use crate::sql::TransactionMode;
+
 pub mod access;
 pub mod backup;
 pub mod branches;
@@ -65,19 +67,6 @@ pub struct DatabaseInfo {
 pub struct DatabaseSettings {
     /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
     pub begin_concurrent: bool,
-}
-
-/// How a transaction coordinates with other writers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum TransactionMode {
-    /// Takes the write lock at its first write, unless the database has `begin_concurrent` set.
-    #[default]
-    Deferred,
-    /// Takes the write lock when it starts.
-    Immediate,
-    /// Takes no lock, and commits if every result that the client saw is unchanged.
-    Concurrent,
 }
 
 /// An integrity problem in a database that is still served because no replica has a better copy. The cause is usually

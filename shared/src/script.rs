@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::sql::{self, StatementInfo};
 use crate::{BlobReference, Code, Rejection};
-pub use reader::{ScriptError, ScriptReader, ScriptStatement};
+pub use reader::{ScriptReader, ScriptStatement};
 pub use reserved::ReservedWrite;
-pub use tokens::{ScriptToken, ScriptTokens};
+pub use tokens::{ScriptError, ScriptToken, ScriptTokens};
 
 /// Maximum size of a script stored inline in the log, in bytes.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;

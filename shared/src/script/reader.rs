@@ -1,14 +1,11 @@
 //! Splits an SQL stream into statements in linear time, holding one statement in memory.
 
 use std::borrow::Cow;
-use std::io::{self, BufRead};
+use std::io::BufRead;
 
-use super::tokens::{ScriptToken, ScriptTokens};
+use super::tokens::{STATEMENT_BYTES_MAX, ScriptError, ScriptToken, ScriptTokens};
 use crate::sql::split::Splitter;
 use crate::sql::{Sql, SqlToken, TokenKind};
-
-/// Maximum statement length in bytes. Large enough for the hex literal of the largest BLOB a write may store.
-pub(super) const STATEMENT_BYTES_MAX: usize = 130 << 20;
 
 const NOT_UTF8: &str = "the statement is not valid UTF-8";
 
@@ -19,32 +16,6 @@ pub struct ScriptStatement {
     pub sql: Sql,
     /// The 1-based number of the first line.
     pub line: usize,
-}
-
-/// An error reading a script.
-#[derive(Debug, thiserror::Error)]
-pub enum ScriptError {
-    /// Reading the input failed. The reader can resume if the input can.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The script is malformed.
-    #[error("line {line}: {reason}")]
-    Malformed {
-        /// The first line of the statement.
-        line: usize,
-        /// A description of the error.
-        reason: &'static str,
-    },
-}
-
-impl ScriptError {
-    pub(super) fn too_long(line: usize) -> ScriptError {
-        ScriptError::Malformed { line, reason: "the statement is longer than 130 MiB" }
-    }
-
-    pub(super) fn unexpected_end(line: usize) -> ScriptError {
-        ScriptError::Malformed { line, reason: "unexpected end of input in this statement" }
-    }
 }
 
 /// An iterator over the statements in a script.
@@ -137,6 +108,8 @@ fn as_utf8(token: ScriptToken<'_>) -> Option<Cow<'_, str>> {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     /// Checks that the result does not depend on how the input is chunked.

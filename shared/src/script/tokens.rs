@@ -2,12 +2,40 @@
 
 use std::io::{self, BufRead};
 
-use super::reader::{STATEMENT_BYTES_MAX, ScriptError};
 use crate::sql::TokenKind;
 use crate::sql::lexer::{scan, through};
 
 /// Maximum number of bytes that are taken from the input at once.
 const READ_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum statement length in bytes. Large enough for the hex literal of the largest BLOB a write may store.
+pub(super) const STATEMENT_BYTES_MAX: usize = 130 << 20;
+
+/// An error reading a script.
+#[derive(Debug, thiserror::Error)]
+pub enum ScriptError {
+    /// Reading the input failed. The reader can resume if the input can.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The script is malformed.
+    #[error("line {line}: {reason}")]
+    Malformed {
+        /// The first line of the statement.
+        line: usize,
+        /// A description of the error.
+        reason: &'static str,
+    },
+}
+
+impl ScriptError {
+    pub(super) fn too_long(line: usize) -> ScriptError {
+        ScriptError::Malformed { line, reason: "the statement is longer than 130 MiB" }
+    }
+
+    pub(super) fn unexpected_end(line: usize) -> ScriptError {
+        ScriptError::Malformed { line, reason: "unexpected end of input in this statement" }
+    }
+}
 
 /// A token of a script. Its strings and comments may contain any bytes.
 #[derive(Debug, Clone, Copy)]

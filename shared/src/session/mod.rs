@@ -9,9 +9,8 @@ mod settings;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::TransactionMode;
 use crate::sql::pragma::{Pragma, is_true};
-use crate::sql::{StatementInfo, TransactionControl};
+use crate::sql::{StatementInfo, TransactionControl, TransactionMode};
 use crate::{Code, Counters, Rejection, StatementResult};
 pub use nesting::Nesting;
 pub use settings::{Flag, Setting, Settings};

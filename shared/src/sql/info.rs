@@ -5,12 +5,12 @@
 
 use std::ops::Deref;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
 use super::pragma::Pragma;
 use super::split::rest_of_statement;
-use crate::api::TransactionMode;
 
 /// The text of one statement, with its [`StatementInfo`]. It is serialized as the text alone.
 #[derive(derive_more::Debug, derive_more::Display, Clone, PartialEq, Eq, Deserialize)]
@@ -136,6 +136,19 @@ pub enum TransactionControl {
     Release(String),
     /// `ROLLBACK TO name`
     RollbackTo(String),
+}
+
+/// How a transaction coordinates with other writers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TransactionMode {
+    /// Takes the write lock at its first write, unless the database has `begin_concurrent` set.
+    #[default]
+    Deferred,
+    /// Takes the write lock when it starts.
+    Immediate,
+    /// Takes no lock, and commits if every result that the client saw is unchanged.
+    Concurrent,
 }
 
 /// Maximum number of tokens in a statement that is parsed completely. `PRAGMA main.name(-1.5e-3)` has the most.

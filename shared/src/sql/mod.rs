@@ -8,7 +8,7 @@ pub(crate) mod split;
 
 use std::collections::HashMap;
 
-pub use info::{Sql, StatementInfo, TransactionControl, Vacuum};
+pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
 pub use split::{first_complete, is_blank, rest_of_statement, statements};
 

@@ -23,7 +23,6 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
 use rusqlite::config::DbConfig;
-use rusqlite::hooks::TransactionOperation;
 
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
@@ -249,19 +248,6 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
     Ok(Err(rejection))
 }
 
-/// Forwards a savepoint operation to the change collector and the size meter.
-pub(super) fn note_savepoint(database: &Database, operation: TransactionOperation, name: &str) {
-    database.recorder.meter().note_savepoint(operation, name);
-    if let Some(changes) = &mut *database.recorder.changes() {
-        match operation {
-            TransactionOperation::Begin => changes.set_savepoint(name),
-            TransactionOperation::Release => changes.release_savepoint(name),
-            TransactionOperation::Rollback => changes.roll_back_to_savepoint(name),
-            _ => {}
-        }
-    }
-}
-
 fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOutcome> {
     database.guard.set(Mode::Write);
     let (connection, guard, _) = database.parts();
@@ -276,7 +262,7 @@ fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOut
     if outcome.is_ok()
         && let Some((operation, name)) = database.guard.take_savepoint()
     {
-        note_savepoint(database, operation, &name);
+        statement::note_savepoint(database, operation, &name);
     }
     // A rollback may have restored an older schema.
     if database.touched_schema {

@@ -24,7 +24,7 @@ use rusqlite::hooks::TransactionOperation;
 
 pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
-use crate::database::{Database, statement, transaction};
+use crate::database::{Database, statement};
 use crate::error::InstallError;
 use reserved::VirtualTables;
 
@@ -246,7 +246,7 @@ impl ScriptRun {
         if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {}", quoted_name(name))) {
             return Err(rejection(error, &database.guard)?.into());
         }
-        transaction::note_savepoint(database, operation, name);
+        statement::note_savepoint(database, operation, name);
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.
         if undoes && database.touched_schema {

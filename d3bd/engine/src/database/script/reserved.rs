@@ -6,8 +6,7 @@
 //! row and inserts it when the transaction ends. From then on SQLite protects the shadow tables.
 
 use d3b::script::ReservedWrite;
-use d3b::sql;
-use d3b::sql::quoted_name;
+use d3b::sql::{self, quoted_name};
 use d3b::{Code, Rejection, Statement, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
