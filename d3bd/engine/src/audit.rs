@@ -1,5 +1,5 @@
-//! Checks the database directory in small steps after every start, so that the start itself takes the same time with any
-//! number of databases.
+//! Checks the database directory in small steps after every start, so that the start itself need not open every
+//! database.
 //!
 //! The audit deletes the temporary files of earlier processes, and opens each database once, to find those whose file is
 //! missing or has [lost commits](crate::database::watermarks). Requests do not depend on it, because every new connection

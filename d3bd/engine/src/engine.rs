@@ -325,14 +325,14 @@ impl Engine {
     }
 
     /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost
-    /// entries. Considers the catalogue, and the first `files_max` files of the directory.
+    /// entries. Considers the catalogue and the most recently written databases.
     ///
     /// # Errors
     ///
     /// Fails if the directory cannot be listed.
-    pub fn newest_slot(&self, files_max: usize) -> Result<Slot, Fatal> {
+    pub fn newest_slot(&self) -> Result<Slot, Fatal> {
         let known = self.router.catalogue.state.slot.max(self.queued);
-        let newest = files::newest_slot(&self.directory, &self.readers.watermarks, files_max)
+        let newest = files::newest_slot(&self.directory, &self.readers.watermarks)
             .map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(known))
     }

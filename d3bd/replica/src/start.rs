@@ -75,9 +75,6 @@ const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const START_LIFETIME: Ticks = Ticks(600_000);
 /// Maximum number of acknowledged writes in a transaction that is kept open for batching.
 const OPEN_ENTRIES_MAX: usize = 256;
-/// Maximum number of files that a start inspects for entries beyond the end of the log; enough for 1,000 databases. With
-/// more, a truncated log is also detected by the catalogue and the crash marker.
-const CHECKED_FILES_MAX: usize = 4_096;
 
 /// What the hosting process provides to the replica.
 pub struct Host<'a> {
@@ -177,7 +174,7 @@ impl OpenReplica {
         let (mut engine, lost_catalogue) =
             catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
-        check_end(&settings.data_dir, &log, engine.newest_slot(CHECKED_FILES_MAX)?.max(reached))?;
+        check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
         let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {

@@ -113,15 +113,15 @@ pub(crate) fn fenced_rejection(reason: &str) -> Rejection {
 /// Maximum number of databases that [`newest_slot`] reads. A killed process may leave any number of non-empty WALs.
 const NEWEST_READ_MAX: usize = 64;
 
-/// Returns the highest applied slot of the most recently written databases among the first `files_max` files. Unreadable
-/// files are skipped; their next use reports the corruption.
+/// Returns the highest applied slot among the most recently written databases. Unreadable files are skipped; their next
+/// use reports the corruption. It must list the whole directory: any database may be the one that is ahead of the log.
 ///
 /// # Errors
 ///
 /// Fails if the directory cannot be listed.
-pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks, files_max: usize) -> io::Result<Slot> {
+pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
     let mut written = Vec::new();
-    for entry in std::fs::read_dir(directory)?.take(files_max) {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let id = name.strip_suffix(".sqlite3-wal").and_then(|id| id.parse::<Digest>().ok()).map(DatabaseId);

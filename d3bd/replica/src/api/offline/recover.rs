@@ -70,7 +70,7 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     if let Some(reason) = quarantine::catalogue_regression(applied, survivor.base) {
         return Err(RecoverError::Regressed(reason));
     }
-    let newest = engine.newest_slot(usize::MAX)?;
+    let newest = engine.newest_slot()?;
     // The new cluster will choose different entries for the slots past the end of the log. A database that is already
     // beyond those slots would skip them.
     let newest = newest.max(survivor.snapshot_applied_max);

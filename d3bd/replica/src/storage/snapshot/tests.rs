@@ -214,7 +214,7 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     let opened = locked.start(Box::new(move |result| drop(sender.send(result)))).unwrap();
     let mut engine = open_engine(data);
     assert!(
-        engine.newest_slot(usize::MAX).unwrap() <= opened.last.max(opened.snapshot_applied_max),
+        engine.newest_slot().unwrap() <= opened.last.max(opened.snapshot_applied_max),
         "the log appears to be truncated"
     );
     // The consensus core relies on this.
