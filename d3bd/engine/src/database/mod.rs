@@ -765,8 +765,8 @@ impl Database {
     /// Fails if SQLite reports an error during the checkpoint.
     pub fn checkpoint(&self) -> rusqlite::Result<()> {
         let checkpointed = self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()));
-        // A failed sync belongs to this checkpoint, not to the next commit.
-        checkpointed.and(self.check_syncs())
+        // A failed sync belongs to this checkpoint, not to the next commit. Callers ignore some other errors.
+        self.check_syncs().and(checkpointed)
     }
 
     /// Recovers from a failed fsync: checkpoints the whole WAL, syncs the main file and truncates the WAL. Retrying the
