@@ -1,6 +1,7 @@
 //! Logs a failure only once while it keeps recurring.
 //!
-//! An event opts in with the field `recurring = true`. It is a repeat if its message and fields are identical.
+//! An event opts in with the field `recurring = true`. It is a repeat if its message and fields are identical. If a
+//! remote host controls those, `recurring` holds a key instead, and only that is compared.
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Write as _};
@@ -13,7 +14,7 @@ use tracing::field::Field;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// A failure is logged again after it has been absent for this long. Longer than any retry backoff.
+/// A failure is logged again after it has been absent for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum number of distinct failures that one call site logs. Others are dropped until one of these is absent,
 /// because the text may come from a host that tries to flood the log.
@@ -42,8 +43,14 @@ impl<S: Subscriber> Layer<S> for SuppressRepeats {
             return true;
         }
         let mut text = String::new();
-        event.record(&mut |_: &Field, value: &dyn Debug| _ = write!(text, "{value:?} "));
-        let failure = Digest::of(text.as_bytes());
+        let mut key = None;
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            let _ = write!(text, "{value:?} ");
+            if field.name() == "recurring" {
+                key = Some(format!("{value:?}")).filter(|key| key != "true");
+            }
+        });
+        let failure = Digest::of(key.unwrap_or(text).as_bytes());
         lock(&self.call_sites).entry(event.metadata().callsite()).or_default().is_due(failure, Instant::now())
     }
 }
@@ -86,6 +93,9 @@ mod tests {
             assert_eq!(logged.load(Ordering::Relaxed), FAILURES_MAX);
             (0..2).for_each(|_| tracing::warn!(recurring = true, "replica"));
             assert_eq!(logged.load(Ordering::Relaxed), FAILURES_MAX + 1);
+            let hosts = (0..1_000).map(|length| ("flooding", length)).chain([("quiet", 0)]);
+            hosts.for_each(|(host, length)| tracing::warn!(length, recurring = host, "invalid frame"));
+            assert_eq!(logged.load(Ordering::Relaxed), FAILURES_MAX + 3);
         });
     }
 }

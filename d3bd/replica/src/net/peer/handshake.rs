@@ -89,6 +89,31 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
+    /// Names the kind of failure, without anything that the peer has chosen.
+    pub(super) fn kind(&self) -> &'static str {
+        match self {
+            HandshakeError::Frame(FrameError::Io(_)) => "io",
+            HandshakeError::Frame(FrameError::TooLong { .. }) => "length",
+            HandshakeError::Frame(FrameError::Version(_)) => "version",
+            HandshakeError::Frame(FrameError::Checksum) => "checksum",
+            HandshakeError::Frame(FrameError::Malformed(_)) => "malformed",
+            HandshakeError::Frame(FrameError::Trailing(_)) => "trailing",
+            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate",
+            HandshakeError::Tls(_) => "tls",
+            HandshakeError::Silent => "silent",
+            HandshakeError::TimedOut(_) => "time",
+            HandshakeError::Magic => "magic",
+            HandshakeError::Version { .. } => "protocol",
+            HandshakeError::Key => "key",
+            HandshakeError::Cluster { .. } => "cluster",
+            HandshakeError::Unexpected(_) => "unexpected",
+            HandshakeError::Unassigned => "unassigned",
+            HandshakeError::Refused(_) => "refused",
+            HandshakeError::Evicted => "evicted",
+            HandshakeError::TooManyConnections => "crowded",
+        }
+    }
+
     /// Returns whether the peer sent nothing at all, as in a network partition. This does not imply that its process is
     /// down.
     pub(super) fn is_silence(&self) -> bool {

@@ -16,10 +16,11 @@ pub(super) enum Subject {
 /// Logs a warning, unless it is a repeat.
 pub(super) fn warn(subject: Subject, error: &HandshakeError) {
     let hint = hint(error);
-    // The number of distinct warnings is limited per call site, so unknown hosts cannot crowd out replicas.
+    // The number of distinct warnings is limited per call site. One host must not use them up by varying its error.
     match subject {
         Subject::Unauthenticated(address) => {
-            tracing::warn!(%address, %error, hint, recurring = true, "connection from an unknown host rejected");
+            let recurring = format!("{address} {}", error.kind());
+            tracing::warn!(%address, %error, hint, recurring, "connection from an unknown host rejected");
         }
         Subject::Replica(id) => tracing::warn!(%error, hint, recurring = true, "connection with replica {id} rejected"),
     }
