@@ -1,4 +1,4 @@
-//! Background work. [`Worker`] runs every task that repeats or retries, here and in the layers above.
+//! Background work. [`Worker`] runs periodic and retried tasks, here and in the layers above. Event loops do not use it.
 
 pub(crate) mod disk_monitor;
 pub(crate) mod media_mover;

@@ -1,6 +1,7 @@
 //! Runs the steps of a background task, with backoff, status and logging.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -19,6 +20,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// replicas start.
 const LOG_DELAY: Duration = Duration::from_secs(5);
 
+/// Maximum number of distinct failures that are logged between two successes.
+const LOGGED_MAX: usize = 8;
+
 /// The result of one step of a [`Worker`]. After a failure, the step is repeated with backoff.
 pub type Step = Result<Next, StepFailure>;
 
@@ -36,7 +40,7 @@ pub enum Next {
 /// Why a step failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepFailure {
-    /// Should be identical for repeated failures of the same kind, because each change is logged.
+    /// Should be identical for repeated failures of the same kind, because each distinct text is logged.
     pub detail: String,
     /// A suggested fix.
     pub hint: Option<String>,
@@ -69,17 +73,17 @@ type StatusCallback = Box<dyn FnMut(Option<&StepFailure>) + Send>;
 
 /// A background task: a step that is repeated until it returns [`Next::Done`] or the task is stopped.
 ///
-/// A lasting failure is logged once as a warning, again if its text changes, and once more when it ends.
+/// Once steps have kept failing for a while, each distinct failure is logged once as a warning. So is the recovery.
 #[must_use]
 pub struct Worker {
     name: Cow<'static, str>,
     backoff: Backoff,
     log_delay: Duration,
     on_status: StatusCallback,
-    /// The text of the current failure, and when it first occurred.
-    failing: Option<(String, Instant)>,
-    /// The last failure that was logged since the last success.
-    logged: Option<String>,
+    /// When the first failure since the last success occurred.
+    failing: Option<Instant>,
+    /// The failures that were logged since then.
+    logged: HashSet<String>,
 }
 
 impl Worker {
@@ -91,7 +95,7 @@ impl Worker {
             log_delay: LOG_DELAY,
             on_status: Box::new(|_| {}),
             failing: None,
-            logged: None,
+            logged: HashSet::new(),
         }
     }
 
@@ -156,7 +160,7 @@ impl Worker {
                 if self.failing.take().is_some() {
                     self.backoff.reset();
                 }
-                if self.logged.take().is_some() {
+                if !std::mem::take(&mut self.logged).is_empty() {
                     tracing::info!(worker = %self.name, "background task has recovered");
                 }
                 Some(pause)
@@ -174,9 +178,8 @@ impl Worker {
     }
 
     fn is_log_due(&mut self, detail: &str, now: Instant) -> bool {
-        self.failing.take_if(|(earlier, _)| earlier != detail);
-        let (_, since) = self.failing.get_or_insert_with(|| (detail.to_owned(), now));
-        now - *since >= self.log_delay && self.logged.replace(detail.to_owned()).as_deref() != Some(detail)
+        let has_lasted = now - *self.failing.get_or_insert(now) >= self.log_delay;
+        has_lasted && self.logged.len() < LOGGED_MAX && self.logged.insert(detail.to_owned())
     }
 }
 
@@ -226,8 +229,9 @@ mod tests {
         let mut worker = Worker::new("test");
         let failures = [("a", 0), ("b", 4), ("b", 8), ("b", 9), ("b", 20), ("c", 21), ("b", 22), ("b", 30), ("c", 31)];
         let logged = failures.into_iter().filter(|(detail, at)| worker.is_log_due(detail, start + *at * SECOND));
-        assert_eq!(Vec::from_iter(logged), [("b", 9)]);
-        assert!(worker.is_log_due("c", start + 36 * SECOND));
+        assert_eq!(Vec::from_iter(logged), [("b", 8), ("c", 21)]);
+        let changing = (0..100).filter(|slot| worker.is_log_due(&format!("slot {slot}"), start + 36 * SECOND));
+        assert_eq!(changing.count(), LOGGED_MAX - 2);
         worker.pause_after(Ok(Next::After(SECOND)), start + 37 * SECOND);
         assert!(!worker.is_log_due("c", start + 38 * SECOND) && worker.is_log_due("c", start + 43 * SECOND));
     }
