@@ -278,3 +278,20 @@ fn owner_reaches_only_own_past() {
     auth.sql(&ann, "draft", "SELECT * FROM t").expect(200);
     assert_eq!(auth.get(&ann, "/v1/db/draft").expect(200).json::<DatabaseInfo>().owner, "ann");
 }
+
+#[test]
+fn rollback_does_not_apply_a_change_that_was_refused_for_its_key() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    cluster.create_with("shop", "t(x)");
+    cluster.create_with("other", "t(x)");
+    let replica = cluster.replica(1);
+    insert(replica, "shop", 1);
+    keyed(&cluster, "key", "/v1/db/other/sinks", &json!({ "url": "http://127.0.0.1:9/" })).expect(201);
+    let replace = cluster.http.send("PUT", &replica.url("/v1/db/shop/file"), &[("idempotency-key", "key")], &b""[..]);
+    replace.expect_error(Code::KeyReused);
+    let slot = insert(replica, "other", 1);
+    insert(replica, "shop", 2);
+    ctl(&cluster, 0, &format!("rollback shop --yes --at-slot {slot}"));
+    assert_eq!(rows(replica, "shop"), "1");
+}

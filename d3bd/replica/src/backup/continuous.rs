@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::backoff::Backoff;
+use d3b::sink::SinkChange;
 use d3b::{ApiError, BlobReference, Code, Operation, ReplicaId, Slot, command};
 use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
@@ -129,7 +130,10 @@ fn scope_of(record: &Record) -> EntryScope {
     let subject = operation.subject();
     match operation.new_name() {
         Some(to) => EntryScope::Rename([subject.to_string(), to.to_string()]),
-        None if matches!(operation, Operation::Sink(_) | Operation::Compare { .. }) => EntryScope::Nothing,
+        // Every catalogue change that a client can send stores an idempotency key, which may decide a later outcome.
+        None if matches!(operation, Operation::Sink(SinkChange::Report(_)) | Operation::Compare { .. }) => {
+            EntryScope::Nothing
+        }
         None if subject.is_catalogue() || operation.may_concern_any() => EntryScope::All,
         None if operation.database().is_catalogue() => EntryScope::Name(subject.to_string()),
         None => EntryScope::Database(subject.to_string()),
