@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use d3b::sql::Sql;
-use d3b::{DatabaseId, Rejection, Slot};
+use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
@@ -37,8 +37,8 @@ pub(super) struct ReadConnection {
     pub quick: QuickStatements,
     /// Empty scratch copies of tables whose shapes were read, keyed by their CREATE TABLE statement.
     pub scratch_tables: HashMap<String, (Connection, Guard)>,
-    /// A [`ReadConnection::data_version`], and the database's last applied slot at that version.
-    seen: Option<(u32, Slot)>,
+    /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
+    seen: Option<(u32, (Slot, Slot))>,
 }
 
 impl ReadConnection {
@@ -182,19 +182,38 @@ impl ReadConnection {
         result
     }
 
-    /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since. This
-    /// usually needs no query, and never an enclosing transaction.
+    /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since or
+    /// was renamed after slot `named`. This usually needs no query, and never an enclosing transaction.
     ///
     /// # Errors
     ///
     /// Fails if `sqlite_d3b_state` cannot be read.
-    pub fn slot_of_last_read(&mut self) -> rusqlite::Result<Option<Slot>> {
+    pub fn slot_of_last_read(&mut self, named: Slot) -> rusqlite::Result<Option<Slot>> {
         let version = self.data_version();
         if self.seen.is_none_or(|(seen, _)| seen != version) {
-            let slot = self.state()?.0;
-            self.seen = Some((self.data_version(), slot));
+            let slots = self.slots()?;
+            self.seen = Some((self.data_version(), slots));
         }
-        Ok(self.seen.filter(|(seen, _)| *seen == version).map(|(_, slot)| slot))
+        Ok(self.seen.filter(|(seen, slots)| *seen == version && slots.1 <= named).map(|(_, (slot, _))| slot))
+    }
+
+    /// Returns the last applied slot of a database that the caller found under the name that it got at slot `named`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found` if it was renamed since. It may then contain writes that the caller has no right to see.
+    pub fn slot_if_named(&self, named: Slot) -> Result<Slot, OperationError> {
+        let (slot, last_named) = self.slots()?;
+        if last_named > named {
+            return Err(Rejection::new(Code::DatabaseNotFound, "the database was renamed during the request").into());
+        }
+        Ok(slot)
+    }
+
+    /// The last applied slot, and the slot that gave the database its name.
+    fn slots(&self) -> rusqlite::Result<(Slot, Slot)> {
+        self.own("/*d3b*/SELECT slot, named FROM sqlite_d3b_state")?
+            .query_row([], |row| Ok((Slot(row.get(0)?), Slot(row.get(1)?))))
     }
 
     /// A counter that changes when a statement starts reading and finds that the database has changed.

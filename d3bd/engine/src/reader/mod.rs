@@ -327,16 +327,16 @@ impl Readers {
         sink: &mut dyn RowSink,
     ) -> Result<Slot, Rejection> {
         let applied = self.progress().committed(db);
-        let id = self.existing(db)?;
+        let (id, named) = self.origin(db)?;
         self.on_database(id, token.deadline(), |connection| {
             if query::lists_registrations(&statement.sql) {
                 *connection = self.shared.pool.open(id)?;
             }
-            let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
+            let query = |connection: &mut _| query::query(connection, statement, named, result_bytes_max, sink);
             let timer = CpuTimer::start(true);
             let result = connection.run_cancellable(token, query);
             self.activity.add(id, 1, 0, timer);
-            result
+            result.map(|slot| slot.max(applied))
         })
     }
 
@@ -352,16 +352,16 @@ impl Readers {
         token: &CancelToken,
     ) -> Result<(Vec<StatementResult>, Slot), Rejection> {
         let applied = self.progress().committed(db);
-        let id = self.existing(db)?;
+        let (id, named) = self.origin(db)?;
         self.on_database(id, token.deadline(), |connection| {
             if statements.iter().any(|statement| query::lists_registrations(&statement.sql)) {
                 *connection = self.shared.pool.open(id)?;
             }
-            let batch = |connection: &mut _| query::batch(connection, statements, applied, token.reservation());
+            let batch = |connection: &mut _| query::batch(connection, statements, named, token.reservation());
             let timer = CpuTimer::start(true);
             let result = connection.run_cancellable(token, batch);
             self.activity.add(id, statements.len() as u64, 0, timer);
-            result
+            result.map(|(results, slot)| (results, slot.max(applied)))
         })
     }
 
@@ -371,7 +371,7 @@ impl Readers {
     #[must_use]
     pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
         let applied = self.progress().committed(db);
-        let id = self.known_id(db)?;
+        let (id, named) = NameReader(self).known_origin(db)?;
         if self.shared.cache.is_slow(id, &statement.sql) {
             return None;
         }
@@ -380,7 +380,7 @@ impl Readers {
         let timer = CpuTimer::start(false);
         let result = if connection.quick.get(&statement.sql).is_some() {
             let result =
-                connection.at_once(|connection| query::query_quick(connection, statement, QUICK_BYTES, sink))?;
+                connection.at_once(|connection| query::query_quick(connection, statement, named, QUICK_BYTES, sink))?;
             if result.is_none() {
                 self.shared.cache.set_slow(id, &statement.sql);
             }
@@ -403,14 +403,20 @@ impl Readers {
     ///
     /// Fails with `db-not-found`, `request-timeout` if cancelled, or `disk-full`, or if the copy cannot be written.
     pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
-        self.on_database(self.existing(db)?, token.deadline(), |connection| {
-            export::copy(connection.connection(), to, token)
+        let (id, named) = self.origin(db)?;
+        self.on_database(id, token.deadline(), |connection| {
+            let suspended = export::copy(connection.connection(), to, token)?;
+            connection.slot_if_named(named).map(|_| suspended)
         })
     }
 
     /// Like [`Readers::resolve`], but fails with `db-not-found`.
     pub(crate) fn existing(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
-        self.resolve(db)?.ok_or_else(|| not_found(db))
+        self.origin(db).map(|(id, _)| id)
+    }
+
+    fn origin(&self, db: &DatabaseName) -> Result<Origin, Rejection> {
+        NameReader(self).origin(db)?.ok_or_else(|| not_found(db))
     }
 
     fn on_catalogue<T>(&self, read: impl Fn(&ReadConnection) -> rusqlite::Result<T>) -> Result<T, Rejection> {

@@ -51,16 +51,16 @@ fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &Sql) -> Resu
     }
 }
 
-/// Runs a read in a snapshot. The database is known to be applied up to `applied`.
+/// Runs a read in a snapshot. The database must still have the name that it got at slot `named`.
 pub(super) fn query(
     connection: &mut ReadConnection,
     statement: &Statement,
-    applied: Slot,
+    named: Slot,
     result_bytes_max: Option<u64>,
     sink: &mut dyn RowSink,
 ) -> Result<Slot, OperationError> {
     connection.snapshot(|connection| {
-        let slot = connection.state()?.0;
+        let slot = connection.slot_if_named(named)?;
         let pragma = statement.sql.info().pragma();
         pragma.map_or(Ok(()), check_lone_pragma)?;
         // SQLite's own value is per connection. The slot changes with every write and is comparable across replicas.
@@ -68,7 +68,7 @@ pub(super) fn query(
         let version = version
             .map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0).into(), ..statement.clone() });
         run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
-        Ok(slot.max(applied))
+        Ok(slot)
     })
 }
 
@@ -91,15 +91,15 @@ pub(super) fn lists_registrations(sql: &str) -> bool {
         && d3b::sql::tokens(sql).any(|token| names.iter().any(|name| token.names(name)))
 }
 
-/// Runs reads in one snapshot. The database is known to be applied up to `applied`.
+/// Runs reads in one snapshot. The database must still have the name that it got at slot `named`.
 pub(super) fn batch(
     connection: &mut ReadConnection,
     statements: &[Statement],
-    applied: Slot,
+    named: Slot,
     memory: Reservation,
 ) -> Result<(Vec<StatementResult>, Slot), OperationError> {
     connection.snapshot(|connection| {
-        let slot = connection.state()?.0;
+        let slot = connection.slot_if_named(named)?;
         let mut sink = BatchSink { results: Vec::new(), memory, error: None };
         for (index, statement) in (0..).zip(statements) {
             run(connection, statement, None, &mut sink).map_err(|error| match sink.error.take().unwrap_or(error) {
@@ -107,7 +107,7 @@ pub(super) fn batch(
                 failed @ OperationError::Failed(_) => failed,
             })?;
         }
-        Ok((sink.results, slot.max(applied)))
+        Ok((sink.results, slot))
     })
 }
 
@@ -158,6 +158,7 @@ pub(super) fn mode(sql: &Sql) -> Mode {
 pub(super) fn query_quick(
     connection: &mut ReadConnection,
     statement: &Statement,
+    named: Slot,
     result_bytes_max: u64,
     sink: &mut dyn RowSink,
 ) -> Result<Option<Slot>, OperationError> {
@@ -171,7 +172,7 @@ pub(super) fn query_quick(
         send_columns(columns, sink)?;
         send_rows(&mut prepared, guard, Some(result_bytes_max), sink, |_, _| Ok(()))?;
         drop(prepared);
-        let slot = connection.slot_of_last_read()?;
+        let slot = connection.slot_of_last_read(named)?;
         if slot.is_some() || !sink.restart() {
             return Ok(slot);
         }

@@ -271,7 +271,14 @@ fn quick_read_returns_its_snapshot_slot() {
         let mut lease = readers.shared.pool.take_idle(readers.known_id(&name("shop")).unwrap()).unwrap();
         for _ in 0..2 {
             let mut collected = CollectedRows::default();
-            let found = query::query_quick(lease.connection(), &statement(text, vec![]), 100, &mut collected).unwrap();
+            let found = query::query_quick(
+                lease.connection(),
+                &statement(text, vec![]),
+                readers.origin(&name("shop")).unwrap().1,
+                100,
+                &mut collected,
+            )
+            .unwrap();
             assert_eq!((found, collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
         }
         lease.release();
@@ -471,4 +478,22 @@ fn many_threads_read_while_the_engine_writes() {
             lab.catch_up(10);
         }
     });
+}
+
+/// A read can wait for a connection after it has resolved its name.
+#[test]
+fn read_under_an_old_name_sees_no_write_to_the_new_one() {
+    let (mut lab, readers) = shop();
+    let (id, named) = readers.origin(&name("shop")).unwrap();
+    let select = statement("SELECT * FROM t", vec![]);
+    let read = || {
+        readers.on_database(id, soon().deadline(), |connection| {
+            query::query(connection, &select, named, None, &mut CollectedRows::default())
+        })
+    };
+    read().unwrap();
+    lab.one(crate::tests::rename("shop", "store"));
+    results(&lab.one(sql("store", &["INSERT INTO t(x) VALUES('secret')"])));
+    assert_eq!(read().unwrap_err().code, Code::DatabaseNotFound);
+    readers.query(&name("store"), &select, &soon(), None, &mut CollectedRows::default()).unwrap();
 }
