@@ -157,6 +157,23 @@ fn concurrent_transactions_overlap_with_each_other_and_with_a_lock_holder() {
 }
 
 #[test]
+fn rollback_ends_a_statement_that_waits_for_the_lock() {
+    let (cluster, [mut client, _, mut holder]) = shop("50s");
+    holder.run("BEGIN IMMEDIATE");
+    // Without the rollback, the statement would outlast the HTTP client.
+    client.run("PRAGMA busy_timeout = 600000; BEGIN");
+    let mut abandoned = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 0) };
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(move || abandoned.try_run("UPDATE t SET n = 1"));
+        let replica = cluster.replica(cluster.ids()[0]);
+        wait_for("the statement has arrived", || replica.get("/v1/requests").text().contains("UPDATE t").then_some(()));
+        client.run("ROLLBACK");
+        assert!(waiting.join().unwrap().unwrap_err().contains("transaction not found"));
+    });
+    assert_eq!(holder.run("COMMIT; SELECT n FROM t"), Some(0));
+}
+
+#[test]
 fn rollback_cancels_a_commit_that_waits_for_the_lock() {
     let (cluster, [mut client, _, mut holder]) = shop("50s");
     holder.run("BEGIN IMMEDIATE");

@@ -21,6 +21,8 @@ use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, recently_locked_
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::sequences::{Sequences, TransactionRowids};
 use super::{BeginOptions, StatementRequest, TransactionAction, TransactionReply};
@@ -71,14 +73,15 @@ struct State {
 struct Resources {
     /// Locked during a turn, so that other requests queue.
     workspace: Arc<tokio::sync::Mutex<Workspace>>,
-    /// Interrupts the statement that is running on another thread, which also aborts the transaction.
-    interrupt: Option<Box<dyn Fn() + Send>>,
+    _end: DropGuard,
 }
 
 struct Workspace {
     db: DatabaseName,
     options: BeginOptions,
     contents: Contents,
+    /// Cancelled when the transaction ends, which stops the request that is using it.
+    ended: CancellationToken,
     _permit: Permit,
     overlay_permit: Option<Permit>,
     statement_memory: Option<Permit>,
@@ -138,7 +141,6 @@ impl Transactions {
                     let _ = self.events.try_send(Event::LockUpdate(owner, update));
                 }
                 HostEffect::Discard(id) => {
-                    self.interrupt(id);
                     let _resources = lock(&self.state).resources.remove(&id);
                 }
             }
@@ -157,12 +159,6 @@ impl Transactions {
     fn timeouts(&self, deadline: Instant, busy_timeout: Option<Duration>) -> Timeouts {
         let busy_until = busy_timeout.map_or(deadline, |timeout| Instant::now() + timeout);
         Timeouts { deadline: self.ticks(deadline), busy_until: self.ticks(busy_until) }
-    }
-
-    fn interrupt(&self, id: TransactionId) {
-        if let Some(Resources { interrupt: Some(interrupt), .. }) = lock(&self.state).resources.get(&id) {
-            interrupt();
-        }
     }
 
     /// Starts a transaction once a permit is available.
@@ -184,10 +180,12 @@ impl Transactions {
             recently_locked: mode == TransactionMode::Deferred && recently_locked_by_default(&self.readers, &db),
             timeouts: self.timeouts(deadline, busy_timeout),
         };
+        let ended = CancellationToken::new();
         let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
             db,
             options,
             contents: Contents::Empty,
+            ended: ended.clone(),
             _permit: permit,
             overlay_permit: None,
             statement_memory: None,
@@ -196,7 +194,7 @@ impl Transactions {
         let workspace = Arc::clone(&shared).lock_owned().await;
         let (turn, step) = {
             let mut state = lock(&self.state);
-            state.resources.insert(id, Resources { workspace: shared, interrupt: None });
+            state.resources.insert(id, Resources { workspace: shared, _end: ended.drop_guard() });
             if !std::mem::replace(&mut state.is_monitored, true) {
                 self.spawn_monitor();
             }
@@ -434,10 +432,13 @@ impl Request {
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let step = self.transactions.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
         let mut cancelled = std::pin::pin!(cancelled);
+        let ended = self.workspace.ended.clone();
         tokio::select! {
             biased;
             prepared = self.prepare(handle, step, extension) => prepared?,
             () = &mut cancelled => return Err(timed_out()),
+            // The host knows why, and reports that below.
+            () = ended.cancelled() => {}
         }
         let fresh = StepStamp { time_ms: handle.transactions().log_time_ms()?, seed: u64::from_le_bytes(random()?) };
         let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
@@ -450,10 +451,8 @@ impl Request {
         {
             return self.reply(execution, Ok(result));
         }
-        let interrupt = Box::new(self.workspace.overlay()?.canceller());
-        self.set_interrupt(Some(interrupt));
-        let transactions = Arc::clone(&self.transactions);
-        let id = self.turn.id();
+        let stop = ended.child_token();
+        let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
         // If the client disconnects, the statement still finishes and leaves the overlay consistent.
         let mut reply = blocking(move || {
             let overlay = self.workspace.overlay()?;
@@ -462,25 +461,16 @@ impl Request {
                 None => Ok(overlay.run(statement, shown, stamp, time_max)),
                 Some(functions) => overlay.run_round(&statement, *functions, round, shown, stamp, time_max),
             };
-            self.set_interrupt(None);
+            drop(interrupter);
             self.reply(execution, outcome)
         });
         tokio::select! {
             biased;
             reply = &mut reply => reply?,
-            () = cancelled => loop {
-                // Interrupt repeatedly, because the statement may not have started yet.
-                transactions.interrupt(id);
-                if let Ok(reply) = tokio::time::timeout(CANCEL_INTERVAL, &mut reply).await {
-                    break reply?;
-                }
-            },
-        }
-    }
-
-    fn set_interrupt(&self, interrupt: Option<Box<dyn Fn() + Send>>) {
-        if let Some(resources) = lock(&self.transactions.state).resources.get_mut(&self.turn.id()) {
-            resources.interrupt = interrupt;
+            () = cancelled => {
+                stop.cancel();
+                reply.await?
+            }
         }
     }
 
@@ -587,6 +577,18 @@ impl Drop for Workspace {
     fn drop(&mut self) {
         self.replace(Contents::Empty);
     }
+}
+
+/// Once `stop` is cancelled, interrupts a statement until the handle is dropped. A single interrupt would be lost if the
+/// statement had not started yet.
+fn spawn_interrupter(stop: CancellationToken, interrupt: impl Fn() + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        stop.cancelled().await;
+        loop {
+            interrupt();
+            tokio::time::sleep(CANCEL_INTERVAL).await;
+        }
+    }))
 }
 
 fn random<const N: usize>() -> Result<[u8; N], Rejection> {

@@ -384,7 +384,7 @@ impl TransactionApi<'_> {
         let _permit = acquire_permit(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
             reply = parts.remote_transactions.act(id, db, time_max, action) => reply,
-            // The remote replica still runs the statement until it finishes or times out.
+            // The rollback that follows interrupts the statement on the remote replica.
             () = cancelled => Err(timed_out()),
             () = self.lose(id.replica(), deadline) => Err(unreachable_host(id, &"it has stopped responding")),
         }
