@@ -36,7 +36,7 @@ impl RowidBlock {
         let unused = u32::try_from(self.unused.end - self.unused.start).unwrap_or(u32::MAX);
         debug_assert!(unused <= self.size, "rowids are only taken from a block");
         let size = if self.is_younger(now, BLOCK_AGE_MAX) { 2 * self.size } else { self.size.saturating_sub(unused) };
-        size.clamp(1, BLOCK_MAX)
+        if self.is_recent(now) { size.clamp(1, BLOCK_MAX) } else { 1 }
     }
 
     /// Replaces the block with a new reservation.
@@ -52,5 +52,18 @@ impl RowidBlock {
 
     fn is_younger(&self, now: Ticks, age: Ticks) -> bool {
         self.reserved_at.is_some_and(|at| elapsed(at, now) < age)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_follows_recent_use() {
+        let mut block = RowidBlock::default();
+        block.refill(Ticks(0), 1, 4);
+        assert_eq!([0; 3].map(|_| block.take(Ticks(0))), [Some(1), Some(2), Some(3)]);
+        assert_eq!([Ticks(0), BLOCK_AGE_MAX, SIZE_AGE_MAX].map(|now| block.next_size(now)), [8, 3, 1]);
     }
 }
