@@ -59,6 +59,8 @@ enum RunSize {
     Disks,
     /// Three seconds of mostly transactions
     Transactions,
+    /// Three seconds of renames and quota changes, always on the real engine
+    Tenants,
     /// Weeks of continuous backups to an unreliable store; operations are restores
     Backups,
 }
@@ -111,6 +113,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Readers => Scale::Readers,
         RunSize::Disks => Scale::Disks,
         RunSize::Transactions => Scale::Transactions,
+        RunSize::Tenants => Scale::Tenants,
         RunSize::Backups => return backups::run(seed, arguments.trace),
     };
     d3b_sim::run(
@@ -247,6 +250,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Readers => "readers",
         RunSize::Disks => "disks",
         RunSize::Transactions => "transactions",
+        RunSize::Tenants => "tenants",
         RunSize::Backups => "backups",
     };
     let machine = arguments.machine.name();

@@ -83,6 +83,16 @@ fn fixed_seeds_with_transactions() {
 
 #[test]
 #[ignore = "soak"]
+fn fixed_seeds_with_tenants() {
+    let options = RunOptions { scale: Scale::Tenants, ..options(MachineKind::Real) };
+    let reports = (0..10).map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}")));
+    let runs: Vec<_> = reports.map(|report| report.tenants).collect();
+    println!("{runs:?}");
+    assert!(runs.iter().any(|it| it.inserted > 0 && it.over_quota > 0 && it.renamed > 0));
+}
+
+#[test]
+#[ignore = "soak"]
 fn fixed_seeds_with_fresh_disks() {
     for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..2)] {
         let options = RunOptions { scale: Scale::Disks, ..options(engine) };
@@ -384,14 +394,14 @@ fn catches_engine_mutants() {
         Mutant::DeferredNotAwaited,
         Mutant::OpenTransactionNotAwaited,
     ];
-    for mutant in all {
+    let all = all.map(|mutant| (mutant, "fixed_seeds_with_engine"));
+    for (mutant, test) in [(Mutant::NamesResolvedAsOfNow, "fixed_seeds_with_tenants")].into_iter().chain(all) {
         let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
-        process
-            .args(["--include-ignored", "--exact", "fixed_seeds_with_engine"])
-            .env(mutants::ENV_VAR, format!("{mutant:?}"));
+        process.args(["--include-ignored", "--exact", test]).env(mutants::ENV_VAR, format!("{mutant:?}"));
         let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let found = stdout.lines().find(|line| line.starts_with("seed "));
+        // One of the engine's own assertions may fail before a checker does.
+        let found = stdout.lines().find(|line| line.starts_with("seed ") || line.contains("panicked at d3bd/engine/"));
         let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught: {stdout}"));
         println!("{mutant:?}: {}", found.chars().take(120).collect::<String>());
     }

@@ -8,6 +8,7 @@ use d3b_driver::WriteFailure;
 use super::machine::file_value;
 use super::scenario::Scenario;
 use super::shapes::SimCopy;
+use super::tenants::{TenantCoverage, TenantRequest};
 use super::transactions::SimTransaction;
 use super::transfers::{BankTransfer, Program};
 use super::workload::{self, Register};
@@ -118,6 +119,7 @@ pub struct ClientHistory {
     pub conflicts: u32,
     /// A shape subscriber's local copy.
     pub live: SimCopy,
+    pub tenants: TenantCoverage,
     next_token: u64,
 }
 
@@ -145,7 +147,10 @@ impl ClientHistory {
             Some(Observed::Unknown) => Fate::Unknown,
             Some(Observed::Value(_)) => Fate::Refused,
         };
-        if let Register::SetUp(_) = request.register {
+        if let Register::Tenant(TenantRequest::Insert(_)) = request.register {
+            self.fates.insert(request.token, fate);
+        }
+        if let Register::SetUp(_) | Register::Tenant(_) = request.register {
             return;
         }
         let is_read_only = request.transfer.as_ref().is_some_and(|transfer| transfer.program == Program::Read);
@@ -214,7 +219,9 @@ impl SimClient {
     pub fn draw(&mut self, scenario: &Scenario, history: &mut ClientHistory, now: u64) -> SimRequest {
         let random = &mut self.random;
         let transfers = scenario.transfers_percent;
-        let register = if transfers > 0 && random.percent(transfers) {
+        let register = if scenario.has_tenants && random.percent(70) {
+            Register::Tenant(TenantRequest::draw(random))
+        } else if transfers > 0 && random.percent(transfers) {
             Register::Accounts
         } else if random.percent(scenario.database_percent) {
             Register::Database
@@ -225,7 +232,7 @@ impl SimClient {
         };
         let token = history.token();
         let last = history.last_value(register);
-        let action = if random.percent(scenario.reads_percent) {
+        let action = if !matches!(register, Register::Tenant(_)) && random.percent(scenario.reads_percent) {
             RegisterAction::Read
         } else {
             match (random.below(10), register, last) {

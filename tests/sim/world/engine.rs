@@ -27,6 +27,7 @@ use tempfile::TempDir;
 use super::SimMutant;
 use super::machine::{Audit, Machine, ScrubbedContent, file_value};
 use super::shapes::{LIVE_ROWS, SimCopy};
+use super::tenants;
 use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{self, DATABASE, Register, TEMPORARY};
 use d3b_tests::rng::Random;
@@ -329,7 +330,7 @@ impl Machine for Real {
                 Ok(found.map_or(0, |(_, digest)| file_value(&digest)))
             }
             Register::Database => number(&format!("SELECT owner FROM tables WHERE name = '{TEMPORARY}'"), "schemas"),
-            Register::Accounts | Register::SetUp(_) => Ok(0),
+            Register::Accounts | Register::SetUp(_) | Register::Tenant(_) => Ok(0),
         }
     }
 
@@ -363,11 +364,19 @@ impl Machine for Real {
     }
 
     fn audit(&self) -> Result<Audit, String> {
+        let mut stored = self.rows(DATABASE, "SELECT token FROM done UNION ALL SELECT token FROM transferred")?;
+        let mut contents = String::new();
+        for name in self.rows("schemas", "SELECT name FROM tables ORDER BY 1")? {
+            if tenants::NAMES.contains(&name.as_str()) {
+                let rows = self.rows(&name, "SELECT token FROM done ORDER BY rowid")?;
+                contents.push_str(&format!("{name}: {rows:?}\n"));
+                stored.extend(rows);
+            }
+        }
         let mut tokens = BTreeMap::new();
-        for row in self.rows(DATABASE, "SELECT token FROM done UNION ALL SELECT token FROM transferred")? {
+        for row in stored {
             *tokens.entry(row.parse().map_err(|_| format!("invalid token {row}"))?).or_default() += 1;
         }
-        let mut contents = String::new();
         for (db, sql) in [
             (DATABASE, "SELECT * FROM kv ORDER BY 1"),
             (DATABASE, "SELECT rowid, * FROM done ORDER BY 1"),

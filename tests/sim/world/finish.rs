@@ -10,6 +10,7 @@ use super::identity::Hosts;
 use super::machine::{Audit, Machine};
 use super::members::REQUEST_LIFETIME_US;
 use super::oracle::{Violation, ensure};
+use super::tenants;
 use super::workload::Register;
 use super::world::{SimEvent, World};
 use d3b_tests::linearizability::{self, RegisterAction};
@@ -55,7 +56,9 @@ impl<M: Machine> World<M> {
     fn set_up(&mut self) -> Result<(), Violation> {
         let first = self.ids()[0];
         let steps = if M::REAL { 0..3 } else { 0..2 };
-        self.add_scripted(first, steps.map(|step| (Register::SetUp(step), RegisterAction::Write(0))).collect());
+        let tenants = tenants::SET_UP.into_iter().filter(|_| self.scenario.has_tenants).map(Register::Tenant);
+        let registers = steps.map(Register::SetUp).chain(tenants);
+        self.add_scripted(first, registers.map(|register| (register, RegisterAction::Write(0))).collect());
         let end = self.time + PROGRESS_US;
         let index = self.clients.len() - 1;
         let done = self.run_until(end, |world| matches!(world.clients[index].stage, ClientStage::Done))?;

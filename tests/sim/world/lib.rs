@@ -16,7 +16,8 @@
 //! replicas must have the same data.
 //!
 //! In some runs, clients transfer money between accounts ([`transfers`]), in locking and concurrent transactions
-//! ([`transactions`]) that the production transaction host serves ([`host`]).
+//! ([`transactions`]) that the production transaction host serves ([`host`]). In others, databases are renamed and their
+//! quotas change ([`tenants`]).
 //!
 //! The state machine is either the real engine ([`engine`]) or a fake ([`machine`]) that is fast enough to explore many
 //! more schedules. The same seed always produces the same events, which [`RunReport::digest`] verifies.
@@ -48,6 +49,7 @@ pub mod scenario;
 pub mod serializability;
 mod shapes;
 mod snapshots;
+mod tenants;
 mod trace;
 mod transactions;
 mod transfers;
@@ -65,6 +67,7 @@ use scenario::{Fault, Scale, Scenario};
 use world::World;
 
 pub use node::SimDriver;
+pub use tenants::TenantCoverage;
 pub use transactions::TransactionCoverage;
 
 /// The state machine used by a run's replicas.
@@ -136,6 +139,7 @@ pub struct RunReport {
     /// Number of interactive transactions aborted by a conflict.
     pub conflicts: u32,
     pub transactions: TransactionCoverage,
+    pub tenants: TenantCoverage,
     /// Number of comparisons of a shape subscriber's copy with its table.
     pub copies_compared: u32,
     /// Number of snapshots installed.
@@ -180,6 +184,7 @@ pub struct RunFailure {
 /// Returns the first violated invariant.
 pub fn run(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
     match options.engine {
+        _ if options.scale == Scale::Tenants => run_on::<Real>(seed, options),
         MachineKind::Real => run_on::<Real>(seed, options),
         MachineKind::Fake => run_on::<Fake>(seed, options),
     }
@@ -203,6 +208,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFa
             committed: world.history.committed,
             conflicts: world.history.conflicts,
             transactions: world.transactions.coverage,
+            tenants: world.history.tenants,
             copies_compared: world.history.live.compared,
             installed: world.installed,
             quarantined: world.quarantined,

@@ -784,7 +784,7 @@ impl Machine for Fake {
             }
             Register::File(file) => self.state.files.get(&workload::file_id(file)).map_or(0, file_value),
             Register::Database => self.state.database.unwrap_or(0),
-            Register::Accounts | Register::SetUp(_) => 0,
+            Register::Accounts | Register::SetUp(_) | Register::Tenant(_) => 0,
         })
     }
 

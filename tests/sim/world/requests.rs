@@ -304,6 +304,9 @@ impl<M: Machine> World<M> {
                 ensure!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
                 ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a write");
                 self.check_shown(id)?;
+                if let Register::Tenant(tenant) = request.register {
+                    self.history.tenants.record(tenant, &outcome);
+                }
                 let observed = observe(&request, &outcome);
                 // The outcome depends on the data, and that of a corrupted replica is wrong.
                 let depends = matches!(request.action, RegisterAction::Swap { .. } | RegisterAction::Delete)

@@ -160,6 +160,8 @@ pub enum Scale {
     Disks,
     /// Three seconds of mostly transactions, with leader changes and crashes.
     Transactions,
+    /// Three seconds of renames and quota changes, with leader changes and crashes. It always uses the real engine.
+    Tenants,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
@@ -190,6 +192,8 @@ pub struct Scenario {
     pub database_percent: u64,
     /// Percentage of operations on accounts.
     pub transfers_percent: u64,
+    /// Whether most operations are on tenant databases.
+    pub has_tenants: bool,
     /// Percentage of writes without an idempotency key.
     pub keyless_percent: u64,
     /// Minimum message delay.
@@ -270,7 +274,7 @@ impl Scenario {
                 // Membership changes need more time.
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
-                Scale::Transactions => 3 * SECOND,
+                Scale::Transactions | Scale::Tenants => 3 * SECOND,
                 Scale::Poison => 8 * SECOND,
                 Scale::Releases | Scale::Disks => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
@@ -282,6 +286,7 @@ impl Scenario {
             media_percent: *random.pick(&[0, 10, 30]),
             database_percent: *random.pick(&[0, 0, 10]),
             transfers_percent: 0,
+            has_tenants: false,
             keyless_percent: *random.pick(&[0, 20, 50]),
             delay_min_us,
             delay_max_us: delay_min_us * random.between(1, 5),
@@ -345,6 +350,22 @@ impl Scenario {
                     Fault::Transfer,
                 ],
                 fault_interval_us: *random.pick(&[SECOND / 2, SECOND, 4 * SECOND]),
+                ..scenario
+            },
+            Scale::Tenants => Scenario {
+                replicas: 3,
+                forms: false,
+                clients: 4,
+                rest_us: 10_000,
+                has_tenants: true,
+                changes_us: None,
+                delay_min_us: 100,
+                delay_max_us: 500,
+                sync_us: 300,
+                // Rare checkpoints make a restart replay entries from before a rename.
+                maintenance_us: 2 * SECOND,
+                faults: vec![Fault::LoneLeader, Fault::Kill, Fault::Kill, Fault::PowerCut, Fault::Transfer],
+                fault_interval_us: *random.pick(&[SECOND / 2, SECOND]),
                 ..scenario
             },
             Scale::Poison => Scenario {

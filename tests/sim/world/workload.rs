@@ -6,6 +6,7 @@ use d3b::{
     Operation, Statement, Value,
 };
 
+use super::tenants::TenantRequest;
 use d3b_tests::linearizability::RegisterAction;
 
 /// The database that holds the rows and media.
@@ -61,6 +62,8 @@ pub enum Register {
     Accounts,
     /// Not a register: a step in setting up [`DATABASE`].
     SetUp(usize),
+    /// Not a register: a write to a tenant, or a change of its name or quota.
+    Tenant(TenantRequest),
 }
 
 /// The ID of the media file with the given number.
@@ -145,6 +148,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
             Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY), discard_keys: false })
         }
         (Register::SetUp(step), RegisterAction::Write(_)) => set_up(step),
+        (Register::Tenant(request), _) => request.operation(token),
         (Register::Accounts, _)
         | (Register::File(_) | Register::Database | Register::SetUp(_), RegisterAction::Swap { .. })
         | (Register::SetUp(_), RegisterAction::Delete)
