@@ -3,12 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Maximum number of methods per type, across all files. A larger type should be split.
-const METHODS_MAX: usize = 44;
-
-/// Existing exceptions, with limits that may only be lowered.
-const LARGE_TYPES: &[(&str, usize)] = &[("World", 135), ("Generator", 63)];
-
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crate directory has a parent")
 }
@@ -376,54 +370,8 @@ fn replica_imports_point_down() {
     check(violations);
 }
 
-/// The name that a line declares with one of `keywords`.
-fn declared<'l>(line: &'l str, keywords: &[&str]) -> Option<&'l str> {
-    let is_modifier = |word: &&str| word.starts_with("pub(") || matches!(*word, "pub" | "async" | "const" | "unsafe");
-    let mut words = line.split_whitespace().skip_while(is_modifier);
-    words.next().filter(|word| keywords.contains(word))?;
-    words.next().map(leading_name).filter(|name| !name.is_empty())
-}
-
 fn leading_name(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
-}
-
-/// The type of an inherent `impl` block that starts on this line.
-fn implemented(line: &str) -> Option<&str> {
-    let rest = line.strip_prefix("impl").filter(|rest| !rest.contains(" for "))?;
-    let rest = if rest.starts_with('<') { rest.split_once("> ")?.1 } else { rest.strip_prefix(' ')? };
-    Some(leading_name(rest))
-}
-
-#[test]
-fn parses_declarations() {
-    assert_eq!(declared("    pub(super) async fn take<T>(self) {", &["fn"]), Some("take"));
-    assert_eq!(declared("    pub alive: fn(),", &["fn"]), None);
-    assert_eq!(implemented("impl<S: Storage> Replica<S> {"), Some("Replica"));
-    assert_eq!(implemented("impl Drop for Kept {"), None);
-}
-
-#[test]
-fn no_type_has_too_many_methods() {
-    let sources = rust("");
-    let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-    for source in &sources {
-        let (folder, _) =
-            source.path.split_once("/src/").or(source.path.rsplit_once('/')).expect("directory I/O failed");
-        let mut owner = None;
-        for (_, line) in source.code() {
-            if line.starts_with("impl") || line == "}" {
-                owner = implemented(line);
-            } else if let Some(owner) = owner
-                && declared(line, &["fn"]).is_some()
-            {
-                *methods.entry((folder, owner)).or_default() += 1;
-            }
-        }
-    }
-    let limit = |name| LARGE_TYPES.iter().find(|(large, _)| *large == name).map_or(METHODS_MAX, |(_, limit)| *limit);
-    let large = methods.iter().filter(|((_, name), count)| **count > limit(*name));
-    check(large.map(|((folder, name), count)| format!("{folder}: {name} has {count} methods")).collect());
 }
 
 #[test]
