@@ -322,9 +322,17 @@ fn expands_grouped_paths() {
 fn no_import_cycles() {
     let roles = ["candidate", "follower", "leader", "replica"];
     let mut violations = Vec::new();
-    for directory in
-        ["shared", "d3bctl", "d3bd", "d3bd/paxos", "d3bd/driver", "d3bd/sqlite", "d3bd/engine", "d3bd/replica"]
-    {
+    for directory in [
+        "shared",
+        "d3bctl",
+        "d3bd",
+        "d3bd/paxos",
+        "d3bd/driver",
+        "d3bd/sqlite",
+        "d3bd/engine",
+        "d3bd/shapes",
+        "d3bd/replica",
+    ] {
         let imports = imports(directory);
         assert!(imports.values().any(|found| !found.is_empty()), "{directory} imports nothing");
         for module in imports.keys().filter(|module| !roles.contains(&module.as_str())) {

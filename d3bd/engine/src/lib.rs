@@ -7,19 +7,21 @@
 //! * `engine` is the public API, and `schedule` decides when each entry is applied.
 //! * `catalogue` tracks which databases exist and who may access them, and creates their files.
 //! * `database` applies entries to one database that is open for writing.
-//! * [`reader`] runs concurrently with the engine: queries, transaction overlays, snapshots and scrubbing.
-//! * `audit` checks the directory in the background after a start.
+//! * [`reader`] runs concurrently with the engine: queries, change feeds and scrubbing. [`overlay`] adds interactive
+//!   transactions.
+//! * `image` copies, verifies and installs whole database files.
 //! * `entry` and `error` define plain data types.
 //!
 //! The `d3b-sqlite` crate makes SQLite itself deterministic and bounds its resource use.
 
-mod audit;
 mod catalogue;
 mod database;
 mod engine;
 mod entry;
 mod error;
+mod image;
 mod mutants;
+pub mod overlay;
 pub mod reader;
 mod schedule;
 #[cfg(test)]
@@ -29,28 +31,30 @@ use std::path::PathBuf;
 
 use d3b::{Digest, ReplicaId};
 
-pub use catalogue::check::{CheckError, CheckedUpload, check_upload};
-pub use catalogue::install::{check_restorable, delete_file};
 pub use catalogue::lineage::LiveDatabase;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
 pub use d3b_sqlite::limits::SQL_BYTES_MAX;
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
 pub use d3b_sqlite::time_slice::ThreadPriority;
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
-pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
-pub use database::files::{
-    Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption, is_corruption_reported,
-};
+pub use database::changes::changed_rows::{ChangedRow, ChangedTable, Changes};
 pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
 pub use database::size::{MEDIA_ROW_BYTES, size_of_file};
+pub use database::storage::files::{
+    Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption, is_corruption_reported,
+};
 pub use engine::Engine;
 pub use engine::local_repair::LocalRepair;
 pub use engine::replay::{Replay, ReplayError};
 pub use entry::ApplyResult;
 pub use error::Fatal;
-pub use reader::snapshot::{SnapshotError, SnapshotSource};
-pub use reader::{Readers, overlay, release, scrub, snapshot};
+pub use image::check::{CheckError, CheckedUpload, check_upload};
+pub use image::install::{check_restorable, delete_file};
+pub use image::snapshot;
+pub use image::snapshot::{SnapshotError, SnapshotSource};
+pub use reader::Readers;
+pub use reader::scrub::{self, release};
 pub use schedule::job::Job;
 pub use schedule::{EngineLoad, ReplayScope};
 
@@ -114,3 +118,10 @@ pub trait Blobs: Send + Sync {
     /// Quarantines a file that does not match its digest. The replica treats it as missing from then on.
     fn set_aside(&self, digest: &Digest);
 }
+
+// The shape tests need this crate's test build. As a dependency, `d3b-shapes` would link to the normal one.
+#[cfg(test)]
+#[path = "../../shapes/src/lib.rs"]
+pub mod d3b_shapes;
+#[cfg(test)]
+extern crate self as d3b_engine;

@@ -43,10 +43,10 @@ mod workers;
 
 pub use d3b_driver::transactions::TransactionId;
 pub use d3b_engine::overlay::StepResult;
-pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
+pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
 pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};

@@ -7,7 +7,7 @@ use d3b::shape::{Shape, ShapeFilter, ShapeOffset};
 use d3b::{Code, Value};
 use d3b_engine::Readers;
 use d3b_engine::reader::CancelToken;
-use d3b_engine::reader::shape::ShapeReader;
+use d3b_shapes::ShapeReader;
 
 use super::workload::{self, DATABASE};
 

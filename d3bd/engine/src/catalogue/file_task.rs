@@ -19,14 +19,14 @@ use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation};
 use d3b_sqlite::context::OperationContext;
 use rusqlite::Connection;
 
-use super::install::{self, Plan};
 use crate::Blobs;
-use crate::database::inheritance::{self, KeyExport, UnappliedWrite};
-use crate::database::watermarks::Watermarks;
+use crate::database::keys::inheritance::{self, KeyExport, UnappliedWrite};
+use crate::database::storage::watermarks::Watermarks;
 use crate::database::{FILE_MISSING, changes, media};
 use crate::entry::Entry;
 use crate::error::{DatabaseError, InstallError};
-use crate::reader::snapshot::{self, SnapshotError};
+use crate::image::install::{self, Plan};
+use crate::image::snapshot::{self, SnapshotError};
 
 pub(crate) struct FileTask {
     pub name: DatabaseName,

@@ -9,12 +9,8 @@
 
 pub(crate) mod access;
 pub(crate) mod change;
-pub(crate) mod check;
 pub(crate) mod file_task;
-pub(crate) mod install;
-mod latin1;
 pub(crate) mod lineage;
-mod notices;
 pub(crate) mod quotas;
 pub(crate) mod released;
 mod restore;
@@ -38,9 +34,10 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, params};
 
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
-use crate::database::watermarks::ADD_WITH_MEDIA;
+use crate::database::keys::{inheritance, requests};
+use crate::database::sql::statement;
+use crate::database::storage::watermarks::ADD_WITH_MEDIA;
 use crate::database::{Database, create_reserved};
-use crate::database::{inheritance, requests, statement};
 use crate::entry::Entry;
 
 /// The catalogue's tables, in addition to the internal tables that every database has.
@@ -55,9 +52,9 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
 ///   durable mark at the time they were fenced.
-/// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
+/// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::storage::watermarks`].
 /// * `sqlite_d3b_with_media`: the databases that may have media files, according to those watermarks.
-/// * `sqlite_d3b_dropped_requests`: the idempotency keys of released names, see [`crate::database::inheritance`].
+/// * `sqlite_d3b_dropped_requests`: the idempotency keys of released names, see [`crate::database::keys::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`]. `is_admin` is set for an admin of all
 ///   databases. `sqlite_d3b_account_count` has the number of accounts, because `count(*)` reads the whole table.

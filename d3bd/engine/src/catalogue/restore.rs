@@ -15,11 +15,11 @@ use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::OperationError;
 use rusqlite::Connection;
 
-use super::check::{check_catalogue, check_copy};
-use super::install;
 use crate::Blobs;
 use crate::database::{self, Database};
 use crate::error::{ApplyError, InstallError};
+use crate::image::check::{check_catalogue, check_copy};
+use crate::image::install;
 
 /// A backup whose files are all on this replica.
 pub(super) struct LocalBackup {

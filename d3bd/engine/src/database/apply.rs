@@ -28,11 +28,12 @@ use rusqlite::ErrorCode;
 use crate::catalogue;
 use crate::catalogue::{access, quotas, sinks};
 use crate::database::Database;
-use crate::database::changed_rows::Collector;
+use crate::database::changes::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::requests::{self, Verdict};
+use crate::database::keys::requests::{self, Verdict};
 use crate::database::size::{self, Size};
-use crate::database::{changes, media, rowids, script, statement, temporary, transaction};
+use crate::database::sql::{rowids, statement, temporary, transaction};
+use crate::database::{changes, media, script};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -312,7 +313,7 @@ pub(crate) fn take_name(
     entry: Entry<'_>,
 ) -> rusqlite::Result<()> {
     database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([entry.slot.0])?;
-    super::inheritance::copy_dropped_keys(catalogue, name, &database.connection, entry)?;
+    super::keys::inheritance::copy_dropped_keys(catalogue, name, &database.connection, entry)?;
     database.keys_expire_at = None;
     database.state.named = entry.slot;
     advance(database, entry.slot, "ok", "rename").map(drop)

@@ -22,7 +22,7 @@ use rusqlite::types::{Assign, FromSql, FromSqlError, FromSqlResult, ToSql, Value
 use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::database::changed_rows::Collector;
+use crate::database::changes::changed_rows::Collector;
 use crate::database::size::Meter;
 
 /// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.

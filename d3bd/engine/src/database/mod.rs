@@ -4,26 +4,15 @@
 //! tables hidden from users, and commits in the same transaction as the effects it describes. After a crash, the file
 //! itself therefore records the last applied slot.
 
-mod alter_column;
 pub(crate) mod apply;
-pub(crate) mod changed_rows;
 pub(crate) mod changes;
-pub(crate) mod files;
 pub(crate) mod fingerprint;
-pub(crate) mod inheritance;
-pub(crate) mod integrity;
+pub(crate) mod keys;
 pub(crate) mod media;
-pub(crate) mod requests;
-pub(crate) mod rowids;
 pub(crate) mod script;
-mod shadow_tables;
 pub(crate) mod size;
-pub(crate) mod statement;
-pub(crate) mod summary;
-pub(crate) mod temporary;
-pub(crate) mod transaction;
-pub(crate) mod vacuum;
-pub(crate) mod watermarks;
+pub(crate) mod sql;
+pub(crate) mod storage;
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
@@ -45,12 +34,15 @@ use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
+use crate::database::changes::changed_rows;
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
 use crate::database::size::Size;
-use crate::database::summary::Summary;
-use crate::database::watermarks::Watermarks;
+use crate::database::sql::{rowids, shadow_tables, temporary};
+use crate::database::storage::files;
 use crate::error::DatabaseError;
 use crate::mutants;
+use storage::summary::Summary;
+use storage::watermarks::Watermarks;
 
 /// Format version of the internal tables.
 const FORMAT: u32 = 1;
@@ -61,7 +53,7 @@ const FORMAT: u32 = 1;
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
 ///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
 ///   `reservations` holds the [reserved rowids](rowids), if there are any. The `*_bytes` columns are its [`Size`].
-/// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::requests`]. `code` is
+/// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::keys::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
 ///   at which the key was [inherited](inheritance), if it was.
 /// * `sqlite_d3b_media` lists the media files with their blob digests.

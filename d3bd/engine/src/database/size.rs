@@ -21,7 +21,7 @@ use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row, params};
 
-use crate::database::shadow_tables;
+use crate::database::sql::shadow_tables;
 
 /// Fixed size of a row, in addition to its values.
 const ROW_BYTES: i64 = 8;

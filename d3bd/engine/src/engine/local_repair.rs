@@ -1,4 +1,4 @@
-//! Rebuilds a [regressed](crate::database::watermarks) database, or one with a corrupt WAL, from this replica's log.
+//! Rebuilds a [regressed](crate::database::storage::watermarks) database, or one with a corrupt WAL, from this replica's log.
 //!
 //! A local repair copies the catalogue and what is left of the database into a scratch directory, [replays](super::replay) the log
 //! there, and hands the result to [`Engine::end_repair`]. The original is untouched until then.
@@ -21,11 +21,12 @@ use rusqlite::Connection;
 
 use super::Engine;
 use super::replay::{Replay, ReplayError};
-use crate::catalogue::{self, install, lineage};
+use crate::catalogue::{self, lineage};
 use crate::database::fingerprint::Fingerprint;
-use crate::database::watermarks::Watermark;
+use crate::database::storage::watermarks::Watermark;
 use crate::database::{self, State};
-use crate::reader::snapshot::{self, Pace, SnapshotError, SnapshotSource};
+use crate::image::install;
+use crate::image::snapshot::{self, Pace, SnapshotError, SnapshotSource};
 use crate::schedule::ReplayScope;
 use crate::{Blobs, Options};
 

@@ -16,7 +16,7 @@ use d3b::{BlobReference, DatabaseId, Slot};
 
 use super::Engine;
 use crate::error::{DatabaseError, Fatal};
-use crate::reader::snapshot::SnapshotError;
+use crate::image::snapshot::SnapshotError;
 use crate::schedule::ReplayScope;
 use crate::{Blobs, Options};
 

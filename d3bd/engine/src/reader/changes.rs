@@ -6,9 +6,9 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::reservation::Reservation;
 use rusqlite::Row;
 
-use super::connection::ReadConnection;
+use super::pool::connection::ReadConnection;
 use super::{CancelToken, Readers};
-use crate::database::changed_rows::Changes;
+use crate::database::changes::changed_rows::Changes;
 
 /// The distance between milestones, see [`milestone`].
 const MILESTONE_BYTES: u64 = 256 << 10;
@@ -64,12 +64,12 @@ impl Readers {
     }
 }
 
-pub(super) fn check(
-    connection: &ReadConnection,
-    db: &DatabaseName,
-    from: Slot,
-    applied: Slot,
-) -> Result<(), OperationError> {
+/// Checks that the change feed retains slot `from`. `applied` is the slot of the snapshot.
+///
+/// # Errors
+///
+/// Returns `precondition` if the change feed is disabled, or `slot-compacted`.
+pub fn check(connection: &ReadConnection, db: &DatabaseName, from: Slot, applied: Slot) -> Result<(), OperationError> {
     let mut first = connection.own("/*d3b*/SELECT min(slot) FROM sqlite_d3b_changes")?;
     let sentinel: Option<u64> = first.query_row([], |row| row.get(0))?;
     match sentinel {
@@ -89,7 +89,12 @@ pub(super) fn check(
     }
 }
 
-pub(super) fn read(
+/// Reads the entries from slot `from`, until they use about `bytes_max` bytes of `memory`.
+///
+/// # Errors
+///
+/// Fails if the change feed cannot be read, or `memory` cannot grow.
+pub fn read(
     connection: &ReadConnection,
     from: Slot,
     applied: Slot,
@@ -114,7 +119,11 @@ pub(super) fn read(
 
 /// Returns the last milestone in the slots `(after, last]`. The milestones are the entries with which the feed's total
 /// size passes a multiple of [`MILESTONE_BYTES`], so they are the same for all readers and replicas.
-pub(super) fn milestone(connection: &ReadConnection, after: Slot, last: Slot) -> rusqlite::Result<Option<Slot>> {
+///
+/// # Errors
+///
+/// Fails if the change feed cannot be read.
+pub fn milestone(connection: &ReadConnection, after: Slot, last: Slot) -> rusqlite::Result<Option<Slot>> {
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes WHERE slot <= ? ORDER BY slot DESC LIMIT 1";
     let total_at = |slot: Slot| connection.own(sql)?.query_row([slot.0], |row| row.get::<_, u64>(0));
     let boundary = total_at(last)? / MILESTONE_BYTES * MILESTONE_BYTES;
@@ -127,7 +136,11 @@ pub(super) fn milestone(connection: &ReadConnection, after: Slot, last: Slot) ->
 
 /// Returns the slot before the changes made since `from_ms`. Stops early after about `bytes_max` bytes, or at an entry
 /// that invalidates one of `tables`.
-pub(super) fn rewind(
+///
+/// # Errors
+///
+/// Fails if the change feed cannot be read, or `memory` cannot grow.
+pub fn rewind(
     connection: &ReadConnection,
     applied: Slot,
     from_ms: u64,

@@ -8,13 +8,14 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
-use super::connection::ReadConnection;
+use super::pool::connection::ReadConnection;
 use super::{CancelToken, Readers, deadline, timed_out};
 use crate::catalogue::{live_ids_after, not_found};
+use crate::database;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::summary::Summary;
-use crate::database::watermarks::Watermark;
-use crate::database::{self, requests};
+use crate::database::keys::requests;
+use crate::database::storage::summary::Summary;
+use crate::database::storage::watermarks::Watermark;
 
 /// Maximum page size for media listings.
 const MEDIA_PAGE_MAX: u32 = 1_000;

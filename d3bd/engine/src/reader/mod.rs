@@ -3,42 +3,23 @@
 //! Reads and writes never block each other. A read sees its database as of some applied slot. A caller that needs a
 //! particular slot waits until [`CommitProgress::ask`] returns true for it.
 //!
-//! * `query` runs user statements, and `export` copies a database for download.
-//! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
-//! * `names` resolves database names, and `lineage` reads what branches and rollbacks need.
-//! * `activity` counts the work on each database, and `usage` reports it together with quotas.
-//! * [`shape`] reads the row subsets that subscribers keep in sync.
-//! * [`overlay`] runs interactive transactions on a private copy-on-write view.
-//! * `pool` manages the read connections.
-//! * `quick` decides which statements may run on threads that must not block.
+//! * `pool` manages the read connections, and knows which databases are in service.
+//! * `catalogue` reads names, accounts, lineages, quotas and sinks.
+//! * `query` runs user statements, [`changes`] reads change feeds, and `describe` reads metadata.
+//! * [`scrub`] verifies whole databases.
+//! * `progress`, `outcomes` and `activity` hold what the engine publishes: commits, recent outcomes and the work done.
 
-mod accounts;
 pub(crate) mod activity;
-mod cache;
-mod cancel_token;
-mod changes;
-mod compare;
-mod connection;
+pub(crate) mod catalogue;
+pub mod changes;
 mod describe;
-mod export;
-mod filter_functions;
-mod inspect;
-mod lineage;
-mod names;
 mod outcomes;
-pub mod overlay;
-mod pool;
+pub(crate) mod pool;
 pub(crate) mod progress;
-mod query;
-mod quick;
-pub mod release;
+pub(crate) mod query;
 pub mod scrub;
-pub mod shape;
-mod sinks;
-pub mod snapshot;
 #[cfg(test)]
 mod tests;
-mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -54,29 +35,32 @@ use d3b_sqlite::wal_index::log_path;
 
 use crate::catalogue::not_found;
 use crate::database;
-use crate::database::files::{self, fenced_rejection};
-use crate::database::integrity::IntegrityWarnings;
-use crate::database::watermarks::Watermarks;
+use crate::database::storage::files::{self, fenced_rejection};
+use crate::database::storage::integrity::IntegrityWarnings;
+use crate::database::storage::watermarks::Watermarks;
+use crate::image::export;
+use crate::overlay::OverlayPool;
 use activity::{Activity, CpuTimer};
-use cache::Cache;
-use connection::ReadConnection;
+use catalogue::cache::Cache;
 use outcomes::LastOutcomes;
-use overlay::OverlayPool;
 use pool::Pool;
 
-pub use cache::{Kind, Origin};
-pub use cancel_token::CancelToken;
+pub use crate::database::sql::statement::size as value_bytes;
+pub use catalogue::cache::{Kind, Origin};
+pub use catalogue::lineage::LineageReader;
+pub use catalogue::names::NameReader;
+pub use catalogue::sinks::{SinkPage, SinkReader};
+pub use catalogue::usage::UsageReader;
 pub use changes::{ChangedEntry, ChangesPage};
-pub use compare::{Comparisons, PinnedSnapshot};
 pub use describe::{DatabasePage, Describer, StoredRequest};
-pub use inspect::Inspection;
-pub use lineage::LineageReader;
-pub use names::NameReader;
+pub use pool::cancel_token::CancelToken;
+pub use pool::connection::{ReadConnection, STEPS_PER_CALL};
 pub(crate) use pool::failed;
-pub use pool::timed_out;
+pub use pool::{filter_functions, timed_out};
 pub use progress::{CommitProgress, Demand};
-pub use sinks::{SinkPage, SinkReader};
-pub use usage::UsageReader;
+pub use query::failure;
+pub use query::inspect::Inspection;
+pub use scrub::compare::{Comparisons, PinnedSnapshot};
 
 /// How long a read without a deadline waits for a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,15 +78,15 @@ const QUICK_BYTES: u64 = 64 << 10;
 #[derive(Clone, derive_more::Debug)]
 #[debug("Readers {{ .. }}")]
 pub struct Readers {
-    shared: Arc<ReadersState>,
+    pub(crate) shared: Arc<ReadersState>,
     pub(crate) watermarks: Arc<Watermarks>,
     pub comparisons: Arc<Comparisons>,
     pub(crate) activity: Arc<Activity>,
 }
 
-struct ReadersState {
+pub(crate) struct ReadersState {
     pool: Pool,
-    overlays: Arc<OverlayPool>,
+    pub overlays: Arc<OverlayPool>,
     cache: Cache,
     progress: CommitProgress,
     outcomes: LastOutcomes,
@@ -407,6 +391,22 @@ impl Readers {
         self.on_database(id, token.deadline(), |connection| {
             let suspended = export::copy(connection.connection(), to, token)?;
             connection.slot_if_named(named).map(|_| suspended)
+        })
+    }
+
+    /// Runs `read` on one snapshot of a database. Its SQL is interrupted when `token` is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `db-not-found`, if the database cannot be read, or if `read` fails.
+    pub fn in_snapshot<T>(
+        &self,
+        db: &DatabaseName,
+        token: &CancelToken,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        self.on_database(self.existing(db)?, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| connection.snapshot(read))
         })
     }
 

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use d3b::entry::{Applied, RecordedState};
 use d3b::{Slot, lock};
 
-use crate::database::requests;
+use crate::database::keys::requests;
 
 /// Number of outcomes retained.
 const OUTCOMES_MAX: usize = 16_384;

@@ -445,7 +445,7 @@ fn export_contains_no_expired_results() {
     for _ in 0..12 {
         lab.one(sql("shop", &[&format!("SELECT replace(hex(zeroblob(3000)), '00', '{secret}')")]));
     }
-    lab.clock_ms += 2 * crate::database::requests::KEY_AGE_MAX_MS;
+    lab.clock_ms += 2 * crate::database::keys::requests::KEY_AGE_MAX_MS;
     for _ in 0..4 {
         lab.append(sql("shop", &["INSERT INTO t(x) VALUES(hex(randomblob(500)))"]));
     }

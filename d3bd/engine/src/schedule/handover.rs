@@ -11,8 +11,9 @@ use super::Scheduler;
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
 use crate::catalogue;
 use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind, TaskStage};
-use crate::database::inheritance::{self, UnappliedWrite};
-use crate::database::{Database, requests};
+use crate::database::Database;
+use crate::database::keys::inheritance::{self, UnappliedWrite};
+use crate::database::keys::requests;
 
 /// The unfinished file tasks, by the slot of their catalogue change.
 #[derive(Default)]

@@ -32,7 +32,7 @@ use foldhash::HashMap;
 
 use crate::Options;
 use crate::catalogue::file_task::TaskKind;
-use crate::database::files::fenced_rejection;
+use crate::database::storage::files::fenced_rejection;
 use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;

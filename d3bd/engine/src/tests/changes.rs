@@ -7,7 +7,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::generated::{Generator, LogBuilder};
 use super::*;
-use crate::reader::overlay::StepStamp;
+use crate::overlay::StepStamp;
 use crate::{ChangedRow, Changes};
 
 fn keep(lab: &mut Lab, keep: bool) -> Applied {

@@ -7,7 +7,7 @@ use d3b::{Counters, ResultParts};
 use rusqlite::Connection;
 
 use super::*;
-use crate::reader::overlay::{Overlay, StepStamp};
+use crate::overlay::{Overlay, StepStamp};
 
 /// Each child table has an orphan with the key 7.
 const ORPHANS: &str = "PRAGMA foreign_keys = OFF;

@@ -1,7 +1,7 @@
 //! Tests of idempotency keys and exactly-once execution.
 
 use super::*;
-use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
+use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
 
 const INSERT: &[&str] = &["INSERT INTO t(x) VALUES(1) RETURNING id"];
 

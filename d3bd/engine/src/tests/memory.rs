@@ -6,7 +6,7 @@ use d3b::shape::{Shape, ShapeOffset, Subset};
 
 use super::*;
 use crate::Changes;
-use crate::reader::shape::{ShapePage, ShapeReader};
+use crate::d3b_shapes::{ShapePage, ShapeReader};
 
 /// A database with the change feed on, and a table `t` with these columns besides `id`.
 fn lab_with(columns: &str) -> Lab {

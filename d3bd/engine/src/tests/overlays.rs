@@ -7,7 +7,7 @@ use d3b::{Counters, ResultParts};
 
 use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
 use super::*;
-use crate::reader::overlay::Overlay;
+use crate::overlay::Overlay;
 
 /// Counts for much longer than a statement may run inline.
 const SLOW: &str =

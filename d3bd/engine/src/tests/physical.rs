@@ -5,7 +5,7 @@ use std::time::Duration;
 use d3b::{Counters, ResultParts};
 
 use super::*;
-use crate::reader::overlay::StepStamp;
+use crate::overlay::StepStamp;
 
 #[test]
 fn commit_that_read_schema_succeeds_despite_different_page_numbers() {

@@ -7,7 +7,7 @@ use d3b::ResultParts;
 
 use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
 use super::*;
-use crate::reader::overlay::{Overlay, RowidSource};
+use crate::overlay::{Overlay, RowidSource};
 
 struct Reserved(Range<i64>);
 

@@ -7,7 +7,7 @@ use d3b::shape::{Shape, ShapeFilter, ShapeGrant, ShapeOffset, Subset};
 
 use super::generated::{Generator, LogBuilder};
 use super::*;
-use crate::reader::shape::{ShapePage, ShapePlan, ShapeReader};
+use crate::d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 
 type RowsByKey = BTreeMap<String, Vec<Value>>;
 

@@ -4,7 +4,7 @@ use super::crash::content;
 use super::*;
 use crate::SnapshotError;
 use crate::database::Database;
-use crate::reader::snapshot::Copied;
+use crate::image::snapshot::Copied;
 
 /// Appends entries that create, write, alter, replace and drop databases. Each database takes several steps to copy.
 fn busy(lab: &mut Lab) {

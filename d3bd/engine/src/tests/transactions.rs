@@ -5,7 +5,7 @@ use std::time::Duration;
 use d3b::{Counters, Rejection, ResultParts, Ticket, Transaction};
 
 use super::*;
-use crate::reader::overlay::{Overlay, StepResult, StepStamp};
+use crate::overlay::{Overlay, StepResult, StepStamp};
 
 /// The clock and seed for statements on overlays.
 pub(super) const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };

@@ -13,8 +13,8 @@ use d3b::{
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
-use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
 use d3b_engine::reader::{ChangesPage, DatabasePage, NameReader, UsageReader};
+use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 use futures_util::Stream;
 
 use super::reads::run_cancellable;

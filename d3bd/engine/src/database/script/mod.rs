@@ -24,7 +24,8 @@ use rusqlite::hooks::TransactionOperation;
 
 pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
-use crate::database::{Database, statement};
+use crate::database::Database;
+use crate::database::sql::statement;
 use crate::error::InstallError;
 use reserved::VirtualTables;
 

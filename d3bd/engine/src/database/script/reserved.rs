@@ -14,8 +14,9 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
 
 use crate::database::changes::Definitions;
-use crate::database::shadow_tables;
-use crate::database::{Database, create_reserved, statement};
+use crate::database::sql::shadow_tables;
+use crate::database::sql::statement;
+use crate::database::{Database, create_reserved};
 
 /// Maximum number of virtual tables declared per transaction.
 const TABLES_MAX: usize = 1_000;

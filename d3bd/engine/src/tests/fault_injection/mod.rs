@@ -13,7 +13,7 @@ use d3b::{AccessChange, AccountName, Counters, Identity, ResultParts, Rights};
 
 use super::crash::content;
 use super::*;
-use crate::reader::overlay::StepStamp;
+use crate::overlay::StepStamp;
 use injector::Fault;
 
 const OPTIONS: fn() -> Options = || Options { open_entries_max: 16, ..Options::default() };

@@ -7,7 +7,7 @@ use d3b::{
 };
 
 use super::log::LogBuilder;
-use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
+use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
 
 /// The last request with a key.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use super::applications::{APPLICATIONS, Application, complete};
 use super::schema::{Kind, Schema};
 use super::{Generator, Rng};
-use crate::reader::overlay::StepStamp;
+use crate::overlay::StepStamp;
 use crate::tests::*;
 
 /// The databases for generated statements, weighted by repetition, and the application's database.

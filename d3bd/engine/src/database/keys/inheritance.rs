@@ -1,0 +1,380 @@
+//! Carries idempotency keys over to the next database with the same name, so that a retried request is not executed twice.
+//!
+//! A replacement copies the keys and their stored results into the new file. A drop moves the keys to the catalogue, without
+//! their results, because the next database may have another owner. A rename is a drop for the old name. It also
+//! keeps the keys in the file, and adds those of the new name.
+//!
+//! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
+//! over: stored results are left out first, then the oldest keys.
+//!
+//! Each drop or rename has a marker row that says whether this replica has all keys, see [`ExportStatus`].
+
+use d3b::command::GENERATED_KEY_PREFIX;
+use d3b::{Code, DatabaseName, MediaChange, Operation, Slot, mutant};
+use rusqlite::{Connection, Row, params};
+
+use crate::database::fingerprint::Fingerprint;
+use crate::database::keys::requests::{self, KEY_RETENTION_MS};
+use crate::database::{Database, changes, media};
+use crate::entry::Entry;
+
+/// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at
+/// all.
+const REPLICAS_KEY_SLOTS: u64 = 65_536;
+
+/// Number of a dropped database's keys stored per catalogue transaction. Other databases wait for that transaction.
+const BATCH_KEYS: usize = 1_000;
+
+/// Disk space per key in addition to two copies of its text, in bytes: its row, index entries and page overhead.
+const KEY_OVERHEAD_BYTES: u64 = 256;
+
+/// Keys and results may always use this many bytes, taken from the space reserved for the log and the catalogue.
+const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
+
+/// The key of a marker row. Clients cannot use it.
+const MARKER: &str = "\ndrop";
+
+const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint, imported) \
+                      VALUES(?, ?, ?, ?, ?, ?, ?, ?)";
+
+/// Selects the keys that a database had at slot `?1`. During recovery, a renamed database may already have later ones.
+const KEYS_AS_OF: &str = "FROM sqlite_d3b_requests WHERE slot < ?1 AND coalesce(imported, 0) < ?1";
+
+/// A row of `sqlite_d3b_requests` without its stored result.
+#[derive(Debug, Clone)]
+pub(crate) struct KeyRow {
+    /// Negative for keys from a backup, see [`requests::EARLIER_LOG`].
+    slot: i64,
+    key: String,
+    request: [u8; 32],
+    time_ms: u64,
+    code: String,
+    fingerprint: Fingerprint,
+}
+
+impl KeyRow {
+    const COLUMNS: &str = "slot, key, request, time_ms, code, fingerprint";
+
+    /// The row for an entry whose outcome is unknown on this replica.
+    fn of(entry: Entry<'_>) -> KeyRow {
+        KeyRow {
+            slot: entry.slot.0.cast_signed(),
+            key: entry.keyed.key.as_str().to_owned(),
+            request: entry.keyed.request.0,
+            time_ms: entry.time_ms,
+            code: Code::OutcomeUnknown.name().to_owned(),
+            fingerprint: Fingerprint::default(),
+        }
+    }
+
+    fn read(row: &Row<'_>) -> rusqlite::Result<KeyRow> {
+        Ok(KeyRow {
+            slot: row.get(0)?,
+            key: row.get(1)?,
+            request: row.get(2)?,
+            time_ms: row.get(3)?,
+            code: row.get(4)?,
+            fingerprint: row.get(5)?,
+        })
+    }
+
+    fn marker(status: ExportStatus, entry: Entry<'_>) -> KeyRow {
+        KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(entry) }
+    }
+
+    /// Copies the row into a database at slot `imported`. Returns whether it was inserted.
+    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8], imported: Slot) -> rusqlite::Result<bool> {
+        let KeyRow { slot, key, request, time_ms, code, fingerprint } = self;
+        statement
+            .execute(params![slot, key, request, time_ms, code, result, fingerprint, imported.0])
+            .map(|rows| rows > 0)
+    }
+}
+
+/// A keyed write that a database failed to apply on this replica before it was replaced or dropped. Other replicas may have
+/// applied it.
+#[derive(Debug, Clone)]
+pub(crate) struct UnappliedWrite {
+    key: KeyRow,
+    effect: InheritedEffect,
+}
+
+/// How a write changes the state that a replacement inherits.
+#[derive(Debug, Clone)]
+enum InheritedEffect {
+    None,
+    Media(MediaChange),
+    KeepChanges(bool),
+    /// A media change that depends on the success of SQL statements.
+    Unknown,
+}
+
+impl UnappliedWrite {
+    pub fn new(entry: Entry<'_>, is_voided: bool) -> UnappliedWrite {
+        let effect = match &entry.keyed.operation {
+            _ if is_voided => InheritedEffect::None,
+            Operation::Sql { media: Some(change), statements, .. } if statements.is_empty() => {
+                InheritedEffect::Media(change.clone())
+            }
+            Operation::Sql { media: Some(_), .. } => InheritedEffect::Unknown,
+            Operation::KeepChanges { keep, .. } => InheritedEffect::KeepChanges(*keep),
+            _ => InheritedEffect::None,
+        };
+        UnappliedWrite { key: KeyRow::of(entry), effect }
+    }
+
+    /// Whether a replacement can be built without applying the write.
+    pub fn is_predictable(&self) -> bool {
+        !matches!(self.effect, InheritedEffect::Unknown)
+    }
+}
+
+/// How the keys of a dropped database were saved on this replica.
+#[derive(Debug, Clone, Copy)]
+enum ExportStatus {
+    Complete,
+    /// The export has not finished, or a local failure ended it. The next database with the name must come from a peer, or this replica could execute a
+    /// retried request that the others recognize as a duplicate.
+    Incomplete,
+    /// The drop discards the keys on every replica.
+    Discarded,
+}
+
+impl ExportStatus {
+    fn name(self) -> &'static str {
+        match self {
+            ExportStatus::Complete => "complete",
+            ExportStatus::Incomplete => "incomplete",
+            ExportStatus::Discarded => "discarded",
+        }
+    }
+}
+
+/// Returns the slot of the last drop of `name` before `entry` that ended with `status`, unless its keys have expired.
+fn last_drop(
+    catalogue: &Connection,
+    name: &DatabaseName,
+    status: ExportStatus,
+    entry: Entry<'_>,
+) -> rusqlite::Result<Option<i64>> {
+    let sql = "SELECT max(slot) FROM sqlite_d3b_dropped_requests \
+               WHERE name = ? AND slot < ? AND time_ms >= ? AND key = ? AND code = ?";
+    let arguments =
+        params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER, status.name()];
+    catalogue.query_row(sql, arguments, |row| row.get(0))
+}
+
+/// Whether this replica is missing keys that the database created by `entry` must inherit.
+pub(crate) fn is_missing_dropped_keys(
+    catalogue: &Connection,
+    name: &DatabaseName,
+    entry: Entry<'_>,
+) -> rusqlite::Result<bool> {
+    let last = |status| last_drop(catalogue, name, status, entry);
+    Ok(last(ExportStatus::Incomplete)? > last(ExportStatus::Complete)?.max(last(ExportStatus::Discarded)?))
+}
+
+/// Slot thresholds: only rows with a higher slot fit into the entry's write budget.
+struct Cutoffs {
+    keys_after: i64,
+    results_after: i64,
+}
+
+impl Cutoffs {
+    fn find(from: &Connection, entry: Entry<'_>) -> rusqlite::Result<Cutoffs> {
+        let Some(budget) = entry.budget else { return Ok(Cutoffs { keys_after: i64::MIN, results_after: i64::MIN }) };
+        // The catalogue writes each page twice: to its WAL and to its file.
+        let mut left = (budget.bytes / 2).max(INHERITED_BYTES_MIN);
+        let mut first_excess = |size: &str| -> rusqlite::Result<i64> {
+            let mut sizes = from.prepare(&format!("SELECT slot, {size} {KEYS_AS_OF} ORDER BY slot DESC"))?;
+            let mut rows = sizes.query([entry.slot.0])?;
+            while let Some(row) = rows.next()? {
+                let Some(rest) = left.checked_sub(row.get(1)?) else { return row.get(0) };
+                left = rest;
+            }
+            Ok(i64::MIN)
+        };
+        let keys_after = first_excess(&format!("{KEY_OVERHEAD_BYTES} + 2 * octet_length(key)"))?;
+        let results_after = first_excess("length(answer)")?;
+        if keys_after > i64::MIN {
+            let through = requests::slot_of(keys_after, Slot::ZERO);
+            tracing::warn!(slot = %entry.slot, %through, "not enough free space to carry over the oldest idempotency keys");
+        }
+        Ok(Cutoffs { keys_after, results_after })
+    }
+}
+
+/// Copies a database's keys into the replacement that `entry` creates.
+pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) -> rusqlite::Result<()> {
+    if mutant!(KeysLostOnReplace) {
+        return Ok(());
+    }
+    let cutoffs = Cutoffs::find(from, entry)?;
+    let columns = KeyRow::COLUMNS;
+    let sql =
+        format!("SELECT {columns}, iif(slot > ?2, answer) FROM sqlite_d3b_requests WHERE slot > ?1 ORDER BY slot");
+    let mut read = from.prepare(&sql)?;
+    let mut write = to.prepare(&format!("INSERT {INSERT}"))?;
+    let dropped = requests::dropped_result();
+    let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
+    while let Some(row) = rows.next()? {
+        KeyRow::read(row)?.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
+    }
+    Ok(())
+}
+
+/// Copies the keys of dropped databases named `name` into the database that `entry` gives that name. If a key was used more
+/// than once, the last use wins. Keys that the database already has are kept.
+pub(crate) fn copy_dropped_keys(
+    catalogue: &Connection,
+    name: &DatabaseName,
+    to: &Connection,
+    entry: Entry<'_>,
+) -> rusqlite::Result<()> {
+    // Replicas delete expired rows at different times, so those must not be visible here.
+    let sql = format!(
+        "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND slot < ? AND time_ms >= ? AND key <> ? \
+         ORDER BY slot DESC",
+        KeyRow::COLUMNS
+    );
+    let mut read = catalogue.prepare(&sql)?;
+    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
+    let dropped = requests::dropped_result();
+    let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
+    let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
+    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped, entry.slot).map(drop))
+}
+
+/// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
+pub(crate) fn add_unapplied(
+    writes: &[UnappliedWrite],
+    to: &Connection,
+    created: Slot,
+    with_media: bool,
+) -> rusqlite::Result<()> {
+    let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
+    for UnappliedWrite { key, effect } in writes {
+        // If the key already exists, the write was a duplicate.
+        if !key.insert(&mut insert, &requests::dropped_result(), created)? {
+            continue;
+        }
+        match effect {
+            InheritedEffect::Media(change) if with_media => {
+                _ = media::apply_to(to, change, requests::slot_of(key.slot, created))?
+            }
+            InheritedEffect::KeepChanges(keep) => changes::set_enabled_in_new(to, *keep, created)?,
+            InheritedEffect::None | InheritedEffect::Media(_) | InheritedEffect::Unknown => {}
+        }
+    }
+    Ok(())
+}
+
+/// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
+/// [`KeyExport`] from finishing, that marker remains.
+pub(crate) fn begin_export(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
+    insert_dropped_keys(catalogue, name, &[KeyRow::marker(ExportStatus::Incomplete, entry)])
+}
+
+/// Reads the keys of a dropped or renamed database in batches. The last batch is the marker row.
+pub(crate) struct KeyExport {
+    /// `None` once all of its keys have been read.
+    source: Option<Connection>,
+    /// The slot of the last row that was read.
+    after: i64,
+    unapplied: Vec<KeyRow>,
+    marker: KeyRow,
+    is_finished: bool,
+    /// The most recently read batch, until the engine takes it.
+    pub batch: Option<Vec<KeyRow>>,
+}
+
+impl KeyExport {
+    /// # Errors
+    ///
+    /// Fails if the keys cannot be read from the dropped database.
+    pub fn new(
+        source: Option<Connection>,
+        unapplied: &[UnappliedWrite],
+        drop: Entry<'_>,
+    ) -> rusqlite::Result<KeyExport> {
+        let after = match &source {
+            Some(source) => Cutoffs::find(source, drop)?.keys_after,
+            None => i64::MIN,
+        };
+        let unapplied = unapplied.iter().map(|write| write.key.clone()).collect();
+        let marker = KeyRow::marker(ExportStatus::Complete, drop);
+        Ok(KeyExport { source, after, unapplied, marker, is_finished: false, batch: None })
+    }
+
+    /// An export that consists only of its marker row.
+    pub fn discarded(drop: Entry<'_>) -> KeyExport {
+        let marker = KeyRow::marker(ExportStatus::Discarded, drop);
+        KeyExport { source: None, after: i64::MIN, unapplied: Vec::new(), marker, is_finished: false, batch: None }
+    }
+
+    /// Whether the last batch was the marker row.
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
+    }
+
+    /// Reads the next batch, skipping expired and obsolete keys.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keys cannot be read from the dropped database.
+    pub fn read_batch(&mut self) -> rusqlite::Result<()> {
+        debug_assert!(!self.is_finished, "the marker row is the last batch");
+        let mut keys = Vec::new();
+        if let Some(source) = &self.source {
+            let sql = format!("SELECT {} {KEYS_AS_OF} AND slot > ?2 ORDER BY slot LIMIT ?3", KeyRow::COLUMNS);
+            let mut read = source.prepare(&sql)?;
+            keys = read
+                .query_map(params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?
+                .collect::<rusqlite::Result<_>>()?;
+        }
+        if let Some(last) = keys.last() {
+            self.after = last.slot;
+        } else {
+            self.source = None;
+            keys = self.unapplied.split_off(self.unapplied.len().saturating_sub(BATCH_KEYS));
+        }
+        if keys.is_empty() {
+            keys.push(self.marker.clone());
+            self.is_finished = true;
+        }
+        let recent = self.marker.slot.saturating_sub_unsigned(REPLICAS_KEY_SLOTS).max(0);
+        let expired_before_ms = self.marker.time_ms.saturating_sub(KEY_RETENTION_MS);
+        keys.retain(|row| {
+            row.time_ms >= expired_before_ms && (row.slot > recent || !row.key.starts_with(GENERATED_KEY_PREFIX))
+        });
+        self.batch = Some(keys);
+        Ok(())
+    }
+}
+
+/// Stores keys of a dropped database in the catalogue's open transaction, and deletes some keys that had expired by the log time
+/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate.
+pub(crate) fn store_dropped_keys(
+    catalogue: &Database,
+    name: &DatabaseName,
+    keys: &[KeyRow],
+    time_ms: u64,
+) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
+               (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < ? LIMIT ?)";
+    catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEY_RETENTION_MS), 2 * BATCH_KEYS])?;
+    insert_dropped_keys(catalogue, name, keys)
+}
+
+/// Existing rows win, except for the marker of an incomplete export.
+fn insert_dropped_keys(catalogue: &Database, name: &DatabaseName, keys: &[KeyRow]) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/INSERT INTO \
+               sqlite_d3b_dropped_requests(name, slot, key, request, time_ms, code, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?) \
+               ON CONFLICT DO UPDATE SET code = excluded.code WHERE code = ?";
+    let incomplete = ExportStatus::Incomplete.name();
+    let mut insert = catalogue.own(sql)?;
+    for KeyRow { slot, key, request, time_ms, code, fingerprint } in keys {
+        insert.execute(params![name.as_str(), slot, key, request, time_ms, code, fingerprint, incomplete])?;
+    }
+    Ok(())
+}

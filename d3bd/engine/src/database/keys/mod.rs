@@ -1,0 +1,4 @@
+//! Idempotency keys: the stored outcomes, and how the next database with the same name inherits them.
+
+pub(crate) mod inheritance;
+pub(crate) mod requests;

@@ -1,0 +1,319 @@
+//! Idempotency keys, which make each operation execute exactly once.
+//!
+//! Each database stores its keys in `sqlite_d3b_requests`. Key, request digest and outcome commit together with the
+//! operation's effects. Keys expire by log time, so every replica removes the same rows at the same slot.
+//!
+//! A [UUIDv7](https://www.rfc-editor.org/rfc/rfc9562#section-5.7) key contains a timestamp, and is rejected once its
+//! row may have been removed. A key may be dated up to [`KEY_AHEAD_MAX_MS`] in the future, so rows are retained that
+//! much longer than a key is valid. The newest expired row is never removed: it bounds the timestamps of the removed
+//! rows. So even if a wrong clock once pushed log time a year ahead, keys generated since then are still accepted.
+//!
+//! Keys outlive a replacement, rename or drop of their database, see [`crate::database::keys::inheritance`].
+//!
+//! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
+
+use d3b::{Code, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
+use rusqlite::{OptionalExtension, params};
+use serde::{Deserialize, Serialize};
+
+use crate::database::Database;
+use crate::database::fingerprint::Fingerprint;
+use crate::entry::Entry;
+use crate::mutants;
+
+/// Maximum age of a UUIDv7 key, in milliseconds of log time.
+pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
+
+/// How far ahead of log time a UUIDv7 key may be dated, in milliseconds.
+pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
+
+/// Retention period for a key and its outcome, in milliseconds of log time after execution.
+pub(crate) const KEY_RETENTION_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+
+/// Maximum size of a stored outcome, in bytes.
+const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+
+/// Maximum number of expired keys removed per operation. Each operation adds one key.
+const EXPIRED_PER_OPERATION: usize = 8;
+
+/// Keys from a backup were executed at slots of another log. Each restore subtracts this offset from
+/// `sqlite_d3b_requests.slot`, so those keys sort before all slots of this log and keep their order.
+pub(crate) const EARLIER_LOG: i64 = 1 << 48;
+
+/// The first byte of every encoded outcome.
+const VERSION: u8 = 1;
+
+/// The content of `sqlite_d3b_requests.result`, after the version byte.
+#[derive(Serialize, Deserialize)]
+enum StoredResult {
+    /// The outcome, and the [`Operation::subject`](d3b::Operation::subject).
+    Outcome(DatabaseName, Outcome),
+    /// The outcome was too large to store.
+    Omitted { db: DatabaseName, bytes: u64 },
+    /// The database on which the request was executed was dropped or replaced.
+    Dropped,
+    /// `VACUUM ERASE` removed the outcome.
+    Erased,
+}
+
+/// This build cannot read a stored outcome.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot decode a stored result: {reason}")]
+pub(crate) struct StoredResultError {
+    reason: String,
+}
+
+/// The result of looking up an entry's idempotency key.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Verdict {
+    /// The operation must be executed.
+    Fresh,
+    /// The operation was executed at an earlier slot.
+    Repeat { slot: Slot, outcome: Outcome },
+    /// The operation must not be executed. This rejection is not stored.
+    Rejected(Rejection),
+}
+
+/// The code of an outcome in `sqlite_d3b_requests.code` and in fingerprints.
+pub(crate) fn code(outcome: &Outcome) -> &'static str {
+    match outcome {
+        Ok(_) => "ok",
+        Err(rejection) => rejection.code.name(),
+    }
+}
+
+/// Decodes `sqlite_d3b_requests.result`. An outcome that was too large to store becomes `too-large`, with the execution
+/// slot. Also returns the request's database, unless it was dropped.
+///
+/// # Errors
+///
+/// Fails if the bytes are corrupt or have an unknown version.
+pub(crate) fn decode_result(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredResultError> {
+    let reason = |reason: String| StoredResultError { reason };
+    match bytes.split_first() {
+        None => Err(reason("it is empty".to_owned())),
+        Some((&VERSION, body)) => match postcard::from_bytes(body) {
+            Ok(StoredResult::Outcome(db, outcome)) => Ok((Some(db), outcome)),
+            Ok(StoredResult::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
+            Ok(StoredResult::Dropped) => Ok((None, Err(dropped(slot)))),
+            Ok(StoredResult::Erased) => Ok((None, Err(erased(slot)))),
+            Err(error) => Err(reason(error.to_string())),
+        },
+        Some((version, _)) => Err(reason(format!("unsupported version {version}, expected {VERSION}"))),
+    }
+}
+
+fn omitted(bytes: u64, slot: Slot) -> Rejection {
+    let detail = format!(
+        "the request was executed once, at slot {slot}, but its result ({bytes} bytes) was too large to \
+         store under the idempotency key"
+    );
+    Rejection { effect: Effect::Kept, ..Rejection::new(Code::TooLarge, detail) }
+        .with_hint("do not retry; query the data that it wrote instead")
+}
+
+fn dropped(slot: Slot) -> Rejection {
+    let detail = format!(
+        "the request was executed once, at slot {slot}, on an earlier database with this name that has since \
+         been dropped or replaced"
+    );
+    Rejection { effect: Effect::Unknown, ..Rejection::new(Code::DatabaseNotFound, detail) }
+        .with_hint("use a new key for a new request")
+}
+
+fn erased(slot: Slot) -> Rejection {
+    let detail = format!("the request was executed once, at slot {slot}, but VACUUM ERASE has removed its result");
+    Rejection { effect: Effect::Unknown, ..Rejection::new(Code::KeyExpired, detail) }
+        .with_hint("do not retry; query the database to see its effect")
+}
+
+/// Removes all stored results. The keys remain, so a retried request is still not executed twice.
+pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
+    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([encode(&StoredResult::Erased)]).map(drop)
+}
+
+fn encode(stored: &StoredResult) -> Vec<u8> {
+    postcard::to_extend(stored, vec![VERSION]).expect("serializing to a Vec cannot fail")
+}
+
+/// The placeholder result for a key that was inherited without its stored result.
+pub(crate) fn dropped_result() -> Vec<u8> {
+    encode(&StoredResult::Dropped)
+}
+
+fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
+    // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
+    let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
+    let bytes = 2 + size.expect("serializing to a Vec cannot fail");
+    if bytes > STORED_RESULT_BYTES_MAX {
+        return encode(&StoredResult::Omitted { db, bytes: bytes as u64 });
+    }
+    encode(&StoredResult::Outcome(db, outcome.clone()))
+}
+
+/// Converts `sqlite_d3b_requests.slot` to a slot of this log. A key from an earlier log, see [`EARLIER_LOG`], took effect
+/// here at slot `created`, which created its database.
+pub(crate) fn slot_of(stored: i64, created: Slot) -> Slot {
+    u64::try_from(stored).map_or(created, Slot)
+}
+
+pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {
+    if entry.has_serial {
+        return Ok(Verdict::Fresh);
+    }
+    let keyed = entry.keyed;
+    let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
+    let found = find(database, &keyed.key)?;
+    let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
+    if let Some(found) = found.filter(|_| !has_expired) {
+        if found.request != keyed.request {
+            return Ok(Verdict::Rejected(
+                Rejection::new(
+                    Code::KeyReused,
+                    format!("the idempotency key was already used at slot {} for a different request", found.slot),
+                )
+                .with_hint("use a new key for a new request"),
+            ));
+        }
+        return Ok(Verdict::Repeat { slot: found.slot, outcome: found.outcome });
+    }
+    Ok(match keyed.key.uuid_v7_time_ms() {
+        Some(key_ms)
+            if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
+                && (has_expired || may_have_expired(database, key_ms, time_ms)?) =>
+        {
+            let detail = "the idempotency key is older than 24 hours, so it can no longer be checked for duplicates";
+            let expired = Rejection { effect: Effect::Unknown, ..Rejection::new(Code::KeyExpired, detail) };
+            Verdict::Rejected(expired.with_hint("check whether the request took effect, then use a new key"))
+        }
+        Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Rejected(
+            Rejection::new(Code::KeyExpired, "the idempotency key's timestamp is more than 5 minutes in the future")
+                .with_hint("check the client's clock"),
+        ),
+        Some(_) | None => Verdict::Fresh,
+    })
+}
+
+/// Returns the execution slot and outcome of an entry that an earlier process applied, or `None` if they are no longer
+/// stored.
+pub(crate) fn recall(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<(Slot, Outcome)>> {
+    Ok(match look_up(database, entry)? {
+        // A row with a later slot comes from another use of the key.
+        Verdict::Repeat { slot, outcome } if slot <= entry.slot => Some((slot, outcome)),
+        // A later entry may have removed the row.
+        Verdict::Repeat { .. } | Verdict::Rejected(_) | Verdict::Fresh => None,
+    })
+}
+
+/// Whether a key used at log time `used_ms` has expired by `time_ms`.
+fn is_expired(used_ms: u64, time_ms: u64) -> bool {
+    used_ms.saturating_add(KEY_RETENTION_MS) < time_ms
+}
+
+/// Whether a key's row may have been removed by expiry. `key_ms` is the key's embedded timestamp.
+fn may_have_expired(database: &Database, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
+    // The newest expired row is never removed, so all removed rows are older than the first remaining one.
+    let oldest = oldest(database, 1)?.first().map(|(_, used_ms)| *used_ms);
+    Ok(oldest.is_some_and(|used_ms| is_expired(used_ms, time_ms) && key_ms <= used_ms.saturating_add(KEY_AHEAD_MAX_MS)))
+}
+
+/// Returns the slot and log time of the `count` oldest rows.
+fn oldest(database: &Database, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
+    let mut statement = database.own("/*d3b*/SELECT slot, time_ms FROM sqlite_d3b_requests ORDER BY slot LIMIT ?")?;
+    statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+}
+
+/// A row of `sqlite_d3b_requests`.
+struct FoundRequest {
+    slot: Slot,
+    request: Digest,
+    time_ms: u64,
+    outcome: Outcome,
+}
+
+fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<FoundRequest>> {
+    let mut statement =
+        database.own("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?;
+    statement
+        .query_row([key.as_str()], |row| {
+            let slot = slot_of(row.get(0)?, database.state.created);
+            let result = row.get_ref(3)?.as_blob()?;
+            let (_, outcome) = decode_result(result, slot).map_err(|error| {
+                rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
+            })?;
+            Ok(FoundRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
+        })
+        .optional()
+}
+
+/// Stores an outcome under its key, unless its write has a serial. Removes a few expired keys.
+pub(crate) fn store(
+    database: &mut Database,
+    entry: Entry<'_>,
+    outcome: &Outcome,
+    fingerprint: Fingerprint,
+) -> rusqlite::Result<()> {
+    debug_assert_eq!(
+        (database.state.slot, database.state.fingerprint),
+        (entry.slot, fingerprint),
+        "an outcome is stored with the state that it produced"
+    );
+    let Entry { slot, time_ms, keyed, .. } = entry;
+    expire(database, mutants::wall_clock_if(mutant!(KeysExpireByWallClock), time_ms))?;
+    if entry.has_serial || outcome.is_err() && mutant!(RejectionsNotStored) {
+        return Ok(());
+    }
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
+               VALUES(?, ?, ?, ?, ?, ?, ?)";
+    let result = encode_result(keyed.operation.subject(), outcome);
+    database
+        .own(sql)?
+        .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint])
+        .map(|_| ())
+}
+
+/// Replaces the stored outcome of an entry, in the open transaction.
+pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
+    let result = encode_result(entry.keyed.operation.subject(), outcome);
+    database.own(sql)?.execute(params![code(outcome), result, entry.slot.0]).map(drop)
+}
+
+/// Removes a few of the oldest expired keys, but never the newest expired one. Log time is monotonic, so the oldest
+/// keys have the lowest slots.
+fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
+    if database.keys_expire_at.is_some_and(|expire_at| time_ms <= expire_at) {
+        return Ok(());
+    }
+    let oldest = oldest(database, EXPIRED_PER_OPERATION + 1)?;
+    let expired = oldest.iter().take_while(|(_, used_ms)| is_expired(*used_ms, time_ms)).count();
+    if expired > 1 {
+        database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE slot < ?")?.execute([oldest[expired - 1].0])?;
+    }
+    // The next removal is due when the second remaining row expires. If there is none yet, `store` is about to add it.
+    database.keys_expire_at = match oldest.get(expired.max(1)) {
+        Some((_, used_ms)) => Some(used_ms.saturating_add(KEY_RETENTION_MS)),
+        None if expired > EXPIRED_PER_OPERATION => None,
+        None => Some(time_ms.saturating_add(KEY_RETENTION_MS)),
+    };
+    Ok(())
+}
+
+/// Copies the keys of a backup's catalogue into this catalogue. Existing keys take precedence.
+pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlite::Result<()> {
+    to.keys_expire_at = None;
+    let sql = "SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
+    let mut read = from.prepare(sql)?;
+    let sql = "/*d3b*/INSERT OR IGNORE INTO \
+               sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
+    let mut write = to.own(sql)?;
+    let mut rows = read.query([])?;
+    while let Some(row) = rows.next()? {
+        write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(EARLIER_LOG))?;
+        for column in 1..7 {
+            write.raw_bind_parameter(column + 1, row.get_ref(column)?)?;
+        }
+        write.raw_execute()?;
+    }
+    Ok(())
+}

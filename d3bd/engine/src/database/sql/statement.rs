@@ -1,0 +1,428 @@
+//! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
+
+use d3b::sql::{Sql, StatementInfo, quoted_name, significant_tokens};
+use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Value, mutant};
+use d3b_sqlite::context::{self, Report};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::functions::vector_index;
+use d3b_sqlite::guard::{Created, Guard, Mode};
+use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::prepare::{Prepared, prepare_single};
+use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::text::{self, ColumnChange};
+use d3b_sqlite::{arguments, client_functions};
+use rusqlite::hooks::TransactionOperation;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OptionalExtension as _, StatementStatus};
+
+use crate::database::Database;
+use crate::database::size::Resize;
+use crate::database::sql::{alter_column, shadow_tables, temporary};
+use crate::database::{changes, create_reserved};
+
+/// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
+/// which rarely have fewer digits than this.
+const RANDOM_DIGITS_MIN: usize = 5;
+
+/// Overhead charged per result value: roughly the memory of a single-value row. This also bounds results made of many
+/// empty strings.
+pub(crate) const VALUE_OVERHEAD: u64 = 64;
+
+/// Overhead charged per value in a column. Some response formats repeat the column name in every row.
+pub(crate) fn value_overhead(column: &str) -> u64 {
+    VALUE_OVERHEAD.max(column.len() as u64)
+}
+
+/// Runs a statement and checks its expectation. `budget` is the operation's remaining result size, in bytes.
+pub(crate) fn run(
+    database: &mut Database,
+    statement: &Statement,
+    mode: Mode,
+    budget: &mut u64,
+) -> Result<StatementResult, OperationError> {
+    let may_edit = mode == Mode::Write && database.guard.is_schema_writable();
+    let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
+    let info = statement.sql.info();
+    let is_data = edit.is_none() && info.is_data();
+    let mut before = None;
+    let mut shadows = Vec::new();
+    let mut resize = None;
+    let mut has_indexed_vector = false;
+    let has_virtual_tables = database.has_virtual_tables()?;
+    if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables, &database.guard) {
+        database.recorder.meter().may_add.set(true);
+    }
+    if !is_data {
+        database.touched_schema = true;
+        database.has_temporary |= info.creates_temporary();
+        before = Some((database.schema_version()?, changes::Definitions::read(database)?));
+        shadows = shadows_of_dropped(database, info)?;
+        resize = Resize::begin(&database.connection, database.recorder.meter(), &statement.sql)?;
+    }
+    let mut as_user = |database: &mut Database, statement: &Statement| {
+        database.guard.set(Mode::Internal);
+        d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
+        database.guard.set(mode);
+        let result = step(database, statement, is_data, budget, &mut has_indexed_vector);
+        database.guard.set_running(false);
+        database.guard.set(Mode::Internal);
+        result
+    };
+    let may_alter = !is_data && mode == Mode::Write;
+    let result = if let Some(query) = edit {
+        let edited = alter_column::edit_schema(database, query, &statement.arguments, &mut as_user);
+        edited.and_then(|result| check_vectors(database).map(|()| result))
+    } else if let Some(change) = may_alter.then(|| ColumnChange::parse(&statement.sql)).flatten() {
+        let altered = alter_column::execute(database, &change, &mut as_user).and_then(|()| check_vectors(database));
+        altered.map(|()| StatementResult::default())
+    } else if may_alter {
+        as_user(database, statement).and_then(|result| {
+            drop_orphans(database, &shadows, &mut as_user)?;
+            raise_schema_version(database, info).map(|()| result)
+        })
+    } else {
+        as_user(database, statement)
+    };
+    if let Some(resize) = resize {
+        // A trigger that DROP TABLE fires may stop the statement with RAISE(FAIL), which keeps its changes.
+        let may_have_changed = match &result {
+            Ok(_) => true,
+            Err(OperationError::Rejected(it)) => it.code == Code::Constraint && !database.has_ended(),
+            Err(OperationError::Failed(_)) => false,
+        };
+        database.guard.set(Mode::Internal);
+        resize.end(&database.connection, database.recorder.meter(), may_have_changed)?;
+    }
+    if !is_data {
+        database.schema_changed();
+        if result.is_ok() {
+            temporary::check(database)?;
+        }
+    }
+    changes::note_columns(database)?;
+    if is_data && info.is_dml() {
+        database.note_counted()?;
+    }
+    // OR FAIL keeps the rows written before the failing one.
+    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint) && has_indexed_vector {
+        check_vectors(database)?;
+    }
+    let result = StatementResult { counters: database.counters(), ..result? };
+    if database.recorder.saw_greatest_rowid() {
+        return Err(greatest_rowid().into());
+    }
+    if let Some((version, definitions)) = before {
+        let (temporary, main) =
+            database.guard.take_created().into_iter().partition(|it| matches!(it, Created::Temporary(_)));
+        check_created(database, temporary, &statement.sql)?;
+        // With IF NOT EXISTS it may have created nothing.
+        if database.schema_version()? != version {
+            definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
+            check_created(database, main, &statement.sql)?;
+            check_full_text(database)?;
+        } else if *info == StatementInfo::Analyze {
+            publish_statistics(database)?;
+        }
+    }
+    if has_indexed_vector || !is_data && vector_index::is_mentioned(&statement.sql) {
+        check_vectors(database)?;
+    }
+    check_expectation(statement, &result)?;
+    Ok(result)
+}
+
+/// Whether a statement only reads or deletes, apart from its triggers. See [`crate::database::size::Size::may_follow`].
+fn only_removes(sql: &Sql, has_virtual_tables: bool, guard: &Guard) -> bool {
+    use StatementInfo as S;
+    match sql.info() {
+        S::Delete => true,
+        S::Insert => has_virtual_tables && is_delete_command(sql, guard),
+        info @ (S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid) => !info.may_write(),
+        S::Update | S::Create { .. } | S::Alter | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => false,
+    }
+}
+
+/// FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
+fn is_delete_command(sql: &Sql, guard: &Guard) -> bool {
+    let mut tokens = significant_tokens(sql);
+    let Some(table) = tokens.by_ref().take_while(|token| token.text != "(").last().and_then(|token| token.name())
+    else {
+        return false;
+    };
+    let has_command_column = guard.is_virtual_table(&table) && tokens.next().is_some_and(|column| column.names(&table));
+    let values = tokens.skip_while(|token| !token.is_any(&["VALUES", "SELECT"])).skip(1);
+    has_command_column && values.filter(|token| token.text != "(").take(1).any(|token| token.text == "'delete'")
+}
+
+/// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.
+pub(crate) fn keeps_changes(rejection: &Rejection, report: &Report) -> bool {
+    // d3b's own checks have no SQLite code, and always undo the statement.
+    report.is_kept && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
+}
+
+/// Forwards a savepoint operation to the change collector and the size meter.
+pub(crate) fn note_savepoint(database: &Database, operation: TransactionOperation, name: &str) {
+    database.recorder.meter().note_savepoint(operation, name);
+    if let Some(changes) = &mut *database.recorder.changes() {
+        match operation {
+            TransactionOperation::Begin => changes.set_savepoint(name),
+            TransactionOperation::Release => changes.release_savepoint(name),
+            TransactionOperation::Rollback => changes.roll_back_to_savepoint(name),
+            _ => {}
+        }
+    }
+}
+
+/// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
+/// reopen a pooled connection.
+pub(crate) fn publish_statistics(database: &mut Database) -> Result<(), OperationError> {
+    // The schema version is a 32-bit field in the file header.
+    set_schema_version(database, (database.schema_version()? as i32).wrapping_add(1))
+}
+
+/// Applies `PRAGMA schema_version = N`, which SQLite ignores on a defensive connection. The version never decreases: a
+/// pooled connection that has seen the number before would keep its old schema.
+fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(), OperationError> {
+    let value = info.pragma().filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value.as_ref());
+    let Some(version) = value.and_then(|value| value.parse::<i32>().ok()) else { return Ok(()) };
+    let is_higher = (0..i64::from(version)).contains(&database.schema_version()?);
+    if is_higher { set_schema_version(database, version) } else { Ok(()) }
+}
+
+fn set_schema_version(database: &Database, version: i32) -> Result<(), OperationError> {
+    database.guard.set(Mode::Internal);
+    match create_reserved(&database.connection, &format!("PRAGMA schema_version={version}")) {
+        Ok(()) => Ok(()),
+        Err(error) => Err(rejection(error, &database.guard)?.into()),
+    }
+}
+
+/// If a statement drops a virtual table, returns the shadow tables that its module would drop with it.
+fn shadows_of_dropped(database: &Database, info: &StatementInfo) -> rusqlite::Result<Vec<String>> {
+    let Some(table) = info.dropped_table().filter(|_| !database.shadow_tables.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let sql = "/*d3b*/SELECT sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 AND name = ? COLLATE NOCASE";
+    let create: Option<String> = database.own(sql)?.query_row([table], |row| row.get(0)).optional()?;
+    Ok(create.map_or_else(Vec::new, |create| shadow_tables::owned(table, &create)))
+}
+
+/// Drops the shadow tables of a virtual table that was dropped without its module, because it could not be opened.
+fn drop_orphans(
+    database: &mut Database,
+    shadows: &[String],
+    as_user: &mut alter_column::AsUser<'_>,
+) -> Result<(), OperationError> {
+    let Some(first) = shadows.first() else { return Ok(()) };
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
+    if !database.own(sql)?.exists([first])? {
+        return Ok(());
+    }
+    // SQLite still marks them as shadow tables.
+    database.reload_schema()?;
+    database.has_virtual_tables()?;
+    // The statement may have dropped a temporary table of the same name.
+    if database.shadow_tables.contains(first) {
+        return Ok(());
+    }
+    for table in shadows {
+        let sql = format!("DROP TABLE IF EXISTS main.{}", quoted_name(table));
+        as_user(database, &Statement::new(sql)).map_err(alter_column::undoing)?;
+    }
+    Ok(())
+}
+
+fn step(
+    database: &mut Database,
+    statement: &Statement,
+    is_data: bool,
+    budget: &mut u64,
+    has_indexed_vector: &mut bool,
+) -> Result<StatementResult, OperationError> {
+    let (connection, guard, admission) = database.parts();
+    let declared = client_functions::declare(connection)?;
+    let mut prepared = match declared {
+        Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)??),
+        None => admission.prepare(connection, guard, &statement.sql)?,
+    };
+    check_deterministic_result(&prepared, &statement.sql)?;
+    // A statement that was routed as a read has no lock, and its changes might never be committed.
+    let writes = !prepared.readonly() && prepared.is_explain() == 0;
+    if writes && !statement.sql.info().may_write() {
+        return Err(Rejection::new(Code::StatementDenied, "this form of write statement is not supported").into());
+    }
+    arguments::bind(&mut prepared, &statement.arguments, guard)?;
+    // SQLite calls the progress handler at multiples of this counter, so it must start at 0 even for a cached
+    // statement.
+    if !mutant!(StepCounterNotReset) {
+        prepared.reset_status(StatementStatus::VmStep);
+    }
+    let writes_rows = is_data && writes;
+    let mut result = StatementResult::default();
+    for column in prepared.columns() {
+        let name = column.name();
+        let kind = column.decl_type().unwrap_or_default();
+        *budget = budget.checked_sub(VALUE_OVERHEAD + (name.len() + kind.len()) as u64).ok_or_else(too_large)?;
+        result.columns.push(name.to_owned());
+        result.types.push(kind.to_owned());
+    }
+    guard.set_running(true);
+    // Planning may also compute an index entry, but only if the statement is not cached, so the report must exclude it.
+    let (rows, report) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
+    *has_indexed_vector |= report.has_indexed_vector;
+    result.rows = rows?;
+    drop(prepared);
+    result.rows_affected = if writes_rows { connection.changes() } else { 0 };
+    Ok(result)
+}
+
+fn collect_rows(
+    connection: &Connection,
+    guard: &Guard,
+    prepared: &mut Prepared<'_>,
+    columns: &[String],
+    budget: &mut u64,
+) -> Result<Vec<Vec<Value>>, OperationError> {
+    assert!(!guard.is_internal(), "SQLite may prepare a user statement again while it runs");
+    let mut collected = Vec::new();
+    let mut rows = prepared.raw_query();
+    loop {
+        match rows.next() {
+            Ok(None) => return Ok(collected),
+            Ok(Some(row)) => {
+                let mut values = Vec::with_capacity(columns.len());
+                for (column, name) in columns.iter().enumerate() {
+                    let value = row.get_ref(column)?;
+                    *budget = budget.checked_sub(value_overhead(name) + size(value)).ok_or_else(too_large)?;
+                    values.push(arguments::from_sqlite(value).to_owned());
+                }
+                collected.push(values);
+            }
+            Err(error) => {
+                let rejection = client_functions::with_error_code(rejection(error, guard)?);
+                let has_ended = rejection.code == Code::Constraint && connection.is_autocommit();
+                return Err(if has_ended { rejection.rolling_back() } else { rejection }.into());
+            }
+        }
+    }
+}
+
+/// The size of a value after it is copied, in bytes.
+pub fn size(value: ValueRef<'_>) -> u64 {
+    match value {
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
+        ValueRef::Text(bytes) if str::from_utf8(bytes).is_err() => {
+            let replacement =
+                |invalid: &[u8]| if invalid.is_empty() { 0 } else { char::REPLACEMENT_CHARACTER.len_utf8() };
+            bytes.utf8_chunks().map(|chunk| (chunk.valid().len() + replacement(chunk.invalid())) as u64).sum()
+        }
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
+    }
+}
+
+/// Rejects vectors that do not match their index. The SQLite code is cleared so that an interactive transaction rolls
+/// back the whole statement.
+fn check_vectors(database: &Database) -> Result<(), OperationError> {
+    let Err(error) = vector_index::check(&database.connection) else { return Ok(()) };
+    Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
+}
+
+/// Rejects a schema that changes or depends on a full-text index table.
+pub(crate) fn check_full_text(database: &mut Database) -> Result<(), OperationError> {
+    if !database.has_virtual_tables()? {
+        return Ok(());
+    }
+    temporary::check(database)?;
+    database.guard.set(Mode::Internal);
+    let Some(reason) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
+    Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
+}
+
+/// Rejects tables and views with column names that SQLite generated for duplicate names: from the fifth duplicate on,
+/// they are random. Also adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook does not
+/// report them.
+fn check_created(database: &Database, objects: Vec<Created>, sql: &str) -> Result<(), OperationError> {
+    for created in objects {
+        let (schema, name) = match &created {
+            Created::Table(name) | Created::View(name) => ("main", name),
+            Created::Temporary(name) => ("temp", name),
+        };
+        let columns = match columns_of(database, schema, name) {
+            Ok(columns) => columns,
+            // A view may be invalid or reference objects that do not exist yet. SQLite reports that when the view is
+            // used.
+            Err(error) => {
+                rejection(error, &database.guard)?;
+                continue;
+            }
+        };
+        if let Some(column) = columns.iter().find(|column| is_generated_name(column, sql, 1)) {
+            let detail = format!("{name} would have duplicate column names, one of them renamed to {column:?}");
+            return Err(Rejection::new(Code::StatementDenied, detail)
+                .with_hint("give every column a unique name with AS")
+                .into());
+        }
+        match &created {
+            Created::Table(name) => database.record_rows(name)?,
+            Created::View(_) | Created::Temporary(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn columns_of(database: &Database, schema: &str, table: &str) -> rusqlite::Result<Vec<String>> {
+    database
+        .own("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, ?)")?
+        .query_map([table, schema], |row| row.get(0))?
+        .collect()
+}
+
+/// Whether SQLite generated a column name: it ends with a colon and at least `digits_min` digits, and does not appear
+/// in the statement.
+fn is_generated_name(column: &str, sql: &str, digits_min: usize) -> bool {
+    column.rsplit_once(':').is_some_and(|(_, digits)| {
+        digits.len() >= digits_min && digits.bytes().all(|digit| digit.is_ascii_digit()) && !sql.contains(column)
+    })
+}
+
+/// Rejects statements whose result would differ between replicas.
+fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
+    if prepared.is_explain() == 1 {
+        return Err(Rejection::new(
+            Code::StatementDenied,
+            "EXPLAIN is not allowed in a write: its output differs between replicas",
+        )
+        .with_hint("send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN"));
+    }
+    if prepared.columns().any(|column| is_generated_name(column.name(), sql, RANDOM_DIGITS_MIN)) {
+        return Err(Rejection::new(
+            Code::StatementDenied,
+            "too many duplicate column names: SQLite would rename them randomly",
+        )
+        .with_hint("give every column a unique name with AS"));
+    }
+    Ok(())
+}
+
+pub(crate) fn too_large() -> OperationError {
+    let bound = result_bytes_max() >> 20;
+    Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so the request was rolled back"))
+        .with_reason(Reason::ResultTooLarge)
+        .with_hint("return fewer rows from a write; large reads are streamed when they are not part of a batch")
+        .into()
+}
+
+fn check_expectation(statement: &Statement, result: &StatementResult) -> Result<(), Rejection> {
+    let (expected, found, what) = match statement.expect {
+        None => return Ok(()),
+        Some(Expectation::RowsAffected(expected)) => (expected, result.rows_affected, "affect"),
+        Some(Expectation::RowsReturned(expected)) => (expected, result.rows.len() as u64, "return"),
+    };
+    if expected == found {
+        return Ok(());
+    }
+    Err(Rejection::new(
+        Code::ExpectationFailed,
+        format!("expected the statement to {what} {expected} rows, but got {found}"),
+    ))
+}

@@ -1,0 +1,195 @@
+//! Temporary tables, views, indexes and triggers.
+//!
+//! They live in SQLite's temp schema, which is empty at the start of each operation and discarded after it. They are
+//! therefore as deterministic as the operation, and no other client can see them. A Hrana stream keeps them for longer: it
+//! [saves](save) them as SQL before each commit, and runs that SQL at the start of its next transaction.
+
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, quoted_name, tokens};
+use d3b::{Code, Reason, Rejection};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits;
+use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::text::starts_with;
+
+use crate::database::Database;
+
+/// Maximum size of the saved statements, in bytes. A stream's client sends them back with every request.
+const SAVED_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum number of saved statements. Each transaction of the stream runs all of them.
+const SAVED_STATEMENTS_MAX: usize = 200;
+
+/// A row of `sqlite_temp_schema`.
+struct Object {
+    kind: String,
+    name: String,
+    table: String,
+    sql: String,
+}
+
+fn objects(database: &Database) -> rusqlite::Result<Vec<Object>> {
+    let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_temp_schema WHERE sql NOT NULL ORDER BY rowid";
+    let object = |row: &rusqlite::Row<'_>| {
+        let text = |at| Ok::<_, rusqlite::Error>(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned());
+        Ok(Object { kind: text(0)?, name: text(1)?, table: text(2)?, sql: text(3)? })
+    };
+    database.own(sql)?.query_map([], object)?.collect()
+}
+
+pub(crate) fn exists(database: &Database) -> rusqlite::Result<bool> {
+    Ok(database.has_temporary && !objects(database)?.is_empty())
+}
+
+/// Rejects objects that would interfere with internal SQL. After a schema change, it must precede all such SQL.
+pub(crate) fn check(database: &mut Database) -> Result<(), OperationError> {
+    let objects = limits::apart(|| objects(database))?;
+    if objects.is_empty() {
+        return Ok(());
+    }
+    database.has_temporary = true;
+    database.has_virtual_tables()?;
+    for Object { kind, name, table, .. } in objects {
+        // Internal SQL finds table-valued functions as `temp.pragma_*`, where no user table can shadow them.
+        let (detail, hint) = if matches!(kind.as_str(), "table" | "view") && starts_with(&name, "pragma_") {
+            (format!("the temporary {kind} {name} would hide a PRAGMA function"), "choose another name")
+        } else if kind == "trigger" && database.shadow_tables.contains(&table.to_ascii_lowercase()) {
+            (format!("the shadow table {table} cannot have a temporary trigger"), "this table is managed by its module")
+        } else {
+            continue;
+        };
+        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
+    }
+    Ok(())
+}
+
+/// Rejects an operation that has made the temp schema unparsable, and rolls back the transaction. Renames can separate a
+/// temporary trigger from its table, and SQLite reports the result as corruption, at whichever statement next loads the schema.
+pub(crate) fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -> Result<T, OperationError> {
+    if !database.has_temporary {
+        return result;
+    }
+    let result = result.and_then(|value| {
+        database.reload_schema()?;
+        database.has_virtual_tables()?;
+        Ok(value)
+    });
+    match result {
+        Err(OperationError::Failed(error)) => Err(invalid_schema(database, error)?.into()),
+        result => result,
+    }
+}
+
+/// Converts the error that [`check_schema`] describes to a rejection, and rolls back the transaction. Returns other errors.
+pub(crate) fn invalid_schema(database: &Database, error: rusqlite::Error) -> rusqlite::Result<Rejection> {
+    if !database.has_temporary || d3b_sqlite::error::reason(&error) != Some(Reason::MalformedSchema) {
+        return Err(error);
+    }
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    let rejection = Rejection::new(Code::SqlError, "the statements would leave an invalid temporary schema");
+    Ok(rejection.with_hint("drop temporary triggers before you rename or shadow their tables"))
+}
+
+/// Drops all temporary objects and deletes their file. No transaction may be open.
+pub(crate) fn discard(database: &mut Database) -> rusqlite::Result<()> {
+    if !std::mem::take(&mut database.has_temporary) {
+        return Ok(());
+    }
+    database.schema_changed();
+    database.guard.set(Mode::Internal);
+    // SQLite closes the temp database whenever this setting changes.
+    database.connection.execute_batch("PRAGMA temp_store=FILE; PRAGMA temp_store=DEFAULT")
+}
+
+/// Whether a statement saves or restores the temporary objects.
+pub(crate) fn is_command(sql: &str) -> bool {
+    sql == SAVE_TEMPORARY || sql == RESTORE_TEMPORARY
+}
+
+/// Returns statements that recreate the temporary objects, with their rows and rowids.
+pub(crate) fn save(database: &Database) -> Result<Vec<String>, OperationError> {
+    let mut saved = Saved::default();
+    match saved.add_objects(database) {
+        Ok(()) if saved.bytes <= SAVED_BYTES_MAX && saved.statements.len() <= SAVED_STATEMENTS_MAX => {
+            Ok(saved.statements)
+        }
+        Ok(()) => {
+            let detail = format!(
+                "temporary objects are too large to keep between transactions: the limits are {} KiB of SQL and \
+                 {SAVED_STATEMENTS_MAX} statements",
+                SAVED_BYTES_MAX >> 10
+            );
+            let hint = "create, use and drop them within one transaction";
+            Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into())
+        }
+        Err(error) => Err(rejection(error, &database.guard)?.into()),
+    }
+}
+
+#[derive(Default)]
+struct Saved {
+    statements: Vec<String>,
+    bytes: usize,
+}
+
+impl Saved {
+    fn push(&mut self, statement: String) {
+        self.bytes += statement.len();
+        self.statements.push(statement);
+    }
+
+    /// A table's rows directly follow its definition, and so precede its triggers.
+    fn add_objects(&mut self, database: &Database) -> rusqlite::Result<()> {
+        let mut has_sequence = false;
+        for Object { kind, name, sql, .. } in
+            objects(database)?.into_iter().filter(|it| !starts_with(&it.name, "sqlite_"))
+        {
+            has_sequence |= kind == "table" && tokens(&sql).any(|token| token.is("AUTOINCREMENT"));
+            // SQLite stores a definition without TEMP. An index goes to the schema of its table.
+            self.push(if kind == "index" { sql } else { sql.replacen("CREATE", "CREATE TEMP", 1) });
+            if kind == "table" {
+                self.add_rows(database, &name)?;
+            }
+        }
+        if has_sequence {
+            self.push("DELETE FROM temp.sqlite_sequence".to_owned());
+            self.add_rows(database, "sqlite_sequence")?;
+        }
+        Ok(())
+    }
+
+    /// Stops early if the size limit is exceeded.
+    fn add_rows(&mut self, database: &Database, table: &str) -> rusqlite::Result<()> {
+        // The stored columns, and a name for the rowid. `index_info` of a table has rows only if it is WITHOUT ROWID.
+        let sql = "/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?1, 'temp') WHERE hidden = 0 UNION ALL SELECT * FROM ( \
+                   SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
+                   WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, 'temp') WHERE name = column1 COLLATE NOCASE) \
+                   AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, 'temp')) LIMIT 1)";
+        let name = |row: &rusqlite::Row<'_>| Ok(quoted_name(&String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?)));
+        let columns: Vec<String> = database.own(sql)?.query_map([table], name)?.collect::<rusqlite::Result<_>>()?;
+        // A string literal cannot hold NUL characters or invalid text.
+        let literal = |column: &String| {
+            format!(
+                "iif(typeof({column}) = 'text', 'CAST(' || quote(CAST({column} AS BLOB)) || ' AS TEXT)', quote({column}))"
+            )
+        };
+        let literals: Vec<String> = columns.iter().map(literal).collect();
+        let table = quoted_name(table);
+        let mut select =
+            database.connection.prepare(&format!("SELECT {} FROM temp.{table} NOT INDEXED", literals.join(", ")))?;
+        let mut rows = select.raw_query();
+        let mut values = String::new();
+        while self.bytes + values.len() <= SAVED_BYTES_MAX
+            && let Some(row) = rows.next()?
+        {
+            let row = (0..columns.len()).map(|at| row.get(at)).collect::<rusqlite::Result<Vec<String>>>()?;
+            values += &format!(",({})", row.join(","));
+        }
+        if let Some(values) = values.strip_prefix(',') {
+            self.push(format!("INSERT OR ABORT INTO temp.{table}({}) VALUES{values}", columns.join(",")));
+        }
+        Ok(())
+    }
+}

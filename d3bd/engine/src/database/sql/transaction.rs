@@ -1,0 +1,286 @@
+//! Interactive transactions: runs individual statements for the client, and replays all of them at commit.
+//!
+//! The client ran the statements on an [overlay](crate::overlay). Each replica replays them at the commit slot,
+//! with the same timestamps and seeds. If every result that the client observed is unchanged, the transaction takes
+//! effect as if it had run alone at that slot. Otherwise it has no effect, and the client must retry it.
+//!
+//! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
+//! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
+
+use std::cell::RefCell;
+
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, Sql, StatementInfo};
+use d3b::{
+    Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
+    TransactionStep, Value, mutant,
+};
+use d3b_sqlite::client_functions::{self, Calls};
+use d3b_sqlite::context::{self, OperationContext, Report};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::rowids::NewRowid;
+use rusqlite::config::DbConfig;
+
+use crate::database::Database;
+use crate::database::changes::changed_rows::Collector;
+use crate::database::script;
+use crate::database::sql::rowids::RowidReplay;
+use crate::database::sql::{statement, temporary};
+use crate::entry::Entry;
+
+/// The outcome of one statement in a transaction. A rejected statement leaves the transaction open, unless SQLite
+/// rolled it back.
+pub(crate) type StepOutcome = Result<StatementResult, Rejection>;
+
+/// Replays the statements of a committing transaction.
+///
+/// # Errors
+///
+/// Returns `conflict` if a statement's result has changed.
+pub(crate) fn replay(
+    database: &mut Database,
+    entry: Entry<'_>,
+    transaction: &Transaction,
+) -> Result<(), OperationError> {
+    if transaction.steps.is_empty() {
+        let detail = "the transaction was aborted before its commit arrived";
+        return Err(Rejection::new(Code::TransactionNotFound, detail).with_hint("nothing was changed").into());
+    }
+    check_not_replaced(database, transaction.began)?;
+    // Reads run again even if the database is unchanged: the client may have read them from a corrupt replica.
+    for (index, step) in transaction.steps.iter().enumerate() {
+        if step.reads && mutant!(ReadsNotReplayed) {
+            continue;
+        }
+        // The entry's time is not earlier than the step's unless many clocks were wrong. A later time must never be
+        // stored.
+        let time_ms = step.time_ms.min(entry.time_ms);
+        if let Err(rejection) = repeat(database, step, time_ms, entry.execution)? {
+            return Err(Rejection { statement: u32::try_from(index).ok(), ..rejection }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Runs a statement again, and compares the outcome with what the client saw. After a rejection, the caller must roll back
+/// the transaction.
+///
+/// # Errors
+///
+/// The outer error is a local failure. The inner error is usually `conflict`.
+pub(crate) fn repeat(
+    database: &mut Database,
+    step: &TransactionStep,
+    time_ms: u64,
+    execution: u32,
+) -> rusqlite::Result<Result<(), Rejection>> {
+    let rowids = RefCell::new(RowidReplay::new(&step.rowids));
+    let choose = |new: NewRowid<'_>| rowids.borrow_mut().next(new);
+    let calls = step.functions.as_ref().map(|functions| RefCell::new(Calls::new((**functions).clone(), false)));
+    let source = crate::entry::source(time_ms, step.seed, execution);
+    let context = OperationContext {
+        entry: Some(&source),
+        rowids: Some(&choose),
+        calls: calls.as_ref(),
+        ..OperationContext::default()
+    };
+    let outcome = context.run(|| run(database, step)).0?;
+    if rowids.borrow().has_collided && !mutant!(PinnedRowidOverwrites) {
+        return Ok(Err(conflict(
+            "serialization failure: a concurrent write took a rowid that this statement generated",
+        )));
+    }
+    let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
+    // An error with the same message may roll back the transaction here even though it did not for the client.
+    if !differs && !database.has_ended() {
+        return Ok(Ok(()));
+    }
+    Ok(Err(match outcome {
+        // The transaction as a whole exceeds an operation limit, although no single statement does.
+        Err(rejection) if matches!(rejection.code, Code::TooLarge | Code::DiskFull) => rejection,
+        Ok(_) | Err(_) => conflict("serialization failure: a concurrent write changed this statement's result"),
+    }))
+}
+
+/// Fails if a transaction whose snapshot was at slot `began` ran on an earlier database with the same name, or before a
+/// rename.
+pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(), Rejection> {
+    if database.state.named > began { Err(name_lost()) } else { Ok(()) }
+}
+
+/// Ends a transaction whose database no longer has the name under which it started.
+pub(crate) fn name_lost() -> Rejection {
+    conflict("the database was replaced, renamed or dropped")
+}
+
+fn conflict(detail: &str) -> Rejection {
+    let rejection =
+        Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; roll back and retry the transaction");
+    Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..rejection }
+}
+
+/// Runs one statement of a transaction. The caller's context must have the step's time and seed. Unless `step.failed` is
+/// set, a rejected statement may keep effects.
+///
+/// # Errors
+///
+/// Fails on a local error, which is not an outcome of the statement.
+pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<StepOutcome> {
+    if step.statement.sql.info().is_savepoint() {
+        return run_savepoint(database, &step.statement.sql);
+    }
+    if step.statement.sql.as_str() == RESTORE_TEMPORARY {
+        return restore_temporary(database, &step.statement.arguments);
+    }
+    if step.statement.sql.as_str() == SAVE_TEMPORARY {
+        let saved = split_error(temporary::save(database))?;
+        let rows = saved.map(|statements| statements.into_iter().map(|sql| vec![Value::Text(sql)]).collect());
+        return Ok(rows.map(|rows| StatementResult {
+            rows,
+            counters: database.counters(),
+            ..StatementResult::default()
+        }));
+    }
+    // A savepoint copies every page that the statement changes. Virtual tables need it anyway, because they flush there.
+    if (step.reads || !step.failed) && !database.has_virtual_tables()? {
+        return Ok(run_unprotected(database, step)?.0);
+    }
+    if let Err(error) = database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement") {
+        return abort(database, error);
+    }
+    let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
+    let meter_before = database.recorder.meter().rows.get();
+    let (mut outcome, report) = run_unprotected(database, step)?;
+    if database.has_ended() {
+        return Ok(outcome);
+    }
+    let is_undone = outcome.is_err() && report.is_undone;
+    if !is_undone && database.recorder.saw_greatest_rowid() {
+        outcome = Err(greatest_rowid());
+    }
+    // A statement that SQLite rejects may keep partial effects, as with INSERT OR FAIL. One that d3b rejects keeps
+    // none.
+    let is_rejected_by_d3b = outcome.as_ref().is_err_and(|rejection| rejection.sqlite_code.is_none());
+    if is_rejected_by_d3b {
+        database.run_own("/*d3b*/ROLLBACK TO sqlite_d3b_statement")?;
+    }
+    database.recorder.forget_greatest_rowid();
+    if is_rejected_by_d3b || is_undone {
+        database.recorder.meter().rows.set(meter_before);
+    }
+    if (is_rejected_by_d3b || is_undone)
+        && let Some(changes) = &mut *database.recorder.changes()
+    {
+        changes.return_to(collected_before);
+    }
+    match database.run_own("/*d3b*/RELEASE sqlite_d3b_statement") {
+        Ok(()) => Ok(outcome),
+        Err(error) => abort(database, error),
+    }
+}
+
+fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite::Result<(StepOutcome, Report)> {
+    let (result, report) =
+        context::observe(|| statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()));
+    let outcome = split_error(result)?;
+    let outcome = client_functions::check_complete(outcome.as_ref().err()).and(outcome);
+    let outcome = outcome.map_err(|it| if statement::keeps_changes(&it, &report) { it.keeping_changes() } else { it });
+    Ok((outcome, report))
+}
+
+/// Separates a rejection, which is an outcome, from a local failure.
+pub(crate) fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(OperationError::Failed(error)) => Err(error),
+    }
+}
+
+/// Runs the result of [`temporary::save`], and rolls back the transaction if that fails. The statements come from the client, so
+/// they have its permissions.
+fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite::Result<StepOutcome> {
+    let statements = if let Arguments::Positional(values) = arguments { &values[..] } else { &[] };
+    let unexpected = || OperationError::from(Rejection::new(Code::BadRequest, "unexpected statement"));
+    let counters = database.counters();
+    let has_keys = database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?;
+    // A child table may precede its parent.
+    database.set_foreign_keys(false)?;
+    // The restore counts as a read, so it must not change the main schema or its tables.
+    let version = database.schema_version()?;
+    database.schema_changed();
+    database.guard.set_temporary_only(true);
+    let mut budget = result_bytes_max();
+    let restored = statements.iter().try_for_each(|value| {
+        let Value::Text(sql) = value else { return Err(unexpected()) };
+        let statement = Statement::new(sql.as_str());
+        if !matches!(statement.sql.info(), StatementInfo::Create { .. } | StatementInfo::Insert | StatementInfo::Delete)
+        {
+            return Err(unexpected());
+        }
+        script::charge(database, script::STATEMENT_STEPS.1)?;
+        statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
+    });
+    database.guard.set_temporary_only(false);
+    database.set_foreign_keys(has_keys)?;
+    let restored =
+        restored.and_then(|()| if database.schema_version()? == version { Ok(()) } else { Err(unexpected()) });
+    let Err(rejection) = split_error(restored)? else {
+        database.set_counters(counters)?;
+        return Ok(Ok(StatementResult { counters, ..StatementResult::default() }));
+    };
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    let detail = format!("cannot restore the stream's temporary objects: {}", rejection.detail);
+    Ok(Err(Rejection::new(rejection.code, detail).with_hint("open a new stream")))
+}
+
+/// Rolls back the transaction after a virtual table failed to flush its buffer at a savepoint. Such a failure can be
+/// caused by the data, and loses the buffered writes of earlier statements.
+fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOutcome> {
+    let rejection = rejection(error, &database.guard)?;
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    Ok(Err(rejection))
+}
+
+fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOutcome> {
+    database.guard.set(Mode::Write);
+    let (connection, guard, _) = database.parts();
+    let outcome = match prepare_single(connection, guard, sql)? {
+        Ok(mut prepared) => match prepared.raw_execute() {
+            Ok(_) => Ok(()),
+            Err(error) => Err(rejection(error, guard)?),
+        },
+        Err(rejection) => Err(rejection),
+    };
+    database.guard.set(Mode::Internal);
+    if outcome.is_ok()
+        && let Some((operation, name)) = database.guard.take_savepoint()
+    {
+        statement::note_savepoint(database, operation, &name);
+    }
+    // A rollback may have restored an older schema.
+    if database.touched_schema {
+        database.schema_changed();
+    }
+    Ok(outcome.map(|()| StatementResult { counters: database.counters(), ..StatementResult::default() }))
+}
+
+/// Hashes the part of an outcome that the client sees.
+pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest {
+    let seen = outcome.as_ref().map(|result| {
+        let StatementResult { columns, types, rows, rows_affected, counters } = result;
+        let names = (shown.rows || shown.summary).then_some(columns);
+        (names, shown.rows.then_some(rows), shown.summary.then_some((types, rows_affected, counters.last_insert_rowid)))
+    });
+    let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");
+    let mut digest = [0; 16];
+    digest.copy_from_slice(&Digest::of(&bytes).0[..16]);
+    ResultDigest(digest)
+}

@@ -1,0 +1,177 @@
+//! VACUUM: returns a database's free pages to the file system.
+//!
+//! SQLite's own VACUUM commits on its own, so a crash could separate it from its entry, and it renumbers rows. d3b
+//! instead writes a compact copy with `VACUUM INTO`, which preserves rowids, and concludes the entry in the copy. A
+//! single transaction then replaces all pages of the database with those of the copy. Readers are not blocked.
+//!
+//! `VACUUM ERASE` also removes the copies of deleted values that d3b itself keeps in the file: the change feed, and the
+//! results stored under idempotency keys.
+
+use std::path::{Path, PathBuf};
+
+use d3b::api::ByteSize;
+use d3b::fs::if_exists;
+use d3b::sql::message::names_vacuum_copy;
+use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
+use d3b_sqlite::error::{OperationError, is_full};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::{checksum, connection};
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+
+use crate::database::apply::{self, Conclusion};
+use crate::database::keys::requests;
+use crate::database::{Database, changes, size};
+use crate::entry::Entry;
+use crate::error::DatabaseError;
+
+/// Maximum size of rows and index entries, in bytes. A slow disk must be able to copy them twice within the apply
+/// timeout.
+const ROW_BYTES_MAX: u64 = 4 << 30;
+
+/// Whether an operation is a lone VACUUM on a user database.
+pub(crate) fn is_requested(id: DatabaseId, operation: &Operation) -> bool {
+    let Operation::Sql { statements, media: None, .. } = operation else { return false };
+    matches!(&statements[..], [only] if only.sql.info().is_vacuum()) && id != DatabaseId::catalogue()
+}
+
+/// Applies a VACUUM, which must be the first entry of the open transaction. If it succeeds, it is committed.
+pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) -> Result<Conclusion, DatabaseError> {
+    debug_assert!(is_requested(database.id, &entry.keyed.operation), "only a lone VACUUM may replace the file");
+    if let Some(conclusion) = apply::conclude_by_key(database, entry)? {
+        return Ok(conclusion);
+    }
+    assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
+    database.run_own("/*d3b*/ROLLBACK")?;
+    database.in_transaction = false;
+    let mut file = CompactFile::new(path.with_extension("vacuum.tmp"))?;
+    match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
+        Ok(()) => {}
+        Err(OperationError::Failed(error)) => return Err(error.into()),
+        Err(OperationError::Rejected(rejected)) => {
+            database.begin()?;
+            return Ok(apply::conclude(database, entry, Err(rejected), "")?);
+        }
+    }
+    if entry.keyed.operation.is_erasure() {
+        file = erase(&file, CompactFile::new(path.with_extension("erase.tmp"))?, database.id, entry)?;
+    }
+    let (connection, guard) = connection::open_unfinished(&file.0)?;
+    let mut copy = Database::with(connection, guard, database.id)?;
+    copy.begin()?;
+    // VACUUM reorders the schema objects, and drops `sqlite_sequence` if no table needs it.
+    copy.touched_schema = true;
+    copy.guard.set(Mode::Internal);
+    copy.size.schema = size::measure_schema(&copy.connection)?.0;
+    let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
+    let conclusion = apply::conclude(&mut copy, entry, Ok(OperationResult::Results(vec![result])), "")?;
+    copy.commit()?;
+    checksum::check(&database.connection)?;
+    if Backup::new(&copy.connection, &mut database.connection)?.step(-1)? != StepResult::Done {
+        return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY), None).into());
+    }
+    database.committed = copy.state;
+    drop((copy, file));
+    database.forget_transaction()?;
+    // This shrinks the file. It blocks later writes, so it times out quickly if an older reader still needs the pages.
+    database.connection.busy_timeout(connection::BUSY_MAX / 10)?;
+    let checkpointed = database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(()));
+    database.connection.busy_timeout(connection::BUSY_MAX)?;
+    match checkpointed {
+        Err(error) if !is_full(&error) => return Err(error.into()),
+        Ok(()) | Err(_) => database.check_syncs()?,
+    }
+    if let Some(watermarks) = &database.watermarks {
+        watermarks.raise(database.id, database.state, None);
+    }
+    Ok(conclusion)
+}
+
+/// Removes the change feed and the stored results from a copy. Deleting rows leaves their bytes in the file, so the rest is
+/// copied again, to `to`.
+fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) -> Result<CompactFile, DatabaseError> {
+    let (connection, guard) = connection::open_unfinished(&from.0)?;
+    let copy = Database::with(connection, guard, id)?;
+    // A failure discards the copy, and the journal would be held in memory.
+    copy.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    copy.connection.execute_batch("PRAGMA journal_mode=OFF")?;
+    requests::erase_results(&copy)?;
+    changes::restart(&copy.connection, entry.slot)?;
+    copy.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
+    copy.own("/*d3b*/VACUUM INTO ?")?.execute([to.0.to_string_lossy()])?;
+    checksum::check(&copy.connection)?;
+    Ok(to)
+}
+
+/// Rejects a VACUUM whose copies may not fit. Measures rows rather than pages, because page layout may differ between
+/// replicas.
+fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    let sql =
+        "/*d3b*/SELECT payload + 16 * ncell FROM temp.dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
+    let mut pages = database.own(sql).map_err(|error| classify_error(error, database))?;
+    let mut bytes = 0;
+    for page in pages.query_map([], |row| row.get::<_, u64>(0))? {
+        bytes += page?;
+        if bytes > ROW_BYTES_MAX {
+            let detail = format!("VACUUM is limited to {} of rows and indexes", ByteSize(ROW_BYTES_MAX));
+            let hint = "new rows will reuse the free pages; or download the file, VACUUM it, and upload it again";
+            return Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into());
+        }
+    }
+    let Some(budget) = entry.budget else { return Ok(()) };
+    // Pages may be half empty, and each is written to both the copy and the WAL.
+    let needed = 2 * budget.database.min(2 * bytes);
+    if needed > budget.bytes {
+        let detail = format!(
+            "VACUUM needs {} of free space, but only {} is available",
+            ByteSize(needed),
+            ByteSize(budget.bytes)
+        );
+        return Err(Rejection::new(Code::DiskFull, detail)
+            .with_hint("delete more rows first, or free some disk space")
+            .into());
+    }
+    Ok(())
+}
+
+fn write_copy(database: &Database, to: &Path) -> Result<(), OperationError> {
+    let mut vacuum = database.own("/*d3b*/VACUUM INTO ?")?;
+    database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
+    let written = vacuum.execute([to.to_string_lossy()]);
+    database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+    written.map(drop).map_err(|error| classify_error(error, database))
+}
+
+/// SQL errors are determined by the schema, for example a missing collation. All other errors are local failures.
+fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError {
+    if is_full(&error) {
+        return error.into();
+    }
+    match rejection(error, &database.guard) {
+        Err(error) => error.into(),
+        Ok(rejected) if names_vacuum_copy(&rejected.detail) => {
+            Rejection::new(Code::SqlError, "SQLite cannot copy the schema of this database").into()
+        }
+        Ok(rejected) => Rejection { offset: None, ..rejected }.into(),
+    }
+}
+
+/// Deletes the compact copy on drop. After a crash, it is deleted at the next startup.
+struct CompactFile(PathBuf);
+
+impl CompactFile {
+    /// Removes any leftover from a failed attempt. SQLite would report it as an SQL error, which would become the outcome.
+    fn new(path: PathBuf) -> rusqlite::Result<CompactFile> {
+        if_exists(std::fs::remove_file(&path))
+            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+        Ok(CompactFile(path))
+    }
+}
+
+impl Drop for CompactFile {
+    fn drop(&mut self) {
+        checksum::discard(&self.0);
+    }
+}

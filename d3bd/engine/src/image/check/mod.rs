@@ -1,0 +1,486 @@
+//! Validates untrusted database files (uploads and backups) before they are served.
+//!
+//! See the [SQLite file format](https://www.sqlite.org/fileformat2.html).
+
+mod latin1;
+mod notices;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use d3b::sql::quoted_name;
+use d3b::{Code, DatabaseId, Rejection, Slot};
+use d3b_sqlite::checksum;
+use d3b_sqlite::connection::{open_immutable, open_unfinished};
+use d3b_sqlite::error::{has_code, message, sqlite_error};
+use d3b_sqlite::{guard, indexes, missing, text};
+use rusqlite::{Connection, ErrorCode};
+
+use crate::database::fingerprint::Fingerprint;
+use crate::database::storage::integrity::{self, Cause};
+use crate::error::DatabaseError;
+use crate::reader::CancelToken;
+use crate::{catalogue, database};
+
+const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
+/// Error limit for `PRAGMA integrity_check`. Effectively unlimited, because any number of findings may be harmless.
+const FINDINGS_MAX: i32 = i32::MAX;
+
+/// Time limit for rebuilding an upload's computed indexes, plus one second per 8 MiB of file size. Every replica
+/// rebuilds them while applying the entry and must finish well before the apply timeout.
+const INDEXES_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Size of the SQLite database header.
+const HEADER_BYTES: usize = 100;
+
+/// Checks that a file is a complete, intact SQLite database that can be served. Does not modify the file or create
+/// sidecar files next to it. Any leftover WAL is ignored. Returns [notices] for the client.
+///
+/// The replica that receives an upload runs this before proposing the entry. It can be slow for large files, and stops
+/// early when `token` is cancelled. The check includes a trial installation in a copy at `scratch`, which the caller
+/// deletes. It must find every reason to reject the file, because the entry replaces the old database unconditionally.
+///
+/// # Errors
+///
+/// Returns [`CheckError::Rejected`] if the file cannot be served, [`CheckError::TimedOut`] if the check times out or is
+/// cancelled, and another variant on a local failure.
+pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<CheckedUpload, CheckError> {
+    check_header(path)?;
+    let bytes = io::copy(&mut File::open(path)?, &mut File::create(scratch)?)?;
+    checksum::seal_unverified(scratch)?;
+    let opened = admit(scratch, Depth::Indexes, Some(token)).and_then(|it| Ok((it, open_unfinished(scratch)?)));
+    // The connection keeps the checksum file open.
+    std::fs::remove_file(checksum::path(scratch))?;
+    let (findings, (mut copy, guard)) = opened?;
+    guard.set(guard::Mode::Internal);
+    let handler = token.clone();
+    let deadline = Instant::now() + INDEXES_TIME_MAX + Duration::from_secs(bytes >> 23);
+    copy.progress_handler(STEPS_PER_CALL, Some(move || handler.is_cancelled() || Instant::now() > deadline))?;
+    let mut notices = findings.notices;
+    notices.extend(fit_indexes(&copy, &findings.differing_indexes)?);
+    database::create_tables(&copy, DatabaseId::catalogue(), Slot::ZERO, Fingerprint::default())?;
+    // This reads every value, and can find corruption that the integrity check does not.
+    let size = database::size::measure(&copy)?.total().unsigned_abs();
+    if Instant::now() > deadline {
+        return Err(CheckError::TimedOut);
+    }
+    let handler = token.clone();
+    copy.progress_handler(STEPS_PER_CALL, Some(move || handler.is_cancelled()))?;
+    notices.extend(notices::find(&copy, findings.contents, || !token.is_cancelled())?);
+    Ok(CheckedUpload { notices: notices::limit(notices), size })
+}
+
+/// The result of [`check_upload`].
+#[derive(Debug, Default)]
+pub struct CheckedUpload {
+    /// What will not work as it did in the file's application.
+    pub notices: Vec<String>,
+    /// The logical size in bytes, which quotas limit.
+    pub size: u64,
+}
+
+/// What the integrity check found in a file that can be served nevertheless.
+#[derive(Default)]
+struct Findings {
+    /// Computed indexes whose entries differ from those that d3b computes.
+    differing_indexes: BTreeSet<String>,
+    /// The first finding with [`Cause::Contents`].
+    contents: Option<String>,
+    notices: Vec<String>,
+}
+
+/// Rebuilds the computed indexes as every replica will. Returns a notice for each index that this changes.
+fn fit_indexes(copy: &Connection, differing: &BTreeSet<String>) -> Result<Vec<String>, CheckError> {
+    let mut notices = Vec::new();
+    for index in indexes::computed(copy)? {
+        let name = &index.name;
+        let explain = |error: rusqlite::Error| {
+            let cause = message(&error).unwrap_or_default().to_owned();
+            match CheckError::from(error) {
+                CheckError::Rejected(_) => {
+                    let detail = format!("index {name} cannot be rebuilt with d3b's SQL functions: {cause}");
+                    not_a_database(detail).with_hint("drop the index, or correct the rows that it rejects").into()
+                }
+                local => local,
+            }
+        };
+        // The integrity check does not detect surplus entries in a partial index.
+        let sql = "SELECT ncell FROM temp.dbstat('main', 1) WHERE name = ?";
+        let entries = || copy.query_row(sql, [name], |row| row.get::<_, i64>(0));
+        let before = entries()?;
+        if index.resume(copy).map_err(explain)? {
+            notices.push(format!("index {name} was suspended by a download, and has been restored"));
+        } else if index.rebuild(copy).map_err(explain)? && (differing.contains(name) || entries()? != before) {
+            notices.push(format!(
+                "index {name} was rebuilt and its entries changed, so lookups and UNIQUE checks may now give other \
+                 results: the file's application computes it differently, for example with ICU's lower() or another \
+                 SQLite version"
+            ));
+        }
+    }
+    Ok(notices)
+}
+
+/// Adapts and rechecks the copy of an uploaded file at apply time. [`check_upload`] has already accepted these bytes, so only
+/// the schema is checked, because d3b's internal tables are added to the same file.
+///
+/// # Errors
+///
+/// See [`CheckError`].
+pub(crate) fn check_admitted(path: &Path) -> Result<(), CheckError> {
+    admit(path, Depth::Schema, None).map(drop)
+}
+
+/// Removes the irregularities that SQLite tolerates from the sealed copy of an upload, and checks it.
+fn admit(copy: &Path, depth: Depth, token: Option<&CancelToken>) -> Result<Findings, CheckError> {
+    check_verified_header(copy)?;
+    // SQLite ignores bytes after the last page. The checksums already cover the padding.
+    let file = checksum::VerifiedFile::open(copy)?;
+    let padded = file.size().next_multiple_of(file.page_bytes() as u64);
+    if padded > file.size() {
+        File::options().write(true).open(copy)?.set_len(padded)?;
+    }
+    drop(file);
+    let converted = latin1::convert_schema(copy)?;
+    let mut findings = check(copy, InternalTables::None, depth, token)?;
+    findings.notices.extend(
+        converted
+            .iter()
+            .map(|name| format!("the definition of {name} was not valid UTF-8, and has been converted from Latin-1")),
+    );
+    Ok(findings)
+}
+
+/// Checks a database file from a backup, which includes d3b's internal tables.
+///
+/// # Errors
+///
+/// See [`CheckError`]. Also fails if the file belongs to a different database.
+pub(crate) fn check_copy(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
+    check(path, InternalTables::Of(id), Depth::Schema, None).map(drop)
+}
+
+/// Checks the catalogue from a backup. It must contain exactly the catalogue's tables.
+///
+/// # Errors
+///
+/// See [`CheckError`].
+pub(crate) fn check_catalogue(path: &Path) -> Result<(), CheckError> {
+    check(path, InternalTables::All, Depth::Rows, None).map(drop)
+}
+
+/// How much of a file is checked.
+#[derive(Clone, Copy)]
+enum Depth {
+    /// Only the schema.
+    Schema,
+    /// Also all pages and rows.
+    Rows,
+    /// Also whether each index matches its table.
+    Indexes,
+}
+
+/// Why a check failed. Only [`CheckError::Rejected`] is determined by the file's contents and may become an entry's
+/// outcome.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    /// The file cannot be served (`not-a-database`). Every replica reaches the same verdict.
+    #[error("{}", .0.detail)]
+    Rejected(Rejection),
+    /// The check timed out or its client disconnected.
+    #[error("validation of the uploaded file timed out")]
+    TimedOut,
+    /// This replica could not read the file.
+    #[error("cannot read the uploaded file: {0}")]
+    Io(#[from] io::Error),
+    /// A local SQLite failure: memory, disk or file descriptors.
+    #[error("cannot read the uploaded file: {0}")]
+    Sqlite(#[source] rusqlite::Error),
+}
+
+impl CheckError {
+    /// Converts the error into the response for the uploading client.
+    #[must_use]
+    pub fn into_rejection(self) -> Rejection {
+        match self {
+            CheckError::Rejected(rejection) => rejection,
+            CheckError::TimedOut => Rejection::new(Code::RequestTimeout, self.to_string())
+                .with_hint("nothing was changed; a file with fewer or smaller indexes validates faster"),
+            CheckError::Io(_) | CheckError::Sqlite(_) => Rejection::new(Code::Internal, self.to_string()),
+        }
+    }
+}
+
+impl From<Rejection> for CheckError {
+    fn from(rejection: Rejection) -> CheckError {
+        CheckError::Rejected(rejection)
+    }
+}
+
+impl From<rusqlite::Error> for CheckError {
+    fn from(error: rusqlite::Error) -> CheckError {
+        let Some(cause) = sqlite_error(&error) else { return CheckError::Sqlite(error) };
+        // Only these codes are determined by the file's contents.
+        match cause.code {
+            ErrorCode::DatabaseCorrupt if d3b_sqlite::error::reason(&error) == Some(d3b::Reason::MalformedSchema) => {
+                not_a_database(format!("SQLite {} cannot parse the schema: {error}", rusqlite::version()))
+                    .with_hint(
+                        "the object uses syntax from a fork or a newer version of SQLite, or the file is corrupt",
+                    )
+                    .into()
+            }
+            ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => {
+                not_a_database(format!("the database is corrupt: {error}")).into()
+            }
+            ErrorCode::TooBig => {
+                let limit = d3b_sqlite::limits::READ_VALUE_BYTES_MAX >> 20;
+                not_a_database(format!("the database contains a value or row of more than {limit} MiB")).into()
+            }
+            ErrorCode::Unknown | ErrorCode::TypeMismatch | ErrorCode::ConstraintViolation => {
+                not_a_database(format!("the database cannot be served: {error}")).into()
+            }
+            ErrorCode::OperationInterrupted => CheckError::TimedOut,
+            _ => CheckError::Sqlite(error),
+        }
+    }
+}
+
+/// Number of VDBE steps or pages between cancellation checks.
+const STEPS_PER_CALL: i32 = 4_000;
+
+/// Which internal d3b tables a file is expected to contain.
+#[derive(Clone, Copy)]
+enum InternalTables {
+    None,
+    /// The internal tables of the database with this ID.
+    Of(DatabaseId),
+    /// Only internal tables: the file is a catalogue.
+    All,
+}
+
+/// At apply time there is no `token`, and the check always runs to completion.
+fn check(
+    path: &Path,
+    internal: InternalTables,
+    depth: Depth,
+    token: Option<&CancelToken>,
+) -> Result<Findings, CheckError> {
+    check_verified_header(path)?;
+    let mut connection = open_immutable(path)?;
+    connection.progress_handler(STEPS_PER_CALL, token.cloned().map(|token| move || token.is_cancelled()))?;
+    let checked = check_content(&connection, internal, depth);
+    checksum::check(&connection)?;
+    checked
+}
+
+fn not_a_database(detail: impl Into<String>) -> Rejection {
+    Rejection::new(Code::NotADatabase, detail)
+}
+
+/// Like [`check_header`], but local corruption does not become an outcome.
+fn check_verified_header(path: &Path) -> Result<(), CheckError> {
+    let checked = check_header(path);
+    if checked.is_err() && checksum::path(path).exists() && path.metadata()?.len() > 0 {
+        let file = checksum::VerifiedFile::open(path)?;
+        file.read_pages(&mut vec![0; file.page_bytes()], 0)?;
+    }
+    checked
+}
+
+fn check_header(path: &Path) -> Result<(), CheckError> {
+    let mut file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut header = [0_u8; HEADER_BYTES];
+    if let Err(error) = file.read_exact(&mut header) {
+        return Err(if error.kind() == io::ErrorKind::UnexpectedEof {
+            not_a_database(format!("the file is too short to be a SQLite database: {length} bytes")).into()
+        } else {
+            error.into()
+        });
+    }
+    if !header.starts_with(MAGIC) {
+        let (cause, hint) = match header {
+            [0x37, 0x7f, 0x06, 0x82 | 0x83, ..] => ("it is a WAL file", "checkpoint its database, and upload that"),
+            [0x1f, 0x8b, ..] | [b'P', b'K', 3, 4, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] => {
+                ("it is compressed", "extract the database first")
+            }
+            _ => ("invalid header", "load a text dump as SQL instead; encrypted databases are not supported"),
+        };
+        return Err(not_a_database(format!("the file is not a SQLite database: {cause}")).with_hint(hint).into());
+    }
+    if header[18] > 2 || header[19] > 2 {
+        return Err(not_a_database("unsupported file format version: the file requires a newer SQLite").into());
+    }
+    let page_size = match u16::from_be_bytes([header[16], header[17]]) {
+        1 => 65_536,
+        size if size >= 512 && size.is_power_of_two() => u64::from(size),
+        size => return Err(not_a_database(format!("invalid page size {size} in the database header")).into()),
+    };
+    let number = |at: usize| u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+    // The page count in the header is valid only if the change counter matches the version-valid-for number.
+    let is_valid = number(24) == number(92) && number(28) > 0;
+    let pages = if is_valid { u64::from(number(28)) } else { length.div_ceil(page_size) };
+    if pages * page_size > length {
+        let detail =
+            format!("the file is truncated: it has {length} bytes, expected {pages} pages of {page_size} bytes");
+        return Err(not_a_database(detail)
+            .with_hint("to copy a database that is in use, use the .backup command of sqlite3")
+            .into());
+    }
+    Ok(())
+}
+
+fn check_content(connection: &Connection, internal: InternalTables, depth: Depth) -> Result<Findings, CheckError> {
+    let mut findings = Findings::default();
+    check_schema(connection, internal)?;
+    let id = match internal {
+        InternalTables::None => None,
+        InternalTables::Of(id) => Some(id),
+        InternalTables::All => Some(DatabaseId::catalogue()),
+    };
+    if let Some(id) = id {
+        database::read_state(connection, id).map_err(|error| match error {
+            DatabaseError::Failed(error) => CheckError::from(error),
+            DatabaseError::Corrupt(message) => not_a_database(message).into(),
+        })?;
+    }
+    // Any database that was served must be restorable, even if a virtual table's backing table has since been dropped.
+    if matches!(internal, InternalTables::Of(_)) {
+        return Ok(findings);
+    }
+    findings.notices = check_virtual_tables(connection)?;
+    if let Some(message) = d3b_sqlite::full_text::find_tampering(connection)? {
+        return Err(not_a_database(message).with_hint("remove it, or recreate the full-text table").into());
+    }
+    let found = match depth {
+        Depth::Schema => None,
+        Depth::Rows => integrity::find(connection, "PRAGMA quick_check(1)", &[])?,
+        Depth::Indexes => {
+            // Computed indexes are rebuilt anyway. Indexes with an application-defined collation cannot be verified
+            // here.
+            let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
+            ignored.extend(missing::unordered_indexes(connection)?);
+            let mut visit = |finding: &str| {
+                findings
+                    .differing_indexes
+                    .extend(ignored.iter().find(|it| d3b::sql::message::is_about(finding, it)).cloned());
+            };
+            integrity::find_each(connection, &format!("PRAGMA integrity_check({FINDINGS_MAX})"), &ignored, &mut visit)?
+        }
+    };
+    // A full-text index may lag behind its table, and rows may violate a constraint that was added later.
+    let rejection = match found {
+        None | Some((Cause::Contents, _)) => {
+            findings.contents = found.map(|(_, message)| message);
+            return Ok(findings);
+        }
+        Some((Cause::Unchecked, message)) => {
+            not_a_database(format!("the expression of an index or generated column fails for a stored row: {message}"))
+                .with_hint("correct the row, or drop the index or column")
+        }
+        Some((Cause::Index, message)) => not_a_database(format!(
+            "an index is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
+        ))
+        .with_hint("run REINDEX in sqlite3 to rebuild the indexes, then upload the file again"),
+        Some((Cause::Structure, message)) => not_a_database(format!("the database is corrupt: {message}")),
+    };
+    Err(rejection.into())
+}
+
+/// Checks the untrusted schema. It must be valid UTF-8 and must not reference d3b's internal tables, which are added to
+/// the same file: otherwise internal statements could fire a user's trigger or foreign key action.
+fn check_schema(connection: &Connection, internal: InternalTables) -> Result<(), CheckError> {
+    let mut statement = connection.prepare("SELECT name, tbl_name, coalesce(sql, '') FROM sqlite_schema")?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let mut texts = [""; 3];
+        for (column, text) in texts.iter_mut().enumerate() {
+            *text = std::str::from_utf8(row.get_ref(column)?.as_bytes().map_err(rusqlite::Error::from)?)
+                .map_err(|_| not_a_database("the schema contains a name that is not valid UTF-8"))?;
+        }
+        let [name, table, sql] = texts;
+        match internal {
+            InternalTables::None => {}
+            InternalTables::Of(_) if database::is_own(table, sql) => continue,
+            InternalTables::Of(_) => {}
+            InternalTables::All if database::is_own(table, sql) || catalogue::is_own(sql) => continue,
+            InternalTables::All => {
+                return Err(not_a_database(format!("unexpected object {name} in the catalogue")).into());
+            }
+        }
+        if text::is_hidden(name) || text::is_hidden(table) || text::mentions_hidden(sql) {
+            let hint =
+                "these tables are internal to d3b; download databases from d3b instead of copying its data files";
+            let detail = format!("schema object {name} is, or refers to, a table with the reserved prefix sqlite_d3b_");
+            return Err(not_a_database(detail).with_hint(hint).into());
+        }
+        if text::may_join_on_rootpage(sql) {
+            let detail = format!("{name} may join on sqlite_schema.rootpage, which differs between replicas");
+            return Err(not_a_database(detail).with_hint("rewrite its USING or NATURAL join with ON").into());
+        }
+    }
+    if matches!(internal, InternalTables::All) && !catalogue::has_all_tables(connection)? {
+        return Err(not_a_database("a table of the catalogue is missing").into());
+    }
+    Ok(())
+}
+
+/// Rejects corrupt virtual tables. Others that cannot be opened fail when they are used, and can be dropped. Returns a notice
+/// for each of them, except those that [`missing::find`] explains.
+fn check_virtual_tables(connection: &Connection) -> Result<Vec<String>, CheckError> {
+    let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
+    let tables: Vec<String> =
+        connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+    let mut notices = Vec::new();
+    for table in tables {
+        let sql = format!("SELECT 1 FROM main.{} LIMIT 0", quoted_name(&table));
+        let Err(error) = connection.prepare(&sql) else { continue };
+        if has_code(&error, ErrorCode::Unknown) {
+            let cause = message(&error).filter(|_| missing::of(&error).is_none());
+            notices.extend(cause.map(|cause| format!("virtual table {table} cannot be used: {cause}")));
+            continue;
+        }
+        return Err(match CheckError::from(error) {
+            CheckError::Rejected(Rejection { detail, .. }) => {
+                not_a_database(format!("virtual table {table} cannot be served: {detail}")).into()
+            }
+            local => local,
+        });
+    }
+    Ok(notices)
+}
+
+/// Returns an alias for a table's rowid, or `None` if columns shadow all three aliases.
+pub(crate) fn rowid_name(connection: &Connection, table: &str) -> rusqlite::Result<Option<&'static str>> {
+    let columns: Vec<String> = connection
+        .prepare("SELECT lower(name) FROM temp.pragma_table_xinfo(?)")?
+        .query_map([table], |row| row.get(0))?
+        .collect::<rusqlite::Result<_>>()?;
+    Ok(["rowid", "oid", "_rowid_"].into_iter().find(|name| !columns.iter().any(|column| column == name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::ffi;
+
+    use super::*;
+
+    fn of(code: std::ffi::c_int) -> CheckError {
+        rusqlite::Error::SqliteFailure(ffi::Error::new(code), None).into()
+    }
+
+    #[test]
+    fn rejects_file_only_for_content_errors() {
+        for code in [ffi::SQLITE_CORRUPT, ffi::SQLITE_NOTADB, ffi::SQLITE_ERROR, ffi::SQLITE_TOOBIG] {
+            assert!(matches!(of(code), CheckError::Rejected(_)), "{code}");
+        }
+        let local = [ffi::SQLITE_CANTOPEN, ffi::SQLITE_NOMEM, ffi::SQLITE_FULL, ffi::SQLITE_BUSY, ffi::SQLITE_PERM];
+        for code in local.into_iter().chain([ffi::SQLITE_IOERR_READ, ffi::SQLITE_READONLY, ffi::SQLITE_PROTOCOL]) {
+            assert!(matches!(of(code), CheckError::Sqlite(_)), "{code}");
+        }
+    }
+}

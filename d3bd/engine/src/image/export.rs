@@ -1,0 +1,130 @@
+//! Exports databases for download.
+
+use std::io;
+use std::path::Path;
+
+use d3b::sql::quoted_name;
+use d3b::{Code, Rejection};
+use d3b_sqlite::checksum::VerifiedFile;
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::{functions, indexes, vfs};
+use rusqlite::Connection;
+use rusqlite::backup::{Backup, StepResult};
+
+use crate::reader::pool::cancel_token::CancelToken;
+use crate::reader::pool::timed_out;
+
+/// Number of pages copied between cancellation checks.
+const PAGES_PER_STEP: i32 = 1_024;
+
+/// Copies a consistent snapshot of a database and removes d3b's internal tables from the copy. Returns the names of the
+/// suspended indexes.
+pub(crate) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Result<Vec<String>, OperationError> {
+    vfs::register();
+    // Inside a transaction the source cannot change, so SQLite never restarts the backup.
+    source.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
+    let copied = copy_pages(source, to, token);
+    source.execute_batch("COMMIT")?;
+    let mut copy = copied?;
+    let handler = token.clone();
+    let finish = || {
+        copy.progress_handler(4_000, Some(move || handler.is_cancelled()))?;
+        functions::register(&copy)?;
+        strip(&copy)?;
+        let suspended = indexes::suspend(&copy)?;
+        copy.close().map(|()| suspended).map_err(|(_, error)| error)
+    };
+    let suspended = finish().map_err(|error| if token.is_cancelled() { timed_out() } else { write_failed(&error) })?;
+    erase_free_pages(to).map_err(|error| file_write_failed(&error))?;
+    Ok(suspended)
+}
+
+fn copy_pages(source: &Connection, to: &Path, token: &CancelToken) -> Result<Connection, OperationError> {
+    let flags = rusqlite::OpenFlags::default();
+    let mut target = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS).map_err(|error| write_failed(&error))?;
+    let backup = Backup::new(source, &mut target)?;
+    loop {
+        match backup.step(PAGES_PER_STEP).map_err(|error| write_failed(&error))? {
+            StepResult::Done => break,
+            _ if token.is_cancelled() => return Err(timed_out().into()),
+            _ => {}
+        }
+    }
+    drop(backup);
+    Ok(target)
+}
+
+/// Drops d3b's internal tables and overwrites their pages, which contain other clients' idempotency keys and results.
+fn strip(copy: &Connection) -> rusqlite::Result<()> {
+    copy.execute_batch(
+        "PRAGMA journal_mode=DELETE; PRAGMA synchronous=OFF; PRAGMA secure_delete=ON; PRAGMA foreign_keys=OFF; BEGIN",
+    )?;
+    // The only reserved tables that SQLite allows to be dropped are those whose names start with `sqlite_stat`.
+    let version: i64 = copy.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
+    copy.execute_batch(&format!(
+        "PRAGMA writable_schema=ON;
+         UPDATE sqlite_schema SET name = replace(name, 'sqlite_d3b_', 'sqlite_stat_d3b_'),
+             tbl_name = replace(tbl_name, 'sqlite_d3b_', 'sqlite_stat_d3b_'),
+             sql = replace(sql, 'sqlite_d3b_', 'sqlite_stat_d3b_') WHERE substr(tbl_name, 1, 11) = 'sqlite_d3b_';
+         PRAGMA schema_version={};
+         PRAGMA writable_schema=RESET;",
+        version + 1
+    ))?;
+    let mut tables: Vec<String> = copy
+        .prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND substr(name, 1, 16) = 'sqlite_stat_d3b_'")?
+        .query_map([], |row| row.get(0))?
+        .collect::<rusqlite::Result<_>>()?;
+    tables.sort();
+    for table in tables {
+        copy.execute_batch(&format!("DROP TABLE {}", quoted_name(&table)))?;
+    }
+    copy.execute_batch("COMMIT")
+}
+
+/// Zeroes a file's free pages, which may contain expired results that the user must not see.
+///
+/// The database header stores the first trunk page and the free page count. Each trunk page stores the next trunk page,
+/// its leaf count, and the leaf page numbers. See the [freelist
+/// format](https://www.sqlite.org/fileformat2.html#the_freelist).
+fn erase_free_pages(path: &Path) -> io::Result<()> {
+    let file = VerifiedFile::open(path)?;
+    let number = |bytes: &[u8], at: usize| -> io::Result<u64> {
+        let bytes = bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
+        Ok(u32::from_be_bytes(bytes.ok_or(io::ErrorKind::InvalidData)?).into())
+    };
+    let page_size = file.page_bytes();
+    let mut header = vec![0; page_size];
+    file.read_pages(&mut header, 0)?;
+    let offset_of =
+        |page: u64| Ok::<u64, io::Error>(page.checked_sub(1).ok_or(io::ErrorKind::InvalidData)? * page_size as u64);
+    let mut next = number(&header, 32)?;
+    let mut left = number(&header, 36)?;
+    let mut trunk = vec![0; page_size];
+    let zeros = vec![0; page_size];
+    while next != 0 && left > 0 {
+        let at = offset_of(next)?;
+        file.read_pages(&mut trunk, at)?;
+        let leaves = number(&trunk, 4)?;
+        let mut end = 8;
+        for _ in 0..leaves {
+            file.write_page(&zeros, offset_of(number(&trunk, end)?)?)?;
+            end += 4;
+        }
+        trunk[end..].fill(0);
+        file.write_page(&trunk, at)?;
+        next = number(&trunk, 0)?;
+        left = left.saturating_sub(1 + leaves);
+    }
+    file.flush()
+}
+
+fn file_write_failed(error: &io::Error) -> Rejection {
+    let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Internal };
+    Rejection::new(code, format!("cannot write the database export: {error}"))
+}
+
+fn write_failed(error: &rusqlite::Error) -> Rejection {
+    let full = error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull);
+    let code = if full { Code::DiskFull } else { Code::Internal };
+    Rejection::new(code, format!("cannot write the database export: {error}"))
+}

@@ -1,0 +1,311 @@
+//! Creates database files atomically: each file is built under a temporary name and then renamed into place.
+//!
+//! A file under its final name is therefore always complete. When an entry is reapplied after a crash, the file is
+//! either missing or as the entry left it, possibly with later entries applied.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::mpsc::{Sender, channel};
+
+use d3b::fs::{if_exists, sync_directory};
+use d3b::{BlobReference, DatabaseId, Slot};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::{checksum, connection, indexes};
+use rusqlite::{Connection, params};
+
+use crate::catalogue;
+use crate::database::fingerprint::Fingerprint;
+use crate::database::keys::requests;
+use crate::database::{self, changes, size};
+use crate::error::InstallError;
+use crate::image::check::{CheckError, check_admitted, check_copy};
+
+/// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
+const SYNC_BYTES: u64 = 8 << 20;
+
+/// Files of at least this size, in bytes, are deleted on a background thread. Deletion takes about one second per
+/// gigabyte.
+const BACKGROUND_DELETE_BYTES_MIN: u64 = 64 << 20;
+
+/// Queue of paths for the background deletion thread.
+static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
+    let (paths, inbox) = channel::<PathBuf>();
+    let delete = move || {
+        for path in inbox {
+            if let Err(error) = if_exists(fs::remove_file(&path)) {
+                tracing::warn!(path = %path.display(), %error, "background file deletion failed; the space is reclaimed at the next restart");
+            }
+        }
+    };
+    // If the spawn fails, the receiver is dropped and every `send` fails.
+    let _ = std::thread::Builder::new().name("d3bd-delete".to_owned()).spawn(delete);
+    paths
+});
+
+impl InstallError {
+    /// Converts an error from checking the file `image` at apply time.
+    pub fn of_check(error: CheckError, image: &Path) -> InstallError {
+        match error {
+            CheckError::Rejected(rejection) => InstallError::Rejected(rejection),
+            CheckError::TimedOut => InstallError::Io(image.to_owned(), io::ErrorKind::TimedOut.into()),
+            CheckError::Io(error) => InstallError::Io(image.to_owned(), error),
+            CheckError::Sqlite(error) => InstallError::Sqlite(error),
+        }
+    }
+}
+
+impl From<rusqlite::Error> for InstallError {
+    fn from(error: rusqlite::Error) -> InstallError {
+        InstallError::Sqlite(error)
+    }
+}
+
+/// Describes a database file to create.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan<'a> {
+    pub directory: &'a Path,
+    pub id: DatabaseId,
+    /// Slot of the entry that creates the database.
+    pub created: Slot,
+    /// The uploaded file and its path; `None` for an empty database.
+    pub image: Option<(BlobReference, &'a Path)>,
+    /// Copies inherited state from earlier databases with the same name into the new file.
+    pub inherit: &'a dyn Fn(&Connection) -> rusqlite::Result<()>,
+}
+
+impl Plan<'_> {
+    /// Creates the file, unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the upload is corrupt or rejected, or if the database file cannot be written.
+    pub fn install(&self) -> Result<(), InstallError> {
+        install(self.directory, self.id, |building| {
+            let create = |connection: &Connection| {
+                let fingerprint = first_fingerprint(self.image.map(|(blob, _)| blob));
+                database::create_tables(connection, self.id, self.created, fingerprint)?;
+                (self.inherit)(connection)?;
+                size::initialize(connection)
+            };
+            let Some((blob, source)) = self.image else { return write(building, create) };
+            copy(blob, source, building)?;
+            check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
+            write_image(building, |connection| {
+                indexes::rebuild(connection)?;
+                indexes::resume(connection)?;
+                create(connection)
+            })
+        })
+    }
+}
+
+/// Creates a database from its backup file, unless it already exists. `created` is the slot of the restore entry.
+/// `finish` makes further changes to the new file.
+pub(crate) fn install_copy(
+    directory: &Path,
+    id: DatabaseId,
+    created: Slot,
+    blob: BlobReference,
+    source: &Path,
+    finish: &dyn Fn(&Connection) -> rusqlite::Result<()>,
+) -> Result<(), InstallError> {
+    install(directory, id, |building| {
+        copy(blob, source, building)?;
+        write_image(building, |connection| {
+            adopt(connection, id, created, first_fingerprint(Some(blob)))?;
+            finish(connection)
+        })
+    })
+}
+
+/// Creates a database with the same contents as the one it replaces, unless it already exists. `copy_pages` writes the
+/// copy.
+pub(crate) fn install_unchanged(
+    directory: &Path,
+    id: DatabaseId,
+    created: Slot,
+    copy_pages: impl FnOnce(&Path) -> Result<(), InstallError>,
+) -> Result<(), InstallError> {
+    install(directory, id, |building| {
+        copy_pages(building)?;
+        write(building, |connection| {
+            let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
+            connection.execute(sql, params![id.to_string(), created.0])?;
+            changes::restart(connection, created)
+        })
+    })
+}
+
+/// Checks that a database file from a backup can be restored: every replica will accept it and be able to write to it.
+/// May modify the file's bytes, but not its logical contents.
+///
+/// # Errors
+///
+/// Returns [`CheckError::Rejected`] if the file cannot be restored, and another variant on a local failure.
+pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
+    check_copy(path, id)?;
+    let (connection, guard) = connection::open_unfinished(path)?;
+    guard.set(Mode::Internal);
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    adopt(&connection, id, Slot(1), first_fingerprint(None))?;
+    connection.execute_batch("ROLLBACK")?;
+    Ok(())
+}
+
+/// Adopts a database from another log as if this log had created it. Its idempotency keys are marked as belonging to
+/// the earlier log.
+fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fingerprint) -> rusqlite::Result<()> {
+    connection.execute(
+        "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2, fingerprint = ?3",
+        params![id.to_string(), created.0, fingerprint],
+    )?;
+    connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?, imported = NULL", [requests::EARLIER_LOG])?;
+    connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
+    // The backup may have been written by a different SQLite version.
+    indexes::rebuild(connection)?;
+    changes::restart(connection, created)
+}
+
+/// Creates the catalogue, unless it exists.
+pub(crate) fn install_catalogue(directory: &Path) -> Result<(), InstallError> {
+    let id = DatabaseId::catalogue();
+    install(directory, id, |building| {
+        write(building, |connection| {
+            catalogue::create_tables(connection)?;
+            database::create_tables(connection, id, Slot::ZERO, first_fingerprint(None))
+        })
+    })
+}
+
+/// Whether a database's file exists. If it does, the directory is synced first, because an earlier attempt may have
+/// failed right after the rename.
+pub(crate) fn is_installed(directory: &Path, id: DatabaseId) -> Result<bool, InstallError> {
+    let path = database::path(directory, id);
+    let exists = path.try_exists().map_err(|error| InstallError::Io(path, error))?;
+    if exists {
+        sync_directory(directory).map_err(|error| InstallError::Io(directory.to_owned(), error))?;
+    }
+    Ok(exists)
+}
+
+/// Builds a database file under a temporary name and durably renames it into place, unless it already exists.
+fn install(
+    directory: &Path,
+    id: DatabaseId,
+    build: impl FnOnce(&Path) -> Result<(), InstallError>,
+) -> Result<(), InstallError> {
+    let path = database::path(directory, id);
+    if is_installed(directory, id)? {
+        return Ok(());
+    }
+    let building = directory.join(format!("{id}.tmp"));
+    let io = |path: &Path| {
+        let path = path.to_owned();
+        |error| InstallError::Io(path, error)
+    };
+    remove(&building).map_err(io(&building))?;
+    if let Err(error) = build(&building) {
+        // If this fails too, the file is removed at the next startup.
+        let _ = remove(&building);
+        return Err(error);
+    }
+    File::open(&building)
+        .and_then(|file| file.sync_all())
+        .and_then(|()| checksum::rename(&building, &path))
+        .map_err(io(&path))?;
+    sync_directory(directory).map_err(io(directory))
+}
+
+/// Whether a file in the database directory is incomplete or awaits deletion.
+pub(crate) fn is_temporary(path: &Path) -> bool {
+    let name = path.to_string_lossy();
+    [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end))
+}
+
+/// Removes a database file and its sidecar files. The main file goes first, because it must never be opened without
+/// them.
+///
+/// The files are only renamed here and deleted in the background: deleting a thousand databases takes seconds.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    for (suffix, aside) in
+        [("", "old.tmp"), ("-journal", "journal.tmp"), ("-wal", "wal.tmp"), ("-shm", "shm.tmp"), ("-sums", "sums.tmp")]
+    {
+        let mut name = path.as_os_str().to_owned();
+        name.push(suffix);
+        let aside = path.with_extension(aside);
+        if_exists(set_aside(Path::new(&name), &aside))?;
+    }
+    Ok(())
+}
+
+/// Deletes a file if it exists. A large file is renamed to `aside` and deleted in the background. If the process exits
+/// first, the caller must delete `aside` at the next startup.
+///
+/// # Errors
+///
+/// Fails if the file cannot be renamed or removed.
+pub fn delete_file(path: &Path, aside: &Path) -> io::Result<()> {
+    if_exists(fs::metadata(path).and_then(|metadata| {
+        if metadata.len() < BACKGROUND_DELETE_BYTES_MIN { fs::remove_file(path) } else { set_aside(path, aside) }
+    }))
+    .map(drop)
+}
+
+/// Renames a file and queues it for background deletion.
+fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
+    fs::rename(path, aside)?;
+    DELETIONS.send(aside.to_owned()).or_else(|_| fs::remove_file(aside))
+}
+
+/// The initial fingerprint of a new database, derived from the file it was created from.
+fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
+    Fingerprint(d3b::first_fingerprint(image.map(|image| image.digest)))
+}
+
+/// Copies an uploaded file. `io::copy` uses a reflink if the file system supports it.
+///
+/// The copy is verified against the digest, so corruption on one disk cannot change an entry's outcome.
+fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError> {
+    let copy = || {
+        let mut source = File::open(from)?;
+        let mut target = File::create_new(to)?;
+        while io::copy(&mut source.by_ref().take(SYNC_BYTES), &mut target)? == SYNC_BYTES {
+            target.sync_data()?;
+        }
+        checksum::seal(to, to, &blob.digest)
+    };
+    copy().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => InstallError::Corrupt(blob),
+        _ => InstallError::Io(to.to_owned(), error),
+    })
+}
+
+/// Writes to the copy of an uploaded file. Rejects the upload if the write fails because of its contents: corruption
+/// that validation missed, tables with reserved names, or rows that violate a unique index.
+fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
+    write(path, work).map_err(|error| match error {
+        InstallError::Sqlite(error) => InstallError::of_check(error.into(), path),
+        error => error,
+    })
+}
+
+/// Writes to (or creates) a file that is not in use yet, then marks it as WAL mode so that SQLite has nothing to
+/// convert on first open.
+fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
+    let (connection, guard) = connection::open_unfinished(path)?;
+    guard.set(Mode::Internal);
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    let written = work(&connection);
+    checksum::check(&connection).and(written)?;
+    connection.execute_batch("COMMIT")?;
+    connection.close().map_err(|(_, error)| InstallError::Sqlite(error))?;
+    let log = log_path(path);
+    if log.exists() {
+        let error = io::Error::other("could not checkpoint the WAL of an uploaded file");
+        return Err(InstallError::Io(log, error));
+    }
+    connection::set_wal_mode(path).map_err(|error| InstallError::Io(path.to_owned(), error))
+}

@@ -1,0 +1,611 @@
+//! Overlays: private copy-on-write views of a database, on which clients run interactive transactions.
+//!
+//! An overlay reads from a snapshot and buffers its transaction's writes in memory, so it blocks nobody and is free to
+//! discard. Committing does not merge the overlay: the replicas replay the statements instead, see
+//! [`d3b::Transaction`].
+
+mod pages;
+mod pool;
+mod vfs;
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+pub use d3b::entry::StepStamp;
+use d3b::entry::WriteLimits;
+use d3b::functions::{Call, StepFunctions};
+use d3b::sql::{Sql, StatementInfo};
+use d3b::{
+    Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
+    StatementResult, Transaction, TransactionStep, command, mutant,
+};
+use d3b_sqlite::client_functions::{self, Calls};
+use d3b_sqlite::context::{self, OperationContext};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::rejection::deferred_violation;
+use d3b_sqlite::rowids::NewRowid;
+use d3b_sqlite::time_slice::TimeSlice;
+use d3b_sqlite::txid::TxidSource;
+
+use crate::Readers;
+use crate::database::sql::rowids::RowidRecorder;
+use crate::database::sql::{statement, temporary, transaction};
+use crate::database::storage::files::fenced_rejection;
+use crate::database::{Database, apply};
+use crate::entry::{self, Entry};
+use crate::error::DatabaseError;
+use crate::reader::activity::CpuTimer;
+use crate::reader::{Inspection, NameReader, Origin, failed, timed_out};
+pub use pages::set_page_memory;
+pub(crate) use pool::OverlayPool;
+use pool::Pooled;
+
+/// How long a statement may occupy a thread that must not block.
+pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
+
+/// Maximum size of such a statement, in bytes.
+const INLINE_BYTES_MAX: usize = 4 << 10;
+
+/// A transaction that has run for longer uses only threads that may block. This bounds the cost of a restart.
+const SHORT_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// An interactive transaction and its private view of the database.
+pub struct Overlay {
+    database: Pooled,
+    /// The execution version under which the commit will be applied.
+    execution: u32,
+    slice: Arc<TimeSlice>,
+    readers: Readers,
+    /// The statements to replay at commit.
+    transaction: Transaction,
+    limits: Option<WriteLimits>,
+    /// Commits that the snapshot does not have yet, and that were applied before the first statement.
+    predecessors: Vec<(Slot, Bytes)>,
+    /// Set in a concurrent transaction.
+    rowids: Option<Box<dyn RowidSource>>,
+    /// Total execution time.
+    took: Duration,
+    /// Whether [`Overlay::run_now`] was interrupted, so that the transaction must be restarted.
+    is_interrupted: bool,
+}
+
+/// Supplies reserved rowids to a concurrent transaction.
+pub trait RowidSource: Send {
+    /// Takes a reserved rowid. If none is at hand, waits for a reservation until `deadline`, if there is one.
+    fn take(&mut self, database: DatabaseId, table: &str, deadline: Option<Instant>) -> Option<i64>;
+}
+
+/// The result of running a statement on an overlay.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StepResult {
+    /// A rejected statement has no effect, except for any partial effects that SQLite keeps.
+    pub result: Result<StatementResult, Rejection>,
+    /// Whether the transaction is still open. If not, it was rolled back entirely.
+    pub open: bool,
+}
+
+/// Why a transaction cannot continue on its overlay.
+enum Stop {
+    /// Its time slice has ended.
+    Preempted,
+    Rejected(Rejection),
+}
+
+impl From<Stop> for Rejection {
+    fn from(stop: Stop) -> Rejection {
+        match stop {
+            Stop::Preempted => timed_out(),
+            Stop::Rejected(rejection) => rejection,
+        }
+    }
+}
+
+impl Readers {
+    /// Resolves a database and checks that it supports interactive transactions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does not exist, is the catalogue, or is not served by this replica.
+    pub fn check_transactions_supported(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
+        let id = self.existing(db)?;
+        if id == DatabaseId::catalogue() {
+            let rejection =
+                Rejection::new(Code::StatementDenied, "the catalogue does not support interactive transactions");
+            return Err(rejection.with_hint("send each statement separately"));
+        }
+        match self.fenced(id) {
+            Some(reason) => Err(fenced_rejection(&reason)),
+            None => Ok(id),
+        }
+    }
+
+    /// Starts a transaction on an overlay of this replica's current state of a database. `counters` are the client
+    /// connection's counters, and `execution` is the version under which the commit will be applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does not exist, is the catalogue, or cannot be read.
+    pub fn overlay(
+        &self,
+        db: &DatabaseName,
+        foreign_keys: bool,
+        counters: Counters,
+        execution: u32,
+    ) -> Result<Overlay, Rejection> {
+        let id = self.check_transactions_supported(db)?;
+        let pool = &self.shared.overlays;
+        let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok);
+        let overlay =
+            database.and_then(|database| Ok(Overlay::new(self, database, db, foreign_keys, counters, execution)?));
+        overlay.map_err(|error| match error {
+            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
+            DatabaseError::Failed(error) => failed(&error),
+        })
+    }
+}
+
+/// Whether a recent transaction found that plain `BEGIN` takes the write lock in a database. Does not block.
+#[must_use]
+pub fn recently_locked_by_default(readers: &Readers, db: &DatabaseName) -> bool {
+    readers.known_id(db).and_then(|id| readers.shared.overlays.was_concurrent(id)) == Some(false)
+}
+
+impl Overlay {
+    /// Like [`Readers::overlay`], if an idle connection can be reused. Does not block.
+    #[must_use]
+    pub fn reuse(
+        readers: &Readers,
+        db: &DatabaseName,
+        foreign_keys: bool,
+        counters: Counters,
+        execution: u32,
+    ) -> Option<Overlay> {
+        let database = readers.shared.overlays.take(readers.known_id(db)?)?;
+        Overlay::new(readers, database, db, foreign_keys, counters, execution).ok()
+    }
+
+    fn new(
+        readers: &Readers,
+        database: Pooled,
+        db: &DatabaseName,
+        foreign_keys: bool,
+        counters: Counters,
+        execution: u32,
+    ) -> rusqlite::Result<Overlay> {
+        let slice = Arc::new(TimeSlice::default());
+        database.guard.set_slice(&slice);
+        let mut overlay = Overlay {
+            database,
+            execution,
+            slice,
+            readers: readers.clone(),
+            transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
+            limits: None,
+            predecessors: Vec::new(),
+            rowids: None,
+            took: Duration::ZERO,
+            is_interrupted: false,
+        };
+        overlay.database.keeps_changes = false;
+        overlay.begin().inspect_err(|_| overlay.database.is_reusable = false)?;
+        Ok(overlay)
+    }
+
+    fn begin(&mut self) -> rusqlite::Result<()> {
+        self.database.begin()?;
+        self.database.reload_state()?;
+        self.transaction.began = self.database.state.slot;
+        self.enter()
+    }
+
+    /// Gives the connection the client's state.
+    fn enter(&mut self) -> rusqlite::Result<()> {
+        self.database.set_foreign_keys(self.transaction.foreign_keys)?;
+        self.database.set_counters(self.transaction.counters)?;
+        self.database.recorder.begin(false, None);
+        self.database.guard.set_interactive(true);
+        self.database.begin_operation()
+    }
+
+    /// Applies the encoded commits of earlier lock holders that the snapshot does not have. It must precede all statements.
+    /// Returns `None` if one of them fails, changes more than rows, or takes too long. The caller must then wait until
+    /// this replica has applied them.
+    #[must_use]
+    pub fn after(mut self, predecessors: &[(Slot, Bytes)], time_max: Duration) -> Option<Overlay> {
+        debug_assert!(self.transaction.steps.is_empty(), "predecessors precede all statements");
+        self.predecessors = predecessors.iter().filter(|(slot, _)| *slot > self.began()).cloned().collect();
+        let started_at = Instant::now();
+        let is_applied = self.apply_predecessors(time_max);
+        self.took += started_at.elapsed();
+        is_applied.then_some(self)
+    }
+
+    fn apply_predecessors(&mut self, time_max: Duration) -> bool {
+        if self.predecessors.is_empty() {
+            return true;
+        }
+        self.slice.begin(Some(time_max));
+        let apply = |(slot, bytes): &(Slot, Bytes)| {
+            let Ok(command) = command::decode(bytes) else { return false };
+            let Operation::Transaction(transaction) = &command.keyed.operation else { return false };
+            let entry = Entry {
+                slot: *slot,
+                time_ms: command::earliest_ms(bytes),
+                seed: 0,
+                execution: self.execution,
+                budget: None,
+                limits: command.limits,
+                quota: None,
+                author: None,
+                has_serial: false,
+                counters: transaction.counters,
+                keyed: &command.keyed,
+            };
+            transaction.steps.iter().all(|step| keeps_schema(step.statement.sql.info()))
+                && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
+                && self.database.is_clean()
+                // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
+                && !self.database.guard.has_used_virtual()
+        };
+        let (are_applied, report) = context::observe(|| self.predecessors.iter().all(apply));
+        self.slice.begin(None);
+        !report.is_overlay_full && are_applied && self.enter().is_ok()
+    }
+
+    /// Whether the transaction has seen commits that may never be chosen.
+    #[must_use]
+    pub fn is_speculative(&self) -> bool {
+        !self.predecessors.is_empty()
+    }
+
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT` in this snapshot.
+    #[must_use]
+    pub fn is_concurrent_by_default(&self) -> bool {
+        self.database.is_concurrent
+    }
+
+    /// Replaces the default limits of the transaction's statements.
+    pub fn set_limits(&mut self, limits: WriteLimits) {
+        self.limits = limits.stamp();
+    }
+
+    /// Makes the transaction concurrent: its new rows take their rowids from `source`.
+    pub fn reserve_rowids_from(&mut self, source: Box<dyn RowidSource>) {
+        self.rowids = Some(source);
+    }
+
+    /// Whether the transaction has done so little that dropping it does not block.
+    #[must_use]
+    pub fn is_short(&self) -> bool {
+        self.took <= SHORT_TIME_MAX && self.database.is_clean() && !self.is_interrupted
+    }
+
+    /// Like [`Overlay::run`], for a thread that must not block. Returns `None`, with no effect, if the statement needs more
+    /// than [`INLINE_TIME_MAX`] or a rowid reservation.
+    pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StepResult> {
+        let is_data = keeps_schema(statement.sql.info());
+        if !self.is_short() || !is_data || temporary::is_command(&statement.sql) || statement.size() > INLINE_BYTES_MAX
+        {
+            return None;
+        }
+        NameReader(&self.readers).known_origin(&self.transaction.db).filter(|origin| *origin == self.origin())?;
+        let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
+        (!self.is_interrupted).then_some(step)
+    }
+
+    /// Runs a statement for at most `time_max`. `shown` says which parts of the result the client will see. The
+    /// statement sees the stamp's random seed, and its log time unless an earlier statement saw a later one.
+    pub fn run(
+        &mut self,
+        statement: Statement,
+        shown: ResultParts,
+        stamp: StepStamp,
+        time_max: Duration,
+    ) -> StepResult {
+        if let Err(rejection) = self.resume(time_max) {
+            return StepResult { result: Err(rejection), open: false };
+        }
+        match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
+            None => self.execute(statement, shown, stamp, time_max, true),
+            // As in a read outside a transaction.
+            Some(pragma) if pragma.name == "data_version" => {
+                let sql = format!("SELECT {} AS data_version", self.began().0);
+                self.run_unreplicated(&Statement { sql: sql.into(), ..statement }, time_max)
+            }
+            Some(_) => self.run_unreplicated(&statement, time_max),
+        }
+    }
+
+    /// Runs a PRAGMA whose result is specific to this replica, such as `integrity_check`. It sees the transaction's writes,
+    /// but does not become one of its steps, so the commit does not verify its result.
+    fn run_unreplicated(&mut self, pragma: &Statement, time_max: Duration) -> StepResult {
+        self.database.guard.set_unreplicated(true);
+        let result = self.run_limited(OperationContext::default(), time_max, |database| {
+            transaction::split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
+        });
+        self.database.guard.set_unreplicated(false);
+        match result {
+            Ok(result) => StepResult { result, open: !self.database.has_ended() },
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+        }
+    }
+
+    /// Runs `work` in `context`, under the transaction's limits and for at most `time_max`.
+    fn run_limited<T>(
+        &mut self,
+        context: OperationContext<'_>,
+        time_max: Duration,
+        work: impl FnOnce(&mut Database) -> rusqlite::Result<T>,
+    ) -> Result<T, Stop> {
+        let meter = self.database.meter(self.limits, None);
+        self.slice.begin(Some(time_max));
+        let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(|| work(&mut self.database));
+        let is_preempted = self.slice.has_preempted();
+        self.slice.begin(None);
+        match d3b_sqlite::checksum::check(self.database.parts().0).and(result) {
+            _ if report.is_overlay_full => Err(Stop::Rejected(too_large())),
+            _ if is_preempted => Err(Stop::Preempted),
+            Ok(value) => Ok(value),
+            Err(error) => Err(Stop::Rejected(self.fail(&error))),
+        }
+    }
+
+    /// Like [`Overlay::run`], for the 0-based `round` of a statement with client functions.
+    ///
+    /// # Errors
+    ///
+    /// Returns the calls that have no result. The statement has then had no effect.
+    pub fn run_round(
+        &mut self,
+        statement: &Statement,
+        functions: StepFunctions,
+        round: u32,
+        shown: ResultParts,
+        stamp: StepStamp,
+        time_max: Duration,
+    ) -> Result<StepResult, Vec<Call>> {
+        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
+        if let Err(rejection) = self.resume(time_max) {
+            return ended(rejection);
+        }
+        let counters = self.database.counters();
+        let steps = self.database.guard.calls();
+        let calls = RefCell::new(Calls::new(functions, true));
+        loop {
+            let context = OperationContext { calls: Some(&calls), ..OperationContext::default() };
+            let (step, _) = context.run(|| self.execute(statement.clone(), shown, stamp, time_max, true));
+            if calls.borrow().is_complete() {
+                if let Some(last) = self.transaction.steps.last_mut().filter(|_| step.open) {
+                    last.functions = Some(Box::new(calls.into_inner().into_used()));
+                }
+                return Ok(step);
+            }
+            let is_discarded = step.result == Err(client_functions::incomplete());
+            if step.open {
+                self.transaction.steps.pop();
+            } else if !is_discarded {
+                return Ok(step);
+            }
+            // A placeholder may have rolled back the whole transaction, as with OR ROLLBACK.
+            self.is_interrupted = !step.open || !is_discarded;
+            if let Err(rejection) = self.resume(time_max) {
+                return ended(rejection);
+            }
+            if self.database.touched_schema {
+                self.database.schema_changed();
+            }
+            self.database.guard.set_calls(steps);
+            if let Err(error) = self.database.set_counters(counters) {
+                return ended(self.fail(&error));
+            }
+            if !calls.borrow_mut().start_probe(round) {
+                return Err(calls.into_inner().into_missing());
+            }
+        }
+    }
+
+    fn origin(&self) -> Origin {
+        (self.database.id, self.database.state.named)
+    }
+
+    /// Prepares for the next statement, unless the database has lost its name. An interrupt rolls back SQLite's transaction, so after
+    /// one this repeats everything on the same snapshot.
+    fn resume(&mut self, time_max: Duration) -> Result<(), Rejection> {
+        if NameReader(&self.readers).origin(&self.transaction.db)? != Some(self.origin()) {
+            return Err(transaction::name_lost());
+        }
+        if !std::mem::take(&mut self.is_interrupted) {
+            return Ok(());
+        }
+        let restarted = self.database.roll_back().and_then(|()| {
+            if self.database.touched_schema {
+                self.database.reload_schema()?;
+            }
+            self.begin()
+        });
+        restarted.map_err(|error| self.fail(&error))?;
+        if !self.apply_predecessors(time_max) {
+            return Err(timed_out());
+        }
+        let steps = std::mem::take(&mut self.transaction.steps);
+        self.replay(steps, time_max)
+    }
+
+    fn execute(
+        &mut self,
+        statement: Statement,
+        shown: ResultParts,
+        stamp: StepStamp,
+        time_max: Duration,
+        may_block: bool,
+    ) -> StepResult {
+        let info = statement.sql.info();
+        debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
+        let mut step = TransactionStep {
+            time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
+            seed: stamp.seed,
+            reads: !info.may_write() && !info.is_savepoint(),
+            // It may fail, so it needs its own savepoint.
+            failed: true,
+            rowids: Vec::new(),
+            // Query plans are not compared at commit: client logic does not depend on them.
+            shown: if matches!(info, StatementInfo::Explain { .. }) { ResultParts::NOTHING } else { shown },
+            result_digest: ResultDigest([0; 16]),
+            functions: None,
+            statement,
+        };
+        if mutant!(PredecessorAssumedChosen) && self.is_speculative() {
+            step.shown = ResultParts::NOTHING;
+        }
+        let started_at = Instant::now();
+        let timer = CpuTimer::start(may_block);
+        let id = self.database.id;
+        let reservations = Arc::clone(&self.database.reservations);
+        let recorder =
+            RefCell::new(RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() });
+        let reserved_rowids = self.rowids.take().map(RefCell::new);
+        let needs_reservation = Cell::new(false);
+        let choose = |new: NewRowid<'_>| {
+            let Some(source) = &reserved_rowids else { return recorder.borrow_mut().next(new) };
+            let reserved = source.borrow_mut().take(id, new.table, may_block.then(|| started_at + time_max));
+            needs_reservation.update(|needs| needs || reserved.is_none());
+            recorder.borrow_mut().pin(new, reserved)
+        };
+        let source = entry::source(step.time_ms, step.seed, self.execution);
+        let context = OperationContext {
+            entry: Some(&source),
+            txid: Some(TxidSource { seed: self.transaction.steps.first().unwrap_or(&step).seed, offset: id.offset() }),
+            rowids: Some(&choose),
+            ..OperationContext::default()
+        };
+        let outcome = self.run_limited(context, time_max, |database| {
+            transaction::run(database, &step).or_else(|error| temporary::invalid_schema(database, error).map(Err))
+        });
+        self.rowids = reserved_rowids.map(RefCell::into_inner);
+        self.took += started_at.elapsed();
+        self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
+        self.readers.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
+        match outcome {
+            _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
+            Ok(result) if self.database.has_ended() => StepResult { result, open: false },
+            Ok(result) => {
+                step.failed = result.is_err();
+                step.rowids = recorder.into_inner().rules;
+                step.result_digest = transaction::digest(&result, step.shown);
+                self.transaction.steps.push(step);
+                StepResult { result, open: true }
+            }
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+        }
+    }
+
+    fn fail(&mut self, error: &rusqlite::Error) -> Rejection {
+        self.database.is_reusable = false;
+        failed(error)
+    }
+
+    /// Repeats the statements that the transaction has run on another overlay, whose snapshot was at slot `began`. It must
+    /// precede all new statements.
+    ///
+    /// # Errors
+    ///
+    /// Returns `conflict` if a result differs from what the client saw, or `request-timeout` after `time_max`. The overlay
+    /// is then unusable.
+    pub fn take_over(&mut self, began: Slot, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
+        transaction::check_not_replaced(&self.database, began)?;
+        self.replay(steps, time_max)
+    }
+
+    fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
+        debug_assert!(self.transaction.steps.is_empty(), "a replay precedes all new statements");
+        let started_at = Instant::now();
+        let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
+        let execution = self.execution;
+        let repeated =
+            self.run_limited(OperationContext { txid, ..OperationContext::default() }, time_max, |database| {
+                let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
+                steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
+            });
+        self.took += started_at.elapsed();
+        self.transaction.steps = steps;
+        repeated?
+    }
+
+    /// Inspects a statement against the transaction's current schema. It must not be a PRAGMA, which may take effect
+    /// when prepared.
+    ///
+    /// # Errors
+    ///
+    /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
+    pub fn inspect(&mut self, sql: &Sql, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
+        self.resume(time_max)?;
+        let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
+            let (connection, guard, _) = database.parts();
+            guard.set(Mode::Write);
+            let prepared = prepare_single(connection, guard, sql);
+            guard.set(Mode::Internal);
+            Ok(prepared?
+                .map(|it| Inspection::of(&it, !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0))))
+        })?;
+        if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
+    }
+
+    /// Returns a function that aborts the running statement and its transaction.
+    pub fn canceller(&self) -> impl Fn() + Send + Sync + use<> {
+        let slice = Arc::clone(&self.slice);
+        move || slice.end()
+    }
+
+    /// Whether the commit must go through the log: the transaction has written, or has read speculative data.
+    #[must_use]
+    pub fn needs_commit(&self) -> bool {
+        let is_confirmed =
+            |step: &TransactionStep| step.reads && (!self.is_speculative() || mutant!(SpeculativeReadsTrusted));
+        !self.transaction.steps.iter().all(|step| is_confirmed(step) || step.statement.sql.info().is_savepoint())
+    }
+
+    /// The transaction so far, as it would be proposed for commit.
+    #[must_use]
+    pub fn transaction(&self) -> &Transaction {
+        &self.transaction
+    }
+
+    /// The slot of the snapshot that the overlay is based on.
+    #[must_use]
+    pub fn began(&self) -> Slot {
+        self.transaction.began
+    }
+
+    /// Runs the checks that SQLite runs at commit. The transaction stays open after an error.
+    ///
+    /// # Errors
+    ///
+    /// Returns `constraint` if a deferred foreign key is violated.
+    pub fn check_commit(&self) -> Result<(), Rejection> {
+        let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
+        if violated { Err(deferred_violation()) } else { Ok(()) }
+    }
+
+    /// Returns the transaction to propose for commit.
+    #[must_use]
+    pub fn into_transaction(self) -> Transaction {
+        self.transaction
+    }
+}
+
+fn keeps_schema(statement: &StatementInfo) -> bool {
+    statement.is_data() || statement.is_savepoint()
+}
+
+fn too_large() -> Rejection {
+    let detail = format!(
+        "the transaction was rolled back: it may modify {} MiB of pages, or less if other transactions use memory",
+        pages::overlay_bytes_max() >> 20
+    );
+    Rejection::new(Code::TooLarge, detail).with_hint("send it as one batch or script, or raise transactions.memory")
+}

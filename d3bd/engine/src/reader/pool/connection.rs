@@ -1,0 +1,242 @@
+//! A read-only connection, used by one read at a time.
+
+use std::collections::HashMap;
+
+use d3b::sql::Sql;
+use d3b::{Code, DatabaseId, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
+use d3b_sqlite::{checksum, limits, missing};
+use rusqlite::limits::Limit;
+use rusqlite::{CachedStatement, Connection, Statement, ffi};
+
+use super::cancel_token::CancelToken;
+use super::filter_functions;
+use super::quick::{QuickStatements, VALUE_BYTES_MAX};
+use crate::database::fingerprint::Fingerprint;
+use crate::database::storage::watermarks::Watermarks;
+use crate::error::DatabaseError;
+
+/// Capacity of each connection's prepared statement cache.
+const STATEMENTS_MAX: usize = 64;
+
+/// Number of VDBE steps between deadline checks.
+pub const STEPS_PER_CALL: i32 = 4_000;
+
+/// A non-blocking read may run `QUICK_CALLS` × `QUICK_STEPS` steps.
+const QUICK_CALLS: u32 = 4;
+const QUICK_STEPS: i32 = 1_000;
+
+/// A pooled connection to one database.
+pub struct ReadConnection {
+    pub id: DatabaseId,
+    connection: Connection,
+    guard: Guard,
+    admission: Admission,
+    /// Tracks which cached statements may run on a thread that must not block.
+    pub(crate) quick: QuickStatements,
+    /// Empty scratch copies of tables whose shapes were read, keyed by their CREATE TABLE statement.
+    pub scratch_tables: HashMap<String, (Connection, Guard)>,
+    /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
+    seen: Option<(u32, (Slot, Slot))>,
+}
+
+impl ReadConnection {
+    /// # Errors
+    ///
+    /// Fails if the database cannot be opened or has regressed.
+    pub(crate) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
+        let (connection, guard, _) = watermarks.open_reader(id)?;
+        missing::add_collations(&connection)?;
+        filter_functions::register(&connection)?;
+        connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
+        let (admission, quick, scratch_tables) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None })
+    }
+
+    /// Returns the underlying connection, with internal permissions.
+    pub fn connection(&self) -> &Connection {
+        self.guard.set(Mode::Internal);
+        &self.connection
+    }
+
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    /// See [`checksum::check`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`checksum::check`] does.
+    pub(crate) fn check(&self) -> rusqlite::Result<()> {
+        checksum::check(&self.connection)
+    }
+
+    /// Prepares an internal statement, using the statement cache.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare the statement.
+    pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        debug_assert!(sql.starts_with(OWN), "{sql}");
+        self.guard.set(Mode::Internal);
+        self.connection.prepare_cached(sql)
+    }
+
+    /// Returns a user's read statement from the cache.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite cannot prepare the statement.
+    pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Guard)> {
+        self.guard.set(Mode::Read);
+        Ok((self.connection.prepare_cached(sql)?, &self.guard))
+    }
+
+    /// Splits the borrow into the parts needed to run a user statement.
+    pub(crate) fn parts(&mut self) -> (&Connection, &Guard, &mut Admission, &mut QuickStatements) {
+        (&self.connection, &self.guard, &mut self.admission, &mut self.quick)
+    }
+
+    /// Prepares a user statement for inspection.
+    ///
+    /// # Errors
+    ///
+    /// Returns the outer error on a local failure, and the inner error if the SQL is rejected.
+    pub fn prepare<T>(
+        &mut self,
+        sql: &Sql,
+        mode: Mode,
+        inspect: impl FnOnce(&Statement<'_>) -> T,
+    ) -> rusqlite::Result<Result<T, Rejection>> {
+        self.guard.set(mode);
+        let prepared = prepare_single(&self.connection, &self.guard, sql);
+        Ok(prepared?.map(|statement| inspect(&statement)))
+    }
+
+    /// Runs a read that is interrupted when `token` is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `read` fails or is interrupted, or if the progress handler cannot be changed.
+    pub(crate) fn run_cancellable<T>(
+        &mut self,
+        token: &CancelToken,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, OperationError> {
+        // The progress handler only runs between steps. The interrupt handle also aborts a long step, if SQLite checks
+        // for interrupts during it.
+        let running = token.running(self.connection.get_interrupt_handle());
+        let handler = token.clone();
+        let should_interrupt = move || {
+            limits::pause_in_tests();
+            handler.is_cancelled()
+        };
+        self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
+        let (result, _) = token.meter().context().run(|| read(self));
+        drop(running);
+        self.connection.progress_handler(0, None::<fn() -> bool>)?;
+        result
+    }
+
+    /// Runs a read on a thread that must not block: few steps, small values, and already prepared statements only. An
+    /// outer `None` means that the connection must be discarded.
+    pub(crate) fn at_once<T>(
+        &mut self,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Option<Option<T>> {
+        let limit = |bytes| self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes).ok();
+        let before = limit(VALUE_BYTES_MAX)?;
+        // A cached statement counts steps across all its runs, so the first call may come after any number of steps.
+        let mut calls = 0;
+        let exhausted = move || {
+            calls += 1;
+            calls > QUICK_CALLS
+        };
+        self.connection.progress_handler(QUICK_STEPS, Some(exhausted)).ok()?;
+        self.guard.set_frozen(true);
+        let result = read(self);
+        self.guard.set_frozen(false);
+        self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
+        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before).ok()?;
+        (self.connection.is_autocommit() && self.check().is_ok()).then(|| result.ok())
+    }
+
+    /// Runs `read` in a single transaction, so it sees a consistent snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `read` fails, or if the transaction cannot be started or ended.
+    pub(crate) fn snapshot<T>(
+        &mut self,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, OperationError> {
+        self.own("/*d3b*/BEGIN")?.execute([])?;
+        let result = read(self);
+        self.connection.progress_handler(0, None::<fn() -> bool>)?;
+        // SQLite rolls back automatically when it runs out of memory.
+        if !self.connection.is_autocommit() {
+            self.own("/*d3b*/COMMIT")?.execute([])?;
+        }
+        result
+    }
+
+    /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since or
+    /// was renamed after slot `named`. This usually needs no query, and never an enclosing transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sqlite_d3b_state` cannot be read.
+    pub(crate) fn slot_of_last_read(&mut self, named: Slot) -> rusqlite::Result<Option<Slot>> {
+        let version = self.data_version();
+        if self.seen.is_none_or(|(seen, _)| seen != version) {
+            let slots = self.slots()?;
+            self.seen = Some((self.data_version(), slots));
+        }
+        Ok(self.seen.filter(|(seen, slots)| *seen == version && slots.1 <= named).map(|(_, (slot, _))| slot))
+    }
+
+    /// Returns the last applied slot of a database that the caller found under the name that it got at slot `named`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found` if it was renamed since. It may then contain writes that the caller has no right to see.
+    pub(crate) fn slot_if_named(&self, named: Slot) -> Result<Slot, OperationError> {
+        let (slot, last_named) = self.slots()?;
+        if last_named > named {
+            return Err(Rejection::new(Code::DatabaseNotFound, "the database was renamed during the request").into());
+        }
+        Ok(slot)
+    }
+
+    /// The last applied slot, and the slot that gave the database its name.
+    fn slots(&self) -> rusqlite::Result<(Slot, Slot)> {
+        self.own("/*d3b*/SELECT slot, named FROM sqlite_d3b_state")?
+            .query_row([], |row| Ok((Slot(row.get(0)?), Slot(row.get(1)?))))
+    }
+
+    /// A counter that changes when a statement starts reading and finds that the database has changed.
+    fn data_version(&self) -> u32 {
+        let mut version = 0_u32;
+        // SAFETY: the handle belongs to an open connection, and SQLite writes an unsigned integer.
+        let code = unsafe {
+            let handle = self.connection.handle();
+            let main = std::ptr::null();
+            ffi::sqlite3_file_control(handle, main, ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast())
+        };
+        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLITE_FCNTL_DATA_VERSION is handled by SQLite itself and cannot fail");
+        version
+    }
+
+    /// The database's last applied slot and its fingerprint at that slot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sqlite_d3b_state` cannot be read.
+    pub fn state(&self) -> rusqlite::Result<(Slot, Fingerprint)> {
+        self.own("/*d3b*/SELECT slot, fingerprint FROM sqlite_d3b_state")?
+            .query_row([], |row| Ok((Slot(row.get(0)?), row.get(1)?)))
+    }
+}

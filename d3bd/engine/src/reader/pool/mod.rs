@@ -1,0 +1,300 @@
+//! A bounded pool of read connections. Idle connections stay open for reuse.
+
+pub(crate) mod cancel_token;
+pub(crate) mod connection;
+pub mod filter_functions;
+pub(crate) mod quick;
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use d3b::{Code, DatabaseId, Reason, Rejection, lock};
+use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
+use foldhash::HashMap;
+use rusqlite::ErrorCode;
+
+use crate::database;
+use crate::database::storage::files::fenced_rejection;
+use crate::database::storage::watermarks::Watermarks;
+use crate::error::DatabaseError;
+use connection::ReadConnection;
+
+/// Idle timeout.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Minimum interval between sweeps for expired idle connections.
+const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Pool {
+    directory: PathBuf,
+    pub watermarks: Arc<Watermarks>,
+    /// Maximum number of open connections, including idle ones. Each holds three file descriptors.
+    connections_max: usize,
+    state: Mutex<PoolState>,
+    /// Notified when a connection becomes idle or is closed.
+    freed: Condvar,
+}
+
+struct PoolState {
+    /// Idle connections by database, least recently used first.
+    idle: HashMap<DatabaseId, Vec<Idle>>,
+    /// Number of open connections, in use or idle.
+    open: usize,
+    /// Fenced databases, each with the reason.
+    fenced: BTreeMap<DatabaseId, String>,
+    /// When a database was last fenced.
+    fenced_at: Option<Instant>,
+    /// Fenced databases whose intact parts may be read, see [`Readers::allow_degraded_reads`](super::Readers::serve_remains).
+    degraded: HashSet<DatabaseId>,
+    /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
+    epoch: u64,
+    /// Time of the last sweep for expired idle connections.
+    closed_at: Instant,
+}
+
+struct Idle {
+    since: Instant,
+    connection: ReadConnection,
+}
+
+impl Pool {
+    pub fn new(directory: &Path, connections_max: usize) -> Pool {
+        Pool {
+            directory: directory.to_owned(),
+            watermarks: Arc::new(Watermarks::new(directory)),
+            connections_max: connections_max.max(1),
+            state: Mutex::new(PoolState {
+                idle: HashMap::default(),
+                open: 0,
+                fenced: BTreeMap::new(),
+                fenced_at: None,
+                degraded: HashSet::new(),
+                epoch: 0,
+                closed_at: Instant::now(),
+            }),
+            freed: Condvar::new(),
+        }
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Stops serving a corrupt database.
+    pub fn fence(&self, id: DatabaseId, reason: &str) {
+        let mut state = self.lock();
+        state.fenced.insert(id, reason.to_owned());
+        state.fenced_at = Some(Instant::now());
+        state.degraded.remove(&id);
+        state.close_all(id);
+        self.freed.notify_all();
+    }
+
+    pub fn allow_degraded_reads(&self, id: DatabaseId) {
+        let mut state = self.lock();
+        if state.fenced.contains_key(&id) {
+            state.degraded.insert(id);
+        }
+    }
+
+    pub fn fenced(&self, id: DatabaseId) -> Option<String> {
+        self.lock().fenced.get(&id).cloned()
+    }
+
+    pub fn fenced_at(&self) -> Option<Instant> {
+        self.lock().fenced_at
+    }
+
+    pub fn all_fenced(&self) -> BTreeMap<DatabaseId, String> {
+        self.lock().fenced.clone()
+    }
+
+    /// Forgets a dropped database.
+    pub fn forget(&self, id: DatabaseId) {
+        let mut state = self.lock();
+        state.fenced.remove(&id);
+        state.degraded.remove(&id);
+        state.close_all(id);
+        self.freed.notify_all();
+    }
+
+    /// Closes expired idle connections. Reads also do this when they return their connection.
+    pub fn close_stale(&self) {
+        self.lock().close_stale(Instant::now());
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
+        lock(&self.state)
+    }
+
+    /// Takes an idle connection or opens a new one. If all connections are in use, waits until the deadline.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is fenced or cannot be opened, or if no connection is available before the deadline.
+    pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
+        let mut state = self.lock();
+        loop {
+            if let Some(reason) = state.fenced.get(&id).filter(|_| !state.degraded.contains(&id)) {
+                return Err(fenced_rejection(reason));
+            }
+            if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
+                return Ok(Lease {
+                    pool: self,
+                    connection: Some(idle.connection),
+                    epoch: state.epoch,
+                    is_returned: false,
+                });
+            }
+            if state.open < self.connections_max || state.close_least_recently_used() {
+                break;
+            }
+            let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
+                return Err(Rejection::new(Code::Overloaded, "too many concurrent reads"));
+            };
+            state = self.freed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        state.open += 1;
+        debug_assert!(state.open <= self.connections_max, "the pool is bounded");
+        let epoch = state.epoch;
+        drop(state);
+        // From here on, dropping the lease releases the pool slot.
+        let mut lease = Lease { pool: self, connection: None, epoch, is_returned: false };
+        lease.connection = Some(self.open(id)?);
+        Ok(lease)
+    }
+
+    /// Opens a connection, for which the caller holds a lease.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database was dropped, is corrupt or cannot be opened.
+    pub fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
+        let path = database::path(&self.directory, id);
+        if !path.exists() {
+            if self.watermarks.is_lost(id) {
+                return Err(fenced_rejection(database::FILE_MISSING));
+            }
+            return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
+        }
+        ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
+            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
+            DatabaseError::Failed(error) => failed(&error),
+        })
+    }
+
+    /// Takes an idle connection, if there is one. Does not block.
+    pub fn take_idle(&self, id: DatabaseId) -> Option<Lease<'_>> {
+        let mut state = self.lock();
+        if state.fenced.contains_key(&id) {
+            return None;
+        }
+        let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
+        Some(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch, is_returned: false })
+    }
+}
+
+impl PoolState {
+    /// Closes all connections to a database: idle ones now, and the others when they are released.
+    fn close_all(&mut self, id: DatabaseId) {
+        self.epoch += 1;
+        self.open -= self.idle.remove(&id).map_or(0, |idle| idle.len());
+    }
+
+    /// Closes the least recently used idle connection. Returns false if all are in use.
+    fn close_least_recently_used(&mut self) -> bool {
+        let oldest = self.idle.iter().filter_map(|(id, idle)| Some((idle.first()?.since, *id))).min();
+        let Some((_, id)) = oldest else { return false };
+        if let Some(idle) = self.idle.get_mut(&id) {
+            idle.remove(0);
+            self.open -= 1;
+        }
+        true
+    }
+
+    fn close_stale(&mut self, now: Instant) {
+        let mut closed = 0;
+        self.idle.retain(|_, idle| {
+            let before = idle.len();
+            idle.retain(|idle| now.duration_since(idle.since) < IDLE_MAX);
+            closed += before - idle.len();
+            !idle.is_empty()
+        });
+        self.open -= closed;
+        debug_assert!(self.idle.values().map(Vec::len).sum::<usize>() <= self.open, "idle connections count as open");
+    }
+}
+
+/// Exclusive use of a connection. Dropping the lease closes the connection, unless it was returned to the pool.
+pub(crate) struct Lease<'p> {
+    pool: &'p Pool,
+    /// `None` until it is opened, and after it is returned.
+    connection: Option<ReadConnection>,
+    /// [`PoolState::epoch`] at the start of the lease.
+    epoch: u64,
+    /// Whether the connection was returned to the pool.
+    is_returned: bool,
+}
+
+impl Lease<'_> {
+    pub fn connection(&mut self) -> &mut ReadConnection {
+        self.connection.as_mut().expect("a lease has a connection until it is consumed")
+    }
+
+    /// Returns the connection to the pool.
+    pub fn release(mut self) {
+        let Some(connection) = self.connection.take() else { return };
+        let now = Instant::now();
+        let mut state = self.pool.lock();
+        if now.duration_since(state.closed_at) >= CLOSE_INTERVAL {
+            state.closed_at = now;
+            state.close_stale(now);
+        }
+        if state.epoch != self.epoch || state.fenced.contains_key(&connection.id) {
+            state.open -= 1;
+        } else {
+            state.idle.entry(connection.id).or_default().push(Idle { since: now, connection });
+        }
+        self.is_returned = true;
+        drop(state);
+        self.pool.freed.notify_one();
+    }
+}
+
+impl Drop for Lease<'_> {
+    fn drop(&mut self) {
+        if self.is_returned {
+            return;
+        }
+        // Close the connection before releasing its pool slot.
+        drop(self.connection.take());
+        self.pool.lock().open -= 1;
+        self.pool.freed.notify_one();
+    }
+}
+
+/// Converts a local read failure into the error for the client.
+pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
+    let code = match sqlite_error(error).map(|error| error.code) {
+        _ if is_corruption(error) => return fenced_rejection(&describe(error)),
+        Some(ErrorCode::DiskFull) => Code::DiskFull,
+        Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
+        Some(ErrorCode::OperationInterrupted) => return timed_out(),
+        Some(ErrorCode::SystemIoFailure | ErrorCode::CannotOpen | ErrorCode::OutOfMemory) => {
+            let text = format!("this replica cannot read the database: {error}");
+            return Rejection::new(Code::NotReady, text).with_hint("try another replica");
+        }
+        _ => Code::Internal,
+    };
+    Rejection::new(code, format!("cannot read the database: {error}"))
+}
+
+/// The error for a read that timed out.
+#[must_use]
+pub fn timed_out() -> Rejection {
+    Rejection::new(Code::RequestTimeout, "the read timed out")
+        .with_reason(Reason::DeadlineExceeded)
+        .with_hint("increase the timeout, or query less data")
+}

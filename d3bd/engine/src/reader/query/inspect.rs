@@ -1,0 +1,62 @@
+//! Describes a statement without running it.
+
+use d3b::sql::Sql;
+use d3b::{DatabaseName, Rejection};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use rusqlite::Statement;
+
+use crate::reader::catalogue::cache::Kind;
+use crate::reader::pool::connection::ReadConnection;
+use crate::reader::{CancelToken, Readers, query};
+
+/// The parameters and columns of a statement.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Inspection {
+    /// The name of each parameter, including its prefix character; `None` for `?`.
+    pub parameters: Vec<Option<String>>,
+    /// The name and declared type of each result column.
+    pub columns: Vec<(String, Option<String>)>,
+    pub is_explain: bool,
+    pub is_readonly: bool,
+}
+
+impl Inspection {
+    pub(crate) fn of(statement: &Statement<'_>, is_readonly: bool) -> Inspection {
+        Inspection {
+            parameters: (1..=statement.parameter_count())
+                .map(|index| statement.parameter_name(index).map(str::to_owned))
+                .collect(),
+            columns: statement
+                .columns()
+                .map(|column| (column.name().to_owned(), column.decl_type().map(str::to_owned)))
+                .collect(),
+            is_explain: statement.is_explain() != 0,
+            is_readonly,
+        }
+    }
+}
+
+impl Readers {
+    /// Returns a statement's parameters and result columns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement is invalid or not allowed, or the database does not exist.
+    pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
+        let id = self.existing(db)?;
+        self.on_database(id, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| inspect(connection, sql))
+        })
+    }
+}
+
+fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
+    // Preparing a statement does not notice a schema change, but running one does.
+    connection.state()?;
+    let (kind, mode) = match query::classify(connection, sql)? {
+        Kind::Read => (Kind::Read, query::mode(sql)),
+        Kind::Write => (Kind::Write, Mode::Write),
+    };
+    Ok(connection.prepare(sql, mode, |statement| Inspection::of(statement, kind == Kind::Read))??)
+}
