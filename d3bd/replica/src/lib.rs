@@ -8,11 +8,12 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `start` | Opening, wiring and stopping the replica |
+//! | `offline` | Commands that operate directly on a data directory |
 //! | `peer_service` | The HTTP service for peers |
 //! | `membership` | Replica identity: joining, bootstrapping and leaving |
 //! | `backup` | Backup, restore and continuous backup |
 //! | `workers` | Background work |
-//! | `api` | Reads, writes, transactions and administration |
+//! | `services` | Reads, writes, transactions and administration |
 //! | `event_loop` | Running the driver and executing its effects |
 //! | `apply` | Applying chosen entries, checkpoints, repairs and garbage collection |
 //! | `fatal` | Errors that end the replica |
@@ -24,7 +25,6 @@
 //! | `metrics` | Counters and histograms |
 //! | `resources` | Limits on open files and connections |
 
-mod api;
 mod apply;
 mod backup;
 mod error;
@@ -33,8 +33,10 @@ mod fatal;
 pub mod membership;
 pub mod metrics;
 mod net;
+pub mod offline;
 mod peer_service;
 mod resources;
+mod services;
 mod settings;
 mod start;
 mod storage;
@@ -48,19 +50,19 @@ pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
-pub use api::log::describe::EntryForm;
-pub use api::log::page::{LogQuery, PageAnchor};
-pub use api::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest};
-pub use api::{
-    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
-    WriteOptions, WriteResponse, client, offline,
-};
 pub use backup::RestoreTarget;
 pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
 pub use backup::branches::BranchApi;
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
+pub use services::log::describe::EntryForm;
+pub use services::log::page::{LogQuery, PageAnchor};
+pub use services::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest};
+pub use services::{
+    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
+    WriteOptions, WriteResponse, client,
+};
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;

@@ -11,10 +11,10 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::api::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
-use crate::api::history::{HISTORY_PATH, SampleRing};
-use crate::api::transactions::remote::{self, TransactionService};
 use crate::apply::repair::{self, Copier};
+use crate::services::cluster::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
+use crate::services::cluster::history::{HISTORY_PATH, SampleRing};
+use crate::services::transactions::remote::{self, TransactionService};
 use crate::storage::blobs::{self, BlobStore, OnServed};
 use crate::tasks::blocking::blocking;
 

@@ -22,10 +22,6 @@ use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
-use crate::api::backup_status::BackupState;
-use crate::api::transactions::Transactions;
-use crate::api::transactions::remote::{Remote, TransactionService};
-use crate::api::{Handle, Parts};
 use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::repair::{Copier, Repairer};
 use crate::apply::watchdog::Watchdog;
@@ -41,6 +37,10 @@ use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
 use crate::net::tls::Certificates;
 use crate::peer_service::PeerService;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
+use crate::services::cluster::backup_status::BackupState;
+use crate::services::transactions::Transactions;
+use crate::services::transactions::remote::{Remote, TransactionService};
+use crate::services::{Handle, Parts};
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
@@ -731,7 +731,7 @@ fn peer_service(
     rate: &Arc<RateLimiter>,
     copier: Copier,
     backup: &Arc<BackupState>,
-    history: &Arc<crate::api::history::SampleRing>,
+    history: &Arc<crate::services::cluster::history::SampleRing>,
 ) -> peer::OnStream {
     let published = published.clone();
     let rate = Arc::clone(rate);

@@ -16,12 +16,12 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::backup_status::StagedFiles;
-use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
 use crate::apply::ApplierRequest;
 use crate::backup::download::download;
 use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, Unpacked};
 use crate::event_loop::replies::UnsentWrite;
+use crate::services::cluster::backup_status::StagedFiles;
+use crate::services::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};
 use d3b_backup::repository::Repository;
@@ -275,7 +275,7 @@ impl BackupApi<'_> {
                 .with_hint("set backup.url, or pass the store's URL to d3bctl"));
         };
         let repository = settings.repository(self.handle.cluster().cluster);
-        let permit = crate::api::acquire_permit(&self.handle.inner.limits.stores, None).await?;
+        let permit = crate::services::acquire_permit(&self.handle.inner.limits.stores, None).await?;
         blocking(move || (read(&repository), permit).0).await?
     }
 
@@ -334,7 +334,7 @@ impl BackupApi<'_> {
             .database
             .iter()
             .flat_map(|(old, new)| [old, new])
-            .try_for_each(crate::api::databases::fence_catalogue)?;
+            .try_for_each(crate::services::catalogue::databases::fence_catalogue)?;
         let only = target.database.iter().map(|(_, name)| name.clone()).collect();
         let databases =
             self.handle.databases().list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
@@ -433,7 +433,7 @@ impl BackupApi<'_> {
                 // Another account with the old owner's name must not become the owner.
                 let is_same_owner = self.handle.accounts().await?.agree_on(&accounts, &owner);
                 let owner = if is_same_owner { owner } else { String::new() };
-                let file_id = crate::api::databases::file_id(&name);
+                let file_id = crate::services::catalogue::databases::file_id(&name);
                 let media = manifest.media.clone();
                 CatalogueChange::RestoreDatabase {
                     name,

@@ -22,9 +22,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::api::{MEDIA_MAX, OFFERS_MAX};
 use super::{RestoreTarget, replay};
-use crate::api::databases::{fence_catalogue, file_id};
-use crate::api::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, acquire_permit};
 use crate::error::{io_error, with_causes};
+use crate::services::catalogue::databases::{fence_catalogue, file_id};
+use crate::services::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, acquire_permit};
 use crate::storage::blobs::{BlobPin, BlobStore};
 use crate::storage::copies::TempFile;
 use crate::tasks::blocking::{blocking, on_own_thread};

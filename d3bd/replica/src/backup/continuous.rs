@@ -26,10 +26,10 @@ use d3b_paxos::types::{Ballot, Payload, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::api::backup_status::{LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
-use crate::api::{Handle, stopping};
 use crate::backup::{self, BackupContext, CopySink};
 use crate::error::io_error;
+use crate::services::cluster::backup_status::{LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
+use crate::services::{Handle, stopping};
 use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
 use crate::storage::copies::TempFile;

@@ -11,8 +11,8 @@ use d3b_engine::ReplayScope;
 use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
-use crate::api::backup_status::SEGMENT_BYTES;
 use crate::error::io_error;
+use crate::services::cluster::backup_status::SEGMENT_BYTES;
 use crate::storage::blobs::{BlobPin, BlobStore};
 
 /// Downloads what `plan` needs. `skipped` is the result of

@@ -13,7 +13,7 @@ use d3b_driver::{DiskState, JoinRequest, Phase};
 
 use super::client::MembershipClient;
 use super::protocol::Description;
-use crate::api::Handle;
+use crate::services::Handle;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::tasks::process::Stop;
 use crate::workers::{Next, StepFailure, Worker};

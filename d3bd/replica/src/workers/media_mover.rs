@@ -14,8 +14,8 @@ use d3b::{ApiError, BlobReference, Code, Digest};
 use d3b_backup::media::{MediaCopy, MediaFolder};
 use d3b_driver::Phase;
 
-use crate::api::{Handle, Inner, stopping};
 use crate::fatal::ReplicaError;
+use crate::services::{Handle, Inner, stopping};
 use crate::storage::blobs::{Census, MediaBucket};
 use crate::tasks::blocking::lower_priority;
 use crate::tasks::process::Stop;

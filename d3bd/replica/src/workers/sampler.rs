@@ -9,9 +9,9 @@ use d3b_driver::Phase;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::api::history::{HISTORY_PATH, STEP_MS};
-use crate::api::{AdminApi, Handle};
 use crate::metrics::{self, HistogramReading};
+use crate::services::cluster::history::{HISTORY_PATH, STEP_MS};
+use crate::services::{AdminApi, Handle};
 use crate::workers::{Next, Worker};
 
 /// Delay before fetching, so that the other replicas, which sample at about the same time, have finished.

@@ -22,8 +22,8 @@ use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use tokio::sync::{oneshot, watch};
 
-use crate::api::{Handle, WriteOptions};
 use crate::apply::{ApplierRequest, ApplierRequests};
+use crate::services::{Handle, WriteOptions};
 use crate::storage::blobs::{BlobStore, FetchError, Fetcher};
 use crate::storage::events::Events;
 use crate::storage::log::{LogCheck, LogReader};

@@ -1,0 +1,521 @@
+//! Operations on whole databases: list, describe, export, create, replace and drop.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::access::Tenant;
+use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
+use d3b::shape::{Shape, ShapeOffset};
+use d3b::{
+    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
+    Operation, Outcome, Role, Slot, Statement, StatementResult,
+};
+use d3b_engine::CheckedUpload;
+use d3b_engine::checksum::VerifiedFile;
+use d3b_engine::reader::{ChangesPage, DatabasePage, NameReader, UsageReader};
+use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
+use futures_util::Stream;
+
+use crate::error::io_error;
+use crate::services::reads::run_cancellable;
+use crate::services::request::statements::StatementKind;
+use crate::services::{
+    Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, client, holding,
+};
+use crate::storage::copies::TempFile;
+use crate::tasks::blocking::blocking;
+use crate::tasks::fair_share::Permit;
+
+/// Approximate size of one page of changes, in bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Number of bytes of an export to read and verify at a time. A multiple of every SQLite page size.
+const EXPORT_CHUNK_BYTES: u64 = 256 << 10;
+
+/// Time limit for validating an uploaded database. Waiting for a permit has the same limit.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Lists, describes, creates and drops databases.
+#[derive(Clone, Copy)]
+pub struct DatabaseApi<'h> {
+    pub(crate) handle: &'h Handle,
+}
+
+impl DatabaseApi<'_> {
+    /// Lists one page of databases.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable.
+    pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
+        self.handle.wait_until_fresh(options, None).await?;
+        self.read_list(page, options.deadline).await
+    }
+
+    /// Like [`Self::list`], but the consistency level applies only to the catalogue. A database with a long write in
+    /// progress is listed in its state before that write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable.
+    pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
+        self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        self.handle.wait_for_recent(None).await;
+        self.read_list(page, options.deadline).await
+    }
+
+    async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
+        self.handle
+            .on_readers(deadline, move |readers, token| {
+                let mut list = readers.describe().databases(&page, token)?;
+                UsageReader(readers).complete(&mut list.databases)?;
+                Ok(list)
+            })
+            .await
+    }
+
+    /// Describes one database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                readers.describe().database(db).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    pub(crate) async fn is_owner_or_admin(
+        self,
+        db: &DatabaseName,
+        owner: &str,
+        author: &Author,
+    ) -> Result<bool, ApiError> {
+        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
+        let rights = self.handle.accounts().await?.rights_of(author, d3b::time::now_ms());
+        Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
+    }
+
+    /// Checks, as of this replica's last applied entry, that a tenant token was not issued for an earlier database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
+    pub async fn check_tenant(self, tenant: &Tenant) -> Result<(), ApiError> {
+        let readers = &self.handle.parts().readers;
+        let is_outdated = match NameReader(readers).known_is_outdated(tenant) {
+            Some(known) => known,
+            None => {
+                let readers = readers.clone();
+                let tenant = tenant.clone();
+                blocking(move || NameReader(&readers).is_outdated(&tenant)).await??
+            }
+        };
+        if !is_outdated {
+            return Ok(());
+        }
+        let detail = format!("invalid token: database {} was dropped or renamed after the token was issued", tenant.db);
+        Err(ApiError::new(Code::Unauthorized, detail)
+            .with_hint("if the name is in use again, sign a new token with the current time in its \"iat\" claim"))
+    }
+
+    /// Repeats [`Self::check_tenant`] for the current request, which this replica may have admitted while it was lagging.
+    pub(crate) async fn recheck_tenant(self) -> Result<(), ApiError> {
+        match client::tenant() {
+            Some(tenant) => Box::pin(self.check_tenant(&tenant)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.
+    pub(crate) async fn check_may_erase(
+        self,
+        db: &DatabaseName,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
+        let owner = self.info(db.clone(), options).await?.owner;
+        if self.is_owner_or_admin(db, &owner, author).await? {
+            return Ok(());
+        }
+        let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");
+        Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
+    }
+
+    /// Like [`Self::info`], but includes the quota and activity, and computes [`DatabaseInfo::missing`], at a cost that
+    /// grows with the schema.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let complete = |info| Ok(DatabaseInfo { missing: readers.describe().missing(db, token)?, ..info });
+                let info = readers.describe().database(db).and_then(complete);
+                let mut info = info.map_err(|rejection| about(db, rejection))?;
+                UsageReader(readers).complete(std::slice::from_mut(&mut info))?;
+                Ok(info)
+            })
+            .await
+    }
+
+    /// Returns a database's schema.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                readers.describe().schema(db).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Runs several reads against the same database snapshot, without writing to the log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a statement is invalid or not read-only, or if the cluster is unavailable.
+    pub async fn read_batch(
+        self,
+        db: DatabaseName,
+        statements: Vec<Statement>,
+        options: ReadOptions,
+    ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
+        let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
+        let _running = self.handle.inner.running.begin(&db, StatementKind::read(&texts.join("; ")));
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                readers.batch(db, &statements, token).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Looks up the outcome of a request by its idempotency key.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-found` if no request with this key has been executed, or if the key has expired.
+    pub async fn request_outcome(
+        self,
+        db: DatabaseName,
+        key: IdempotencyKey,
+        options: ReadOptions,
+    ) -> Result<StoredRequest, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                let stored = readers.describe().request(db, &key).map_err(|rejection| about(db, rejection))?;
+                let Some(stored) = stored else {
+                    return Err(ApiError::new(
+                        Code::NotFound,
+                        "no request with this idempotency key has been executed",
+                    )
+                    .with_hint(
+                        "the request may still be in flight, or its key may have expired (keys are kept for \
+                             24 hours)",
+                    )
+                    .with_db(db.as_str()));
+                };
+                Ok(StoredRequest {
+                    key,
+                    slot: stored.slot,
+                    time: d3b::time::rfc3339(stored.time_ms),
+                    outcome: stored.outcome,
+                })
+            })
+            .await
+    }
+
+    /// Creates a consistent copy of a database, excluding d3b's internal tables.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found` or `disk-full`, or fails if the cluster is unavailable.
+    pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
+        let permit = acquire_permit(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
+        let blobs = self.handle.parts().blobs.clone();
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
+                blobs.space().and_then(|space| space.for_file(size)).map_err(io_error)?;
+                let copy = TempFile::new(&blobs);
+                let slot = readers.progress().committed(db);
+                let suspended_indexes = readers.export(db, &copy.0, token).map_err(|rejection| about(db, rejection))?;
+                // Dropping `copy` unlinks the file. The open handle keeps it readable until the download finishes.
+                let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
+                let size = file.size();
+                Ok(ExportedFile { file, size, slot, suspended_indexes, permit })
+            })
+            .await
+    }
+
+    /// Returns a database's settings.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn settings(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseSettings, ApiError> {
+        self.handle
+            .on_database(db, options, |readers, db, token| {
+                readers.describe().settings(db, token).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Changes a database's settings. Returns the slot at which they take effect.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn set_settings(
+        self,
+        db: DatabaseName,
+        settings: DatabaseSettings,
+        options: WriteOptions,
+    ) -> Result<Slot, ApiError> {
+        let operation = Operation::SetTransactionMode { db, concurrent: settings.begin_concurrent };
+        Ok(self.handle.write(operation, options).await?.slot)
+    }
+
+    /// Enables or disables change data capture for a database. Returns the slot at which the setting takes effect.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
+        Ok(self.handle.write(Operation::KeepChanges { db, keep }, options).await?.slot)
+    }
+
+    /// Reads a page of locally applied changes, starting at slot `from`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` if change data capture is disabled, or `slot-compacted` if the changes are no longer
+    /// retained.
+    pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                readers.changes(db, from, PAGE_BYTES, token).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Validates a shape against the schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shape does not match the schema, or if the cluster is unavailable.
+    pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                ShapeReader { readers, db, token }.plan(&shape).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Reads the page of a shape that follows `offset`, and runs `encode` on it on a blocking thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns `slot-compacted` if the client must resync from scratch, or `precondition` if change data capture is
+    /// disabled.
+    pub async fn read_shape<T: Send + 'static>(
+        self,
+        db: DatabaseName,
+        plan: Arc<ShapePlan>,
+        offset: ShapeOffset,
+        options: ReadOptions,
+        encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
+                Ok(encode(&plan, page.map_err(|rejection| about(db, rejection))?))
+            })
+            .await
+    }
+
+    /// Creates the database `name` from an uploaded file, or an empty database if `blob` is `None`. Also returns notices about the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-a-database` if d3b cannot serve the file, or `exists` if the database exists and `mode` forbids
+    /// replacing it. Also fails if the cluster is unavailable.
+    pub async fn upload(
+        self,
+        name: DatabaseName,
+        owner: String,
+        blob: Option<BlobReference>,
+        mode: InsertMode,
+        options: WriteOptions,
+    ) -> Result<(WriteResponse, Vec<String>), ApiError> {
+        fence_catalogue(&name)?;
+        let _pin = blob.as_ref().map(|blob| self.handle.parts().pin_blob(blob)).transpose()?;
+        let (mut options, CheckedUpload { notices, size }) = match &blob {
+            Some(blob) => self.check_file(blob, options).await.map_err(|error| error.with_db(name.as_str()))?,
+            None => (options, CheckedUpload::default()),
+        };
+        if mode == InsertMode::Replace {
+            // A replacement inherits the old database's media and idempotency keys, so the old database must be
+            // readable.
+            let hint = "to start over, drop the database, which also deletes its media, and upload the file again";
+            let explain = |error: ApiError| match error.code {
+                Code::DatabaseFenced => error.with_hint(hint),
+                _ => error,
+            };
+            self.handle.check_served(&name, options.deadline).await.map_err(explain)?;
+        }
+        let file_id = file_id(&name);
+        let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
+        self.handle.usage().check_file(&change, Some(size), &mut options.deadline).await?;
+        Ok((self.handle.write(Operation::Catalogue(change), options).await?, notices))
+    }
+
+    /// Drops a database and its media files.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        fence_catalogue(&name)?;
+        // The request would have been relayed if another replica served the database.
+        let discard_keys = !self.handle.relay().serves(Some(&name)).await;
+        self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name, discard_keys }), options).await
+    }
+
+    /// Executes a raw client's `INSERT INTO tables ...`, which is accompanied by a database file.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::upload`]. Returns `bad-request` unless the statement inserts exactly one row with this file ID.
+    pub async fn raw_upload(
+        self,
+        statement: Statement,
+        file_id: FileId,
+        blob: BlobReference,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        let _pin = self.handle.parts().pin_blob(&blob)?;
+        let (options, CheckedUpload { notices, .. }) = self.check_file(&blob, options).await?;
+        // The raw API's response has no field for them.
+        for notice in notices {
+            tracing::warn!(%file_id, notice, "notice about an uploaded database");
+        }
+        self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
+    }
+
+    /// Executes a raw client's `DELETE FROM tables ...`.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::delete`]. Returns `bad-request` unless the statement deletes exactly one row with this file ID.
+    pub async fn raw_delete(
+        self,
+        statement: Statement,
+        file_id: FileId,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        self.handle.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
+    }
+
+    /// Validates an uploaded file before its operation is proposed, and extends the write deadline by the time this
+    /// took. A rejected file is unreferenced, so garbage collection deletes it.
+    async fn check_file(
+        self,
+        blob: &BlobReference,
+        options: WriteOptions,
+    ) -> Result<(WriteOptions, CheckedUpload), ApiError> {
+        let started = Instant::now();
+        let checked = self.check_database(blob).await?;
+        Ok((WriteOptions { deadline: options.deadline + started.elapsed(), ..options }, checked))
+    }
+
+    /// Checks that an uploaded file is a database that d3b can serve.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
+    async fn check_database(self, blob: &BlobReference) -> Result<CheckedUpload, ApiError> {
+        let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
+            return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
+        };
+        let permit =
+            acquire_permit(&self.handle.inner.limits.checks, Some(Instant::now() + VALIDATION_TIMEOUT)).await?;
+        let directory = self.handle.parts().blobs.temporary_directory().to_owned();
+        run_cancellable(Instant::now() + VALIDATION_TIMEOUT, move |token| {
+            let _permit = permit;
+            let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
+            d3b_engine::check_upload(&path, scratch.path(), token)
+                .map_err(|error| ApiError::from(error.into_rejection()))
+        })
+        .await
+    }
+}
+
+/// The stored outcome of a request with an idempotency key.
+#[derive(Debug)]
+pub struct StoredRequest {
+    pub key: IdempotencyKey,
+    /// The slot of the log entry that executed the request.
+    pub slot: Slot,
+    /// Log time at that slot, in RFC 3339 format.
+    pub time: String,
+    pub outcome: Outcome,
+}
+
+/// A database copy being sent to a client. The file is already unlinked, so closing it frees its space.
+#[derive(Debug)]
+pub struct ExportedFile {
+    file: VerifiedFile,
+    /// File size in bytes.
+    pub size: u64,
+    /// The copy contains every entry up to this slot.
+    pub slot: Slot,
+    /// Indexes that are left empty in the copy because their contents depend on the SQLite build.
+    pub suspended_indexes: Vec<String>,
+    permit: Permit,
+}
+
+impl ExportedFile {
+    /// Streams the file's contents.
+    pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
+        let next = |(file, offset): (VerifiedFile, u64)| async move {
+            if offset >= file.size() {
+                return Ok(None);
+            }
+            let read = move || {
+                let mut chunk = vec![0; (file.size() - offset).min(EXPORT_CHUNK_BYTES) as usize];
+                file.read_pages(&mut chunk, offset)?;
+                Ok(Some((chunk.into(), (file, offset + EXPORT_CHUNK_BYTES))))
+            };
+            crate::tasks::blocking::blocking(read).await?
+        };
+        holding(self.permit, futures_util::stream::try_unfold((self.file, 0), next))
+    }
+}
+
+/// Returns the ID that raw clients see in `tables.fileid`: a file name, or a digest if the database name is too long.
+pub(crate) fn file_id(name: &DatabaseName) -> FileId {
+    FileId::new(format!("{name}.sqlite3"))
+        .or_else(|_| FileId::new(Digest::of(name.as_str().as_bytes()).to_string()))
+        .expect("a digest is a valid file ID")
+}
+
+pub(crate) fn fence_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
+    if name.is_catalogue() {
+        return Err(ApiError::new(
+            Code::Forbidden,
+            "schemas is the catalogue and cannot be uploaded, replaced or dropped",
+        )
+        .with_hint("use a different database name")
+        .with_db(name.as_str()));
+    }
+    Ok(())
+}

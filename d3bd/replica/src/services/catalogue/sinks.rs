@@ -1,0 +1,139 @@
+//! Sink management, and the change reads needed to deliver to sinks.
+
+use std::time::{Duration, Instant};
+
+use d3b::api::sinks::SinkChanged;
+use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
+use d3b::{ApiError, Code, DatabaseId, DatabaseName, Operation, OperationResult, Rejection, Slot};
+use d3b_driver::Phase;
+use d3b_engine::reader::{Demand, SinkPage, SinkReader};
+
+use crate::services::{Handle, ReadOptions, WriteOptions, acquire_permit};
+use crate::tasks::blocking::blocking;
+
+/// How long a sink read waits for a long-running write before reading only the earlier changes.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The slot range of a sink read.
+#[derive(Debug, Clone, Copy)]
+pub struct SinkSlots {
+    /// The first slot to read.
+    pub from: Slot,
+    /// The read sees entries up to this slot, unless one of them is long-running.
+    pub written: Slot,
+}
+
+/// Lists and modifies sinks, and reads the changes to deliver to them.
+#[derive(Clone, Copy)]
+pub struct SinkApi<'h> {
+    pub(crate) handle: &'h Handle,
+}
+
+impl SinkApi<'_> {
+    /// Returns all sinks, including their secrets, ordered by ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable.
+    pub async fn list(self, options: ReadOptions) -> Result<Vec<StoredSink>, ApiError> {
+        self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        self.handle.on_readers(options.deadline, |readers, _| Ok(SinkReader(readers).all()?)).await
+    }
+
+    /// Applies a change to the sinks. Adding a sink enables change data capture on its database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` while any member runs a version without sink support. Also fails if the change is
+    /// rejected or the cluster is unavailable.
+    pub async fn change(self, change: SinkChange, options: WriteOptions) -> Result<SinkChanged, ApiError> {
+        let is_too_early = || self.handle.status().execution < SINKS_EXECUTION;
+        if is_too_early() {
+            // This replica may just be lagging.
+            self.handle.read_index(options.deadline).await?;
+        }
+        if is_too_early() {
+            return Err(ApiError::new(Code::Precondition, "sinks require a newer version of d3bd on every replica")
+                .with_hint("finish the upgrade, or remove the replicas that no longer exist"));
+        }
+        if let SinkChange::Add { db, .. } = &change {
+            self.handle
+                .databases()
+                .keep_changes(db.clone(), true, WriteOptions { key: None, ..options.clone() })
+                .await?;
+        }
+        let written = self.handle.write(Operation::Sink(change), options).await?;
+        let id = match written.result {
+            OperationResult::Results(results) => results.first().map_or(0, |result| result.counters.last_insert_rowid),
+            OperationResult::Catalogue { .. } => 0,
+        };
+        Ok(SinkChanged { id: id.cast_unsigned(), slot: written.slot.0 })
+    }
+
+    /// Returns whether this replica believes it is the leader. Use a read index to confirm that this is current.
+    #[must_use]
+    pub fn leads(self) -> bool {
+        self.handle.status().phase == Phase::Leader
+    }
+
+    /// Waits until [`Self::leads`] differs from `leads`.
+    pub async fn leadership_changed(self, leads: bool) {
+        let mut status = self.handle.parts().status.clone();
+        if status.wait_for(|status| (status.phase == Phase::Leader) != leads).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Reads about `bytes_max` bytes of changes and runs `encode` on them on the same thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database was dropped, has change data capture disabled, or is out of service on this replica.
+    pub async fn read<T: Send + 'static>(
+        self,
+        db: &DatabaseName,
+        id: DatabaseId,
+        SinkSlots { from, written }: SinkSlots,
+        bytes_max: usize,
+        encode: impl FnOnce(SinkPage) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.on_changes(db, id, written, move |reader, db, id| reader.page(db, id, from, bytes_max).map(encode)).await
+    }
+
+    /// Measures the changes that [`Self::read`] would return.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::read`].
+    pub async fn backlog(
+        self,
+        db: &DatabaseName,
+        id: DatabaseId,
+        SinkSlots { from, written }: SinkSlots,
+    ) -> Result<SinkBacklog, ApiError> {
+        self.on_changes(db, id, written, move |reader, db, id| reader.backlog(db, id, from)).await
+    }
+
+    /// Runs a read for a sink. Sinks have their own permit pool, so that thousands of them cannot starve clients.
+    async fn on_changes<T: Send + 'static>(
+        self,
+        db: &DatabaseName,
+        id: DatabaseId,
+        written: Slot,
+        read: impl FnOnce(SinkReader<'_>, &DatabaseName, DatabaseId) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let handle = self.handle;
+        let _ = handle.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
+        let permit = acquire_permit(&handle.inner.limits.sink_reads, None).await?;
+        let readers = handle.parts().readers.clone();
+        let db = db.clone();
+        let result = blocking(move || {
+            let _permit = permit;
+            readers.check_served(&db)?;
+            read(SinkReader(&readers), &db, id)
+        });
+        let result = result.await??;
+        handle.check_quarantine()?;
+        handle.check_release().map(|()| result)
+    }
+}

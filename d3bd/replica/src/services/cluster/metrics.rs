@@ -1,0 +1,58 @@
+//! Metrics of this replica, for monitoring.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::metrics::{self, Histogram};
+use crate::services::AdminApi;
+
+/// A snapshot of this replica's metrics. Counters and histograms are cumulative since process start.
+#[derive(Debug)]
+pub struct Measurements {
+    /// Latency from proposing a write to its outcome.
+    pub proposals: &'static Histogram,
+    /// Number of proposed writes that did not receive an outcome.
+    pub proposals_failed: u64,
+    /// Latency of writing a batch to the log, including fsync.
+    pub log_writes: &'static Histogram,
+    /// Latency of applying a batch of entries.
+    pub applies: &'static Histogram,
+    /// Number of commits rejected because a concurrent write changed data that the transaction had read.
+    pub conflicts: u64,
+    /// Number of running reads, excluding those fast enough to run inline.
+    pub reads_running: u64,
+    /// Name and length of each queue.
+    pub queues: [(&'static str, usize); 3],
+    pub transactions_open: usize,
+    /// Number of databases open for writing.
+    pub databases_open: u64,
+    /// Free and total space of the file system in bytes, if it reports them.
+    pub disk: Option<(u64, u64)>,
+    /// Size of the retained log in bytes. Excludes older entries until they have been measured, shortly after startup.
+    pub log_bytes: u64,
+    /// Number of large media files missing from the bucket. Zero if there is no bucket.
+    pub media_absent: u64,
+    pub is_media_failing: bool,
+}
+
+impl AdminApi<'_> {
+    #[must_use]
+    pub fn measurements(self) -> Measurements {
+        let parts = self.handle.parts();
+        let (writes, reads) = parts.replies.waiting();
+        Measurements {
+            proposals: &metrics::PROPOSALS,
+            proposals_failed: metrics::PROPOSALS_FAILED.load(Relaxed),
+            log_writes: &metrics::LOG_WRITES,
+            applies: &metrics::APPLIES,
+            conflicts: metrics::CONFLICTS.load(Relaxed),
+            reads_running: self.handle.inner.limits.reads.taken(),
+            queues: [("events", parts.events.len()), ("writes", writes), ("read_indexes", reads)],
+            transactions_open: parts.transactions.count(),
+            databases_open: metrics::DATABASES_OPEN.load(Relaxed),
+            disk: parts.blobs.space().ok().and_then(|space| space.bytes()),
+            log_bytes: parts.log.bytes(),
+            media_absent: parts.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
+            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.last_error().is_some()),
+        }
+    }
+}

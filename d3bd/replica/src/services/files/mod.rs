@@ -1,0 +1,4 @@
+//! Uploads and media files.
+
+pub(crate) mod media;
+pub(crate) mod upload;

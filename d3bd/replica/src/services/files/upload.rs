@@ -1,0 +1,123 @@
+//! File uploads into the blob store.
+
+use bytes::{Bytes, BytesMut};
+use d3b::{ApiError, BlobReference, Code, Operation, Statement};
+
+use crate::error::io_error;
+use crate::services::{Handle, acquire_permit};
+use crate::storage::blobs::BlobWriter;
+use crate::tasks::blocking::{BlockingTask, blocking};
+use crate::tasks::fair_share::Permit;
+
+/// Number of bytes to hash and write at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+
+impl Handle {
+    /// Starts uploading a file of at most `size_max` bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns `overloaded`, `disk-full` or `internal`.
+    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
+        self.check_quarantine()?;
+        let permit = acquire_permit(&self.inner.limits.uploads, None).await?;
+        let blobs = self.parts().blobs.clone();
+        let forwarder = self.parts().forwarder.clone();
+        let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
+        let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
+        Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
+    }
+}
+
+/// Whether an operation has so much SQL that encoding it is slow.
+pub(crate) fn is_large(operation: &Operation) -> bool {
+    let size = operation.only_statements().map_or(0, |all| all.map(Statement::memory_size).sum());
+    size > Operation::INLINE_BYTES_MAX
+}
+
+/// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
+pub(crate) async fn store_large(handle: &Handle, operation: Operation) -> Result<Operation, ApiError> {
+    let db = operation.database();
+    let earliest_ms = operation.earliest_ms();
+    let encoded = blocking(move || {
+        let bytes = postcard::to_io(&operation, Vec::new()).expect("every operation is serializable");
+        (bytes.len() > Operation::INLINE_BYTES_MAX).then_some(bytes).ok_or_else(|| Box::new(operation))
+    });
+    let mut bytes = match encoded.await? {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(operation) => return Ok(*operation),
+    };
+    let mut upload = handle.begin_blob(Operation::LARGE_BYTES_MAX).await?;
+    while !bytes.is_empty() {
+        upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
+    }
+    Ok(Operation::Large { db, blob: upload.finish().await?, earliest_ms })
+}
+
+/// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
+#[derive(Debug)]
+pub struct BlobUpload {
+    state: UploadState,
+    chunk: BytesMut,
+    /// Limits concurrent uploads, since each needs memory.
+    _permit: Permit,
+}
+
+/// A blocking thread hashes and writes one chunk while the next is being received.
+#[derive(Debug)]
+enum UploadState {
+    Idle(Box<BlobWriter>),
+    Writing(BlockingTask<std::io::Result<Box<BlobWriter>>>),
+    Failed,
+}
+
+impl BlobUpload {
+    /// Disables forwarding, so that other replicas receive the file only once an operation references it.
+    #[must_use]
+    pub fn local(mut self) -> BlobUpload {
+        if let UploadState::Idle(writer) = &mut self.state {
+            writer.forward_never();
+        }
+        self
+    }
+
+    /// Appends bytes to the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns `too-large` if the file exceeds its limit, `disk-full`, or `not-ready` on a local disk error.
+    pub async fn write(&mut self, bytes: Bytes) -> Result<(), ApiError> {
+        self.chunk.extend_from_slice(&bytes);
+        if self.chunk.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    async fn writer(&mut self) -> Result<Box<BlobWriter>, ApiError> {
+        match std::mem::replace(&mut self.state, UploadState::Failed) {
+            UploadState::Idle(writer) => Ok(writer),
+            UploadState::Writing(running) => running.await?.map_err(io_error),
+            UploadState::Failed => Err(ApiError::new(Code::Internal, "the upload has already failed")),
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), ApiError> {
+        let mut writer = self.writer().await?;
+        let chunk = self.chunk.split().freeze();
+        self.state = UploadState::Writing(blocking(move || {
+            writer.write(&chunk)?;
+            Ok(writer)
+        }));
+        Ok(())
+    }
+
+    /// Makes the file durable and returns its digest and size. The blob store keeps the file for a grace period, and
+    /// then for as long as a row or log entry references it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `disk-full`, or `not-ready` on a local disk error.
+    pub async fn finish(mut self) -> Result<BlobReference, ApiError> {
+        self.flush().await?;
+        let writer = self.writer().await?;
+        blocking(move || writer.finish()).await?.map_err(io_error)
+    }
+}

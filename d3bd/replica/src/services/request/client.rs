@@ -1,0 +1,168 @@
+//! Task-local request context: the author, the client connection and cancellation.
+
+use std::os::fd::RawFd;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use d3b::access::{Accounts, Tenant};
+use d3b::{Author, Client, Code, Rejection, Rights};
+use tokio_util::sync::CancellationToken;
+
+use d3b::time::now_ms;
+
+/// How often a long-running request checks whether its client is still connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+tokio::task_local! {
+    static REQUEST: Arc<ClientRequest>;
+}
+
+/// Context of one client request.
+#[derive(Debug)]
+pub struct ClientRequest {
+    /// Request ID, included in the response and in log messages.
+    pub id: String,
+    pub author: Author,
+    /// The author's rights when the request arrived, or `None` if the request requires none.
+    rights: Option<Rights>,
+    /// The client whose fair-share limits apply.
+    client: Client,
+    link: ClientLink,
+}
+
+/// Detects that a client has abandoned a request, by disconnecting or by cancelling it.
+#[derive(Debug)]
+pub struct ClientLink {
+    socket: RawFd,
+    /// Created lazily, because most requests finish without needing it.
+    cancelled: OnceLock<CancellationToken>,
+}
+
+impl ClientLink {
+    /// Creates a link for `socket`. The caller must keep the socket open until the entire response, streamed or not,
+    /// has been sent.
+    #[must_use]
+    pub fn new(socket: RawFd) -> ClientLink {
+        ClientLink { socket, cancelled: OnceLock::new() }
+    }
+
+    /// Like [`Self::new`], for a request that the client can reset, as in HTTP/2.
+    #[must_use]
+    pub fn resettable(socket: RawFd, reset: CancellationToken) -> ClientLink {
+        ClientLink { socket, cancelled: reset.into() }
+    }
+
+    fn token(&self) -> &CancellationToken {
+        self.cancelled.get_or_init(CancellationToken::new)
+    }
+}
+
+impl ClientRequest {
+    #[must_use]
+    pub fn new(id: String, author: Author, client: Client, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
+        ClientRequest { id, author, rights, client, link }
+    }
+
+    pub(crate) fn cancel(&self) {
+        self.link.token().cancel();
+    }
+}
+
+/// Runs `work` with `request` as the current request.
+pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl Future<Output = R> {
+    REQUEST.scope(Arc::new(request), work)
+}
+
+/// Runs work that outlives the current request, under the same client's fair-share limits.
+pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
+    // The kernel never reports a negative socket as closed.
+    serve(ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(-1)), work)
+}
+
+/// Returns the current task's request.
+pub(crate) fn current() -> Option<Arc<ClientRequest>> {
+    REQUEST.try_with(Arc::clone).ok()
+}
+
+/// Returns the claims of the current request's tenant token.
+pub(crate) fn tenant() -> Option<Box<Tenant>> {
+    REQUEST.try_with(|request| request.author.identity.tenant().cloned().map(Box::new)).ok().flatten()
+}
+
+/// Returns the client whose fair-share limits apply to the current task.
+pub(crate) fn current_client() -> Client {
+    REQUEST.try_with(|request| request.client.clone()).unwrap_or(Client::Host)
+}
+
+/// Carries the request context into a streamed response, which another task produces as it sends it.
+#[derive(Debug)]
+pub struct StreamContext(Option<Arc<ClientRequest>>);
+
+impl StreamContext {
+    /// Captures the current task's request.
+    #[must_use]
+    pub fn begin() -> StreamContext {
+        StreamContext(current())
+    }
+
+    /// Runs `work` in the context of the captured request.
+    pub fn work<R>(&self, work: impl FnOnce() -> R) -> R {
+        match &self.0 {
+            Some(request) => REQUEST.sync_scope(Arc::clone(request), work),
+            None => work(),
+        }
+    }
+}
+
+/// Fails if the request has been cancelled.
+pub(crate) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
+    if request.and_then(|request| request.link.cancelled.get()).is_some_and(CancellationToken::is_cancelled) {
+        return Err(Rejection::new(Code::Cancelled, "the request was cancelled"));
+    }
+    Ok(())
+}
+
+/// Fails if `accounts` shows that the author has lost rights since the request arrived.
+pub(crate) fn check_rights(request: Option<&ClientRequest>, accounts: &Accounts) -> Result<(), Rejection> {
+    let Some(request) = request.filter(|request| request.author.checked_at < accounts.changed) else { return Ok(()) };
+    let Some(before) = &request.rights else { return Ok(()) };
+    match accounts.rights_of(&request.author, now_ms()) {
+        Some(rights) if rights.include_all_of(before) => Ok(()),
+        Some(_) => Err(Rejection::new(Code::Forbidden, "the account's rights were reduced after the request arrived")
+            .with_hint("retry the request if the account is still authorized")),
+        None => Err(Rejection::new(
+            Code::Unauthorized,
+            "the account, its password or its token was changed or deleted after the request arrived",
+        )),
+    }
+}
+
+/// Waits until a request is cancelled.
+pub(crate) async fn cancelled(request: Option<&ClientRequest>) {
+    match request {
+        Some(request) => request.link.token().cancelled().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits until the request is cancelled or the client disconnects. A half-closed connection is indistinguishable from a
+/// closed one, but such a client still receives a response if the request takes less than [`POLL_INTERVAL`].
+pub(crate) async fn gone(request: Option<&ClientRequest>) {
+    while tokio::time::timeout(POLL_INTERVAL, cancelled(request)).await.is_err() {
+        if request.is_some_and(|request| is_closed(request.link.socket)) {
+            return;
+        }
+    }
+}
+
+fn is_closed(socket: RawFd) -> bool {
+    #[cfg(target_os = "linux")]
+    let events = libc::POLLRDHUP;
+    // macOS has no POLLRDHUP. It reports POLLHUP to callers that poll for input.
+    #[cfg(not(target_os = "linux"))]
+    let events = libc::POLLIN;
+    let mut poll = libc::pollfd { fd: socket, events, revents: 0 };
+    // SAFETY: `poll` outlives the call, which neither blocks nor modifies the socket.
+    let found = unsafe { libc::poll(&raw mut poll, 1, 0) };
+    found > 0 && poll.revents & !libc::POLLIN != 0
+}

@@ -1,0 +1,5 @@
+//! What all requests have in common: their client, options and errors, and the list of running statements.
+
+pub mod client;
+pub(crate) mod limits;
+pub(crate) mod statements;

@@ -1,0 +1,195 @@
+//! Tracks running statements, to list them, cancel reads and log slow statements.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use d3b::api::{RequestList, RunningRequest};
+use d3b::{
+    ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, RowSink, SinkClosed, Slot, ValueRef, lock,
+};
+
+use crate::services::AdminApi;
+use crate::services::log::describe::command_text;
+use crate::services::request::client::{self, ClientRequest};
+
+/// Maximum length of a statement in listings and log messages, in bytes.
+const TEXT_BYTES_MAX: usize = 2_000;
+
+pub(crate) enum StatementKind {
+    /// The SQL text.
+    Read(String),
+    /// A proposed command. Its text is rendered on demand.
+    Write(Bytes),
+}
+
+impl StatementKind {
+    pub fn read(sql: &str) -> StatementKind {
+        StatementKind::Read(d3b::truncate_bytes(sql, TEXT_BYTES_MAX).to_owned())
+    }
+
+    fn text(&self) -> String {
+        match self {
+            StatementKind::Read(text) => text.clone(),
+            StatementKind::Write(command) => command_text(command),
+        }
+    }
+}
+
+pub(crate) struct StatementList {
+    /// Threshold for logging slow statements.
+    slow: Option<Duration>,
+    next: AtomicU64,
+    /// Keyed by sequence number, oldest first.
+    statements: Mutex<BTreeMap<u64, Arc<RunningStatement>>>,
+}
+
+pub(crate) struct RunningStatement {
+    /// `None` for internal work.
+    request: Option<Arc<ClientRequest>>,
+    db: DatabaseName,
+    started_at: Instant,
+    work: StatementKind,
+    rows: AtomicU64,
+    /// The slot of a write, or 0 until it has an outcome.
+    slot: AtomicU64,
+}
+
+impl StatementList {
+    pub fn new(slow: Option<Duration>) -> StatementList {
+        StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
+    }
+
+    /// Registers a statement for the current request until the returned guard is dropped.
+    pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
+        let rows = AtomicU64::new(0);
+        let slot = AtomicU64::new(0);
+        let request = client::current();
+        let db = db.clone();
+        let started_at = Instant::now();
+        let statement = Arc::new(RunningStatement { request, db, started_at, work, rows, slot });
+        let number = self.next.fetch_add(1, Relaxed);
+        lock(&self.statements).insert(number, Arc::clone(&statement));
+        ListedStatement { running: self, number, statement }
+    }
+}
+
+/// Guard that unregisters a running statement on drop.
+pub(crate) struct ListedStatement<'r> {
+    running: &'r StatementList,
+    number: u64,
+    pub statement: Arc<RunningStatement>,
+}
+
+impl Drop for ListedStatement<'_> {
+    fn drop(&mut self) {
+        lock(&self.running.statements).remove(&self.number);
+        self.statement.log(self.running.slow);
+    }
+}
+
+impl RunningStatement {
+    pub fn set_rows(&self, rows: u64) {
+        self.rows.store(rows, Relaxed);
+    }
+
+    pub fn set_outcome(&self, slot: Slot, outcome: &Outcome) {
+        self.slot.store(slot.0, Relaxed);
+        if let Ok(OperationResult::Results(results)) = outcome {
+            self.set_rows(results.iter().map(|result| result.rows_affected.max(result.rows.len() as u64)).sum());
+        }
+    }
+
+    /// Logs slow statements, and completed writes so that a request ID can be traced to its slot.
+    fn log(&self, slow: Option<Duration>) {
+        let took = self.started_at.elapsed();
+        let slot = self.slot.load(Relaxed);
+        let is_slow = slow.is_some_and(|slow| took >= slow);
+        if !is_slow && (slot == 0 || !tracing::enabled!(target: "write", tracing::Level::DEBUG)) {
+            return;
+        }
+        let request_id = self.request.as_ref().map(|request| request.id.as_str());
+        let account = self.request.as_ref().and_then(|request| request.author.identity.name());
+        let account = account.as_deref();
+        let db = self.db.as_str();
+        let microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        if slot > 0 {
+            tracing::debug!(target: "write", request_id, account, db, slot, microseconds, "write");
+        }
+        if is_slow {
+            let slot = Some(slot).filter(|slot| *slot > 0);
+            let rows = self.rows.load(Relaxed);
+            let statement = self.work.text();
+            let statement = d3b::sql::without_values(&statement, TEXT_BYTES_MAX);
+            tracing::warn!(request_id, account, db, slot, microseconds, rows, statement, "slow statement");
+        }
+    }
+}
+
+/// A sink wrapper that counts rows.
+pub(crate) struct Counted<'s, S> {
+    pub sink: &'s mut S,
+    pub statement: &'s RunningStatement,
+}
+
+impl<S: RowSink> RowSink for Counted<'_, S> {
+    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
+        self.sink.columns(names, types)
+    }
+
+    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        self.statement.rows.fetch_add(1, Relaxed);
+        self.sink.row(values)
+    }
+}
+
+impl AdminApi<'_> {
+    /// Lists the running requests whose author satisfies `is_visible`.
+    #[must_use]
+    pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
+        let statements: Vec<_> = lock(&self.handle.inner.running.statements).values().cloned().collect();
+        let requests = statements.iter().filter_map(|statement| {
+            let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
+            let started_at =
+                SystemTime::now().checked_sub(statement.started_at.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
+            Some(RunningRequest {
+                id: request.id.clone(),
+                account: request.author.identity.name(),
+                db: statement.db.to_string(),
+                since: d3b::time::rfc3339(u64::try_from(started_at.as_millis()).ok()?),
+                kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
+                statement: d3b::truncate_bytes(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
+            })
+        });
+        RequestList { requests: requests.collect() }
+    }
+
+    /// Cancels a running request whose author satisfies `is_visible`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-found` if there is no such request, or `precondition` if it is a write awaiting its outcome.
+    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
+        let statements = lock(&self.handle.inner.running.statements);
+        let of_request = |statement: &&Arc<RunningStatement>| {
+            statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
+        };
+        let Some(statement) = statements.values().find(of_request) else {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!("request {id} is not running on replica {}", self.handle.replica()),
+            )
+            .with_hint("it has finished or is running on another replica; a request ID starts with its replica's ID"));
+        };
+        if matches!(statement.work, StatementKind::Write(_)) {
+            return Err(ApiError::new(Code::Precondition, "cannot cancel a write that has already been proposed")
+                .with_hint("its outcome will appear in the log; see d3bctl log tail"));
+        }
+        if let Some(request) = &statement.request {
+            request.cancel();
+        }
+        Ok(())
+    }
+}

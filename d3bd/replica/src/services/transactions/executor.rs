@@ -1,0 +1,598 @@
+//! Executes the decisions of the transaction [`Host`]: it owns the overlays and permits, and does the waiting.
+//!
+//! Each request runs on its own task, and locks the host only for a decision. A short statement never leaves its thread.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::api::TransactionMode;
+use d3b::entry::StepStamp;
+use d3b::functions::{Call, MissingResults};
+use d3b::sql::Sql;
+use d3b::{Code, DatabaseName, Operation, Rejection, Slot, Transaction, lock};
+use d3b_driver::Event;
+use d3b_driver::transactions::{
+    Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
+    Timeouts, TransactionId, Turn, not_found,
+};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, recently_locked_by_default};
+use d3b_engine::reader::{Inspection, Readers, timed_out};
+use d3b_paxos::types::Ticks;
+use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::sequences::{Sequences, TransactionRowids};
+use super::{BeginOptions, StatementRequest, TransactionAction, TransactionReply};
+use crate::services::Handle;
+use crate::settings::ReplicaSettings;
+use crate::storage::events::Events;
+use crate::tasks::blocking::{blocking, blocking_if};
+use crate::tasks::fair_share::{Permit, PermitPool};
+
+/// Maximum number of open transactions per replica. A single client may use half.
+const TRANSACTIONS_MAX: u64 = 4_096;
+/// How many of them may use an overlay. Those that wait for a write lock before their first read do not need one.
+const OVERLAYS_MAX: u64 = 256;
+/// How long a transaction waits for one of those.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A new lock holder executes its predecessors for at most this long. Otherwise it waits for the engine to apply them.
+const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
+/// How often to re-interrupt a cancelled statement.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
+/// See [`HostSettings::wal_bytes_max`]. A WAL file keeps half of this size after a reset.
+const WAL_BYTES_MAX: u64 = 128 << 20;
+/// How long new transactions wait for a complete checkpoint.
+const RESET_TIMEOUT: Duration = Duration::from_millis(500);
+/// Poll interval during a WAL reset.
+const RESET_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The transactions that this replica hosts.
+pub(crate) struct Transactions {
+    state: Mutex<State>,
+    /// Tick zero of the host, and of the driver.
+    started: Instant,
+    events: Events,
+    readers: Readers,
+    permits: PermitPool,
+    overlay_permits: PermitPool,
+    /// Memory for statements, in MiB. Each transaction's first MiB is not charged.
+    statement_memory: PermitPool,
+    sequences: Arc<Sequences>,
+    wal_reset_ended: Notify,
+}
+
+struct State {
+    host: Host,
+    resources: HashMap<TransactionId, Resources>,
+    is_monitored: bool,
+}
+
+struct Resources {
+    /// Locked during a turn, so that other requests queue.
+    workspace: Arc<tokio::sync::Mutex<Workspace>>,
+    _end: DropGuard,
+}
+
+struct Workspace {
+    db: DatabaseName,
+    options: BeginOptions,
+    contents: Contents,
+    /// Cancelled when the transaction ends, which stops the request that is using it.
+    ended: CancellationToken,
+    _permit: Permit,
+    overlay_permit: Option<Permit>,
+    statement_memory: Option<Permit>,
+    /// The memory size of the statements, in bytes.
+    statement_bytes: u64,
+}
+
+enum Contents {
+    Empty,
+    Overlay(Box<Overlay>),
+    /// The statements of a transaction that has given up its overlay for a commit.
+    Detached(Transaction),
+}
+
+/// A request during its turn, which ends when this is dropped.
+struct Request {
+    transactions: Arc<Transactions>,
+    turn: Turn,
+    workspace: OwnedMutexGuard<Workspace>,
+}
+
+impl Transactions {
+    pub fn new(settings: &ReplicaSettings, started: Instant, events: Events, readers: Readers) -> Arc<Transactions> {
+        let host = Host::new(HostSettings {
+            lock_idle_timeout: Ticks(u64::try_from(settings.lock_idle_timeout.as_millis()).unwrap_or(u64::MAX)),
+            statement_bytes_max: settings.transaction_memory.min(Operation::LARGE_BYTES_MAX) / 2,
+            wal_bytes_max: d3b::test_override("D3B_TEST_LOG_MAX").unwrap_or(WAL_BYTES_MAX),
+        });
+        Arc::new(Transactions {
+            state: Mutex::new(State { host, resources: HashMap::new(), is_monitored: false }),
+            started,
+            events,
+            readers,
+            permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
+            overlay_permits: PermitPool::new("active transaction permits", OVERLAYS_MAX),
+            statement_memory: PermitPool::new("MiB of transaction memory", settings.transaction_memory >> 20),
+            sequences: Arc::default(),
+            wal_reset_ended: Notify::new(),
+        })
+    }
+
+    /// Returns the number of open transactions.
+    pub fn count(&self) -> usize {
+        lock(&self.state).host.count()
+    }
+
+    /// Calls the host with the current time, and executes its effects.
+    fn decide<T>(&self, call: impl FnOnce(&mut Host, Ticks) -> T) -> T {
+        let mut state = lock(&self.state);
+        let result = call(&mut state.host, self.ticks(Instant::now()));
+        let effects = state.host.take_effects();
+        // Sending an event may run the driver on this thread.
+        drop(state);
+        for effect in effects {
+            match effect {
+                HostEffect::UpdateLock(owner, update) => {
+                    let _ = self.events.try_send(Event::LockUpdate(owner, update));
+                }
+                HostEffect::Discard(id) => {
+                    let _resources = lock(&self.state).resources.remove(&id);
+                }
+            }
+        }
+        result
+    }
+
+    fn ticks(&self, moment: Instant) -> Ticks {
+        Ticks(u64::try_from(moment.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn instant(&self, ticks: Ticks) -> Instant {
+        self.started + Duration::from_millis(ticks.0)
+    }
+
+    fn timeouts(&self, deadline: Instant, busy_timeout: Option<Duration>) -> Timeouts {
+        let busy_until = busy_timeout.map_or(deadline, |timeout| Instant::now() + timeout);
+        Timeouts { deadline: self.ticks(deadline), busy_until: self.ticks(busy_until) }
+    }
+
+    /// Starts a transaction once a permit is available.
+    pub(super) async fn begin(
+        self: &Arc<Self>,
+        handle: &Handle,
+        db: DatabaseName,
+        options: BeginOptions,
+    ) -> Result<TransactionId, Rejection> {
+        let BeginOptions { mode, busy_timeout, deadline, extension, .. } = options;
+        let permit = self.permits.wait(&options.client, 1, deadline).await?;
+        let id = TransactionId::new(handle.replica(), d3b::time::now_ms(), u128::from_le_bytes(random()?));
+        let begin = Begin {
+            id,
+            db: db.clone(),
+            mode,
+            client: options.client.clone(),
+            may_write: options.author.is_some(),
+            recently_locked: mode == TransactionMode::Deferred && recently_locked_by_default(&self.readers, &db),
+            timeouts: self.timeouts(deadline, busy_timeout),
+        };
+        let ended = CancellationToken::new();
+        let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
+            db,
+            options,
+            contents: Contents::Empty,
+            ended: ended.clone(),
+            _permit: permit,
+            overlay_permit: None,
+            statement_memory: None,
+            statement_bytes: 0,
+        }));
+        let workspace = Arc::clone(&shared).lock_owned().await;
+        let (turn, step) = {
+            let mut state = lock(&self.state);
+            state.resources.insert(id, Resources { workspace: shared, _end: ended.drop_guard() });
+            if !std::mem::replace(&mut state.is_monitored, true) {
+                self.spawn_monitor();
+            }
+            state.host.begin(self.ticks(Instant::now()), begin)
+        };
+        Request { transactions: Arc::clone(self), turn, workspace }.prepare(handle, step, extension).await?;
+        Ok(id)
+    }
+
+    /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
+    pub(super) async fn act(
+        self: &Arc<Self>,
+        handle: &Handle,
+        id: TransactionId,
+        db: &DatabaseName,
+        time_max: Duration,
+        cancelled: impl Future<Output = ()>,
+        action: TransactionAction,
+    ) -> Result<TransactionReply, Rejection> {
+        let deadline = Instant::now() + time_max;
+        match action {
+            TransactionAction::Run(statement) => {
+                self.enter(id, db, deadline).await?.run(handle, statement, deadline, time_max, cancelled).await
+            }
+            TransactionAction::Inspect { sql } => {
+                self.enter(id, db, deadline).await?.inspect(sql, time_max).await.map(TransactionReply::Inspected)
+            }
+            TransactionAction::Finish => {
+                self.enter(id, db, deadline).await?.finish().await.map(TransactionReply::Finished)
+            }
+            TransactionAction::Settle(settlement) => {
+                self.decide(|host, now| host.settle(now, id, db, settlement)).map(|()| TransactionReply::Done)
+            }
+            TransactionAction::RollBack => self
+                .decide(|host, _| host.roll_back(id, db))
+                .map(|may_commit| TransactionReply::RolledBack { may_commit }),
+        }
+    }
+
+    /// Waits for the transaction's earlier requests, and starts a turn.
+    async fn enter(
+        self: &Arc<Self>,
+        id: TransactionId,
+        db: &DatabaseName,
+        deadline: Instant,
+    ) -> Result<Request, Rejection> {
+        let workspace = {
+            let state = lock(&self.state);
+            state.host.check(id, db)?;
+            Arc::clone(&state.resources[&id].workspace)
+        };
+        let workspace = tokio::time::timeout_at(deadline.into(), workspace.lock_owned()).await.map_err(|_| {
+            Rejection::new(
+                Code::RequestTimeout,
+                "timed out waiting for another statement in this transaction to finish",
+            )
+        })?;
+        let turn = self.decide(|host, _| host.enter(id))?;
+        Ok(Request { transactions: Arc::clone(self), turn, workspace })
+    }
+
+    /// Starts the task that ticks the host and measures WALs for it, until the host is empty.
+    fn spawn_monitor(self: &Arc<Self>) {
+        let transactions = Arc::downgrade(self);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_millis(TICK_INTERVAL.0)).await;
+                let Some(this) = transactions.upgrade() else { return };
+                this.sequences.prune(this.ticks(Instant::now()));
+                this.decide(Host::tick);
+                for db in this.decide(|host, _| host.wals_to_measure()) {
+                    let bytes = this.readers.log_bytes(&db);
+                    if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
+                        tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
+                    }
+                }
+                let mut state = lock(&this.state);
+                if state.host.is_empty() {
+                    state.is_monitored = false;
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Drains a database whose WAL has grown to `bytes`, and checkpoints until the WAL can restart.
+    async fn reset_wal(self: Arc<Self>, db: DatabaseName, bytes: u64) {
+        let drained = loop {
+            match self.decide(|host, now| host.drain(now, &db)) {
+                Drain::Wait => tokio::time::sleep(RESET_POLL_INTERVAL).await,
+                drained => break drained,
+            }
+        };
+        let until = Instant::now() + RESET_TIMEOUT;
+        while drained == Drain::Checkpoint && Instant::now() < until && self.readers.log_bytes(&db) >= bytes {
+            let readers = self.readers.clone();
+            let name = db.clone();
+            if !matches!(blocking(move || readers.checkpoint_wal(&name)).await, Ok(Ok(false))) {
+                break;
+            }
+            tokio::time::sleep(RESET_POLL_INTERVAL).await;
+        }
+        self.decide(|host, _| host.end_wal_reset(&db));
+        self.wal_reset_ended.notify_waiters();
+    }
+}
+
+impl Request {
+    /// Performs the host's steps until the transaction is ready. Long writes get `extension` to finish.
+    async fn prepare(&mut self, handle: &Handle, mut step: Step, extension: Duration) -> Result<(), Rejection> {
+        let mut opened = None;
+        while step != Step::Ready {
+            let done = Box::pin(self.perform(handle, step, extension, &mut opened)).await;
+            step = self.transactions.decide(|host, now| host.advance(now, &mut self.turn, done))?;
+        }
+        Ok(())
+    }
+
+    /// Performs one step. `opened` holds a new overlay until it is adopted.
+    async fn perform(
+        &mut self,
+        handle: &Handle,
+        step: Step,
+        extension: Duration,
+        opened: &mut Option<Overlay>,
+    ) -> Result<Done, Rejection> {
+        let api = handle.transactions();
+        let transactions = Arc::clone(&self.transactions);
+        let instant = |ticks| transactions.instant(ticks);
+        match step {
+            Step::CatchUp { deadline } => api.catch_up(&self.workspace.db, instant(deadline), extension).await?,
+            Step::Close => {
+                self.workspace.replace(Contents::Empty);
+                self.workspace.overlay_permit = None;
+            }
+            Step::Lock { owner, busy_until, deadline, catch_up } => {
+                let turn = &self.turn;
+                let db = &self.workspace.db;
+                let acquire = async {
+                    let grant = api.acquire_lock(owner, busy_until, deadline).await?;
+                    transactions.decide(|host, now| host.lock_granted(now, turn));
+                    Ok(grant)
+                };
+                let catch_up = async {
+                    let Some(deadline) = catch_up else { return Ok(()) };
+                    api.catch_up(db, instant(deadline), extension).await
+                };
+                let (grant, ()) = tokio::try_join!(acquire, catch_up)?;
+                return Ok(Done::Granted(grant));
+            }
+            Step::AwaitSlot { slot, deadline } => {
+                api.wait_for_granted(&self.workspace.db, slot, instant(deadline), extension).await?;
+            }
+            Step::Open { predecessors, deadline } => {
+                *opened = self.open(handle, predecessors, instant(deadline) + extension).await?;
+                return Ok(Done::Opened(opened.as_ref().map(|overlay| Snapshot {
+                    began: overlay.began(),
+                    is_speculative: overlay.is_speculative(),
+                    is_concurrent_by_default: overlay.is_concurrent_by_default(),
+                })));
+            }
+            Step::Adopt { is_concurrent, deadline } => {
+                let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
+                overlay.set_limits(handle.parts().write_limits);
+                if let Some(earlier) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).cloned() {
+                    let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
+                    let replay = move || overlay.take_over(earlier.began, earlier.steps, time_max).map(|()| overlay);
+                    overlay = blocking(replay).await??;
+                }
+                if let Some(author) = self.workspace.options.author.clone().filter(|_| is_concurrent) {
+                    let sequences = Arc::clone(&transactions.sequences);
+                    let rowids = TransactionRowids::new(sequences, handle, self.workspace.db.clone(), author);
+                    overlay.reserve_rowids_from(Box::new(rowids));
+                }
+                self.workspace.replace(Contents::Overlay(Box::new(overlay)));
+            }
+            Step::Ready => {}
+        }
+        Ok(Done::Step)
+    }
+
+    /// Opens an overlay of the replica's current state, followed by `predecessors`. Returns `None` if those cannot be
+    /// executed there.
+    async fn open(
+        &mut self,
+        handle: &Handle,
+        predecessors: Vec<(Slot, Bytes)>,
+        deadline: Instant,
+    ) -> Result<Option<Overlay>, Rejection> {
+        let transactions = &self.transactions;
+        let Workspace { db, options, overlay_permit, .. } = &mut *self.workspace;
+        if overlay_permit.is_none() {
+            let deadline = deadline.min(Instant::now() + PERMIT_TIMEOUT);
+            *overlay_permit = Some(transactions.overlay_permits.wait(&options.client, 1, deadline).await?);
+        }
+        loop {
+            let reset_ended = transactions.wal_reset_ended.notified();
+            if transactions.decide(|host, _| host.may_open(&self.turn))
+                || tokio::time::timeout_at(deadline.into(), reset_ended).await.is_err()
+            {
+                break;
+            }
+        }
+        handle.check_release()?;
+        let execution = handle.parts().status.borrow().execution;
+        let BeginOptions { foreign_keys, counters, .. } = *options;
+        let quick = Overlay::reuse(&transactions.readers, db, foreign_keys, counters, execution);
+        if let Some(overlay) = quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
+            return Ok(Some(overlay));
+        }
+        let readers = transactions.readers.clone();
+        let db = db.clone();
+        let open = move || {
+            let overlay = readers.overlay(&db, foreign_keys, counters, execution);
+            overlay.map(|overlay| overlay.after(&predecessors, PREDECESSORS_TIME_MAX))
+        };
+        blocking(open).await?
+    }
+
+    /// Runs a statement until it finishes or is cancelled.
+    async fn run(
+        mut self,
+        handle: &Handle,
+        request: StatementRequest,
+        deadline: Instant,
+        time_max: Duration,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<TransactionReply, Rejection> {
+        let intent = Intent {
+            needs_lock: request.statement.sql.info().may_write(),
+            may_write: request.may_write,
+            after: request.after,
+            timeouts: self.transactions.timeouts(deadline, request.busy_timeout),
+        };
+        let StatementRequest { statement, functions, context, shown, extension, .. } = request;
+        let step = self.transactions.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
+        let mut cancelled = std::pin::pin!(cancelled);
+        let ended = self.workspace.ended.clone();
+        tokio::select! {
+            biased;
+            prepared = self.prepare(handle, step, extension) => prepared?,
+            () = &mut cancelled => return Err(timed_out()),
+            // The host knows why, and reports that below.
+            () = ended.cancelled() => {}
+        }
+        let fresh = StepStamp { time_ms: handle.transactions().log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
+        let execution = self.transactions.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
+        let Execution { stamp, round, bytes } = execution;
+        self.workspace.charge(&self.transactions.statement_memory, bytes)?;
+        // Most statements finish faster than another thread could be woken.
+        if functions.is_none()
+            && let Some(result) = self.workspace.overlay()?.run_now(&statement, shown, stamp)
+        {
+            return self.reply(execution, Ok(result));
+        }
+        let stop = ended.child_token();
+        let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
+        // If the client disconnects, the statement still finishes and leaves the overlay consistent.
+        let mut reply = blocking(move || {
+            let overlay = self.workspace.overlay()?;
+            let time_max = time_max + extension;
+            let outcome = match functions {
+                None => Ok(overlay.run(statement, shown, stamp, time_max)),
+                Some(functions) => overlay.run_round(&statement, *functions, round, shown, stamp, time_max),
+            };
+            drop(interrupter);
+            self.reply(execution, outcome)
+        });
+        tokio::select! {
+            biased;
+            reply = &mut reply => reply?,
+            () = cancelled => {
+                stop.cancel();
+                reply.await?
+            }
+        }
+    }
+
+    /// Reports a statement's result, or its missing function results, to the host.
+    fn reply(
+        self,
+        execution: Execution,
+        outcome: Result<StepResult, Vec<Call>>,
+    ) -> Result<TransactionReply, Rejection> {
+        self.transactions.decide(|host, _| match outcome {
+            Ok(StepResult { result, open }) => {
+                host.executed(&self.turn, execution, open).map(|()| TransactionReply::Ran { result, open })
+            }
+            Err(calls) => {
+                let context = host.suspend(&self.turn, execution)?;
+                Ok(TransactionReply::Incomplete(MissingResults { calls, context }))
+            }
+        })
+    }
+
+    /// Inspects a statement against the transaction's overlay. Returns `None` if there is no overlay.
+    async fn inspect(mut self, sql: Sql, time_max: Duration) -> Result<Option<Inspection>, Rejection> {
+        if !matches!(self.workspace.contents, Contents::Overlay(_)) {
+            return Ok(None);
+        }
+        let inspect = move || {
+            let inspected = self.workspace.overlay()?.inspect(&sql, time_max);
+            inspected.inspect_err(|_| self.transactions.decide(|host, _| host.abort(&self.turn)))?.map(Some)
+        };
+        blocking(inspect).await?
+    }
+
+    /// Closes the transaction for commit. If a deferred foreign key is violated, it stays open.
+    async fn finish(mut self) -> Result<Finished, Rejection> {
+        let read_at = match &self.workspace.contents {
+            Contents::Empty => Some(self.transactions.readers.progress().queued()),
+            Contents::Overlay(overlay) if !overlay.needs_commit() => Some(overlay.began()),
+            Contents::Overlay(overlay) => overlay.check_commit().map(|()| None)?,
+            Contents::Detached(_) => None,
+        };
+        if let Some(slot) = read_at {
+            return self.transactions.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
+        }
+        let is_large = self.workspace.statement_bytes > Operation::INLINE_BYTES_MAX as u64;
+        let detach = move || {
+            let transaction = self.workspace.transaction().ok_or_else(not_found)?.clone();
+            self.workspace.replace(Contents::Detached(transaction.clone()));
+            self.transactions.decide(|host, _| host.finish(&self.turn, true)).map(|()| Finished::Writes(transaction))
+        };
+        blocking_if(is_large, detach).await?
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.transactions.decide(|host, now| {
+            // The overlay may hold half of a statement.
+            if std::thread::panicking() {
+                host.abort(&self.turn);
+            }
+            host.leave(now, &mut self.turn);
+        });
+    }
+}
+
+impl Workspace {
+    fn overlay(&mut self) -> Result<&mut Overlay, Rejection> {
+        if let Contents::Overlay(overlay) = &mut self.contents { Ok(overlay) } else { Err(not_found()) }
+    }
+
+    /// Returns the statements so far.
+    fn transaction(&self) -> Option<&Transaction> {
+        match &self.contents {
+            Contents::Empty => None,
+            Contents::Overlay(overlay) => Some(overlay.transaction()),
+            Contents::Detached(transaction) => Some(transaction),
+        }
+    }
+
+    /// Takes the permits for statements of `bytes` in total.
+    fn charge(&mut self, pool: &PermitPool, bytes: u64) -> Result<(), Rejection> {
+        let more = (bytes >> 20).saturating_sub(self.statement_memory.as_ref().map_or(0, Permit::amount));
+        match &mut self.statement_memory {
+            _ if more == 0 => {}
+            Some(permit) => permit.grow(more)?,
+            None => self.statement_memory = Some(pool.take(&self.options.client, more)?),
+        }
+        self.statement_bytes = bytes;
+        Ok(())
+    }
+
+    /// Replaces the contents. A large overlay takes a while to roll back and free, so that happens off the async threads.
+    fn replace(&mut self, contents: Contents) {
+        if let Contents::Overlay(overlay) = std::mem::replace(&mut self.contents, contents)
+            && !overlay.is_short()
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            drop(blocking(move || drop(overlay)));
+        }
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        self.replace(Contents::Empty);
+    }
+}
+
+/// Once `stop` is cancelled, interrupts a statement until the handle is dropped. A single interrupt would be lost if the
+/// statement had not started yet.
+fn spawn_interrupter(stop: CancellationToken, interrupt: impl Fn() + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        stop.cancelled().await;
+        loop {
+            interrupt();
+            tokio::time::sleep(CANCEL_INTERVAL).await;
+        }
+    }))
+}
+
+fn random<const N: usize>() -> Result<[u8; N], Rejection> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
+    Ok(bytes)
+}
