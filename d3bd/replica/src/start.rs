@@ -42,7 +42,7 @@ use crate::services::transactions::Transactions;
 use crate::services::transactions::remote::{Remote, TransactionService};
 use crate::services::{Handle, Parts};
 use crate::settings::{Enrollment, ReplicaSettings};
-use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
+use crate::storage::blobs::{self, BlobStore, Fetcher, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
 use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
@@ -360,7 +360,7 @@ impl OpenReplica {
             prefetcher: Prefetcher::start(fetcher.clone(), Arc::clone(&sources), host.runtime),
             runtime: host.runtime.clone(),
             process: Process { replica: settings.id, incarnation },
-            sources: Arc::clone(&sources),
+            sources,
             requests,
             snapshotter,
             grace: settings.blob_grace,
@@ -403,7 +403,6 @@ impl OpenReplica {
             steps: Arc::clone(&steps),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
-            forwarder: Forwarder { connect: connect(&peers), others: without_readers(sources, status_watch.clone()) },
             peers: peers.clone(),
             relayed: Mutex::new(Some(relayed)),
             transactions,
@@ -677,12 +676,6 @@ fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Replic
 fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
     let status = status.clone();
     Arc::new(move || status.borrow().others(me))
-}
-
-/// Excludes read replicas. They fetch a file when its entry arrives, so that they do not compete with uploads for
-/// bandwidth.
-fn without_readers(all: blobs::Sources, status: watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
-    Arc::new(move || all().into_iter().filter(|id| !status.borrow().is_reader(*id)).collect())
 }
 
 fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {

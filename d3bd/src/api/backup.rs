@@ -98,7 +98,7 @@ async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> 
     check_encoding(&ctx.headers)?;
     // A database may have outgrown the upload limit, so only free disk space limits the size.
     let mut body = ctx.take_body();
-    let mut upload = ctx.handle().begin_blob(u64::MAX).await?.local();
+    let mut upload = ctx.handle().begin_blob(u64::MAX).await?;
     while let Some(chunk) = body.next().await? {
         upload.write(chunk).await?;
     }

@@ -103,14 +103,14 @@ impl<F: FnMut() -> io::Result<()>> Read for Between<F> {
 }
 
 #[test]
-fn large_upload_is_forwarded_while_streaming() {
+fn large_upload_is_replicated_unless_aborted() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let here = cluster.follower();
     let others = cluster.ids_except(here);
-    let is_forwarded = |id: &u32| {
-        let files = cluster.replica(*id).files();
-        files.iter().any(|path| path.to_string_lossy().contains("/forwarded-"))
+    let has_partial_file = || {
+        let files = cluster.replica(here).files();
+        files.iter().any(|path| path.to_string_lossy().contains("/upload-"))
     };
     let film = Noise::new(5, 12 << 20).bytes();
     let (first_part, end) = film.split_at(9 << 20);
@@ -119,14 +119,14 @@ fn large_upload_is_forwarded_while_streaming() {
     for aborts in [true, false] {
         let mut body = first_part
             .chain(Between(|| {
-                wait_until("the peers have received the first part", || others.iter().all(is_forwarded));
+                wait_until("the first part is being stored", has_partial_file);
                 if aborts { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
             }))
             .chain(end);
         let body = SendBody::from_reader(&mut body);
         let response = cluster.http.try_send("PUT", &url, &[("content-length", &length)], body);
         assert_eq!(response.ok().map(|response| response.status), (!aborts).then_some(201));
-        wait_until("the partial files are removed", || !others.iter().any(is_forwarded));
+        wait_until("the partial file is removed", || !has_partial_file());
     }
     for id in &others {
         cluster.replica(*id).wait_for_blob(&Digest::of(&film));

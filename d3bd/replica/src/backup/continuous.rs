@@ -113,7 +113,7 @@ async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
 /// nothing is retained when disk space is low.
 fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
     let parts = handle.parts();
-    let Some(space) = parts.blobs.space().ok().filter(|space| space.for_forwarded(0).is_ok()) else {
+    let Some(space) = parts.blobs.space().ok().filter(|space| space.has_surplus()) else {
         return Slot(parts.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
     };
     let bound = parts.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);

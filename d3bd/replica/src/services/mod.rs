@@ -31,7 +31,7 @@ use crate::event_loop::replies::{Replies, UnsentWrite};
 use crate::event_loop::timeline::Timeline;
 use crate::net::peer::{PeerNetwork, PeerStream};
 use crate::net::tls::Certificates;
-use crate::storage::blobs::{BlobPin, BlobStore, Fetcher, Forwarder};
+use crate::storage::blobs::{BlobPin, BlobStore, Fetcher};
 use crate::storage::events::Events;
 use crate::storage::log::LogReader;
 use crate::tasks::blocking::blocking;
@@ -152,7 +152,6 @@ pub(crate) struct Parts {
     pub(crate) steps: Arc<Mutex<Timeline>>,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
-    pub(crate) forwarder: Forwarder,
     pub(crate) peers: PeerNetwork,
     /// Incoming streams of requests relayed by other replicas. The HTTP server takes this receiver.
     pub(crate) relayed: Mutex<Option<mpsc::Receiver<PeerStream>>>,

@@ -199,13 +199,9 @@ impl DiskSpace {
         self.check(bytes.saturating_add(self.reserve()))
     }
 
-    /// Checks that `bytes` of a forwarded upload fit. The limit is stricter because the upload may still be rejected.
-    ///
-    /// # Errors
-    ///
-    /// Returns `StorageFull` if less than four times the reserve would remain.
-    pub(crate) fn for_forwarded(self, bytes: u64) -> io::Result<()> {
-        self.check(bytes.saturating_add(self.reserve().saturating_mul(4)))
+    /// Returns whether there is room for data that is only nice to have, such as cached files.
+    pub(crate) fn has_surplus(self) -> bool {
+        self.check(self.reserve().saturating_mul(4)).is_ok()
     }
 
     /// Returns whether the disk is large enough that a few files of `bytes` are negligible, even once it is too full to

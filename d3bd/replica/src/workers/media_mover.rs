@@ -123,7 +123,7 @@ impl MediaMover {
         self.absent = absent;
 
         // Leave a quarter of the cache for reads until the next round. Disable the cache if disk space is low.
-        let has_space = blobs.space().is_ok_and(|space| space.for_forwarded(0).is_ok());
+        let has_space = blobs.space().is_ok_and(|space| space.has_surplus());
         let bound = if has_space { self.bucket.settings.cache_bytes_max } else { 0 };
         let mut held: u64 = here.iter().map(|(_, _, blob)| blob.size).sum();
         here.sort_by_key(|(used, _, _)| *used);

@@ -22,9 +22,8 @@ impl Handle {
         self.check_quarantine()?;
         let permit = acquire_permit(&self.inner.limits.uploads, None).await?;
         let blobs = self.parts().blobs.clone();
-        let forwarder = self.parts().forwarder.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
-        let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
+        let state = UploadState::Idle(Box::new(writer));
         Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
     }
 }
@@ -72,15 +71,6 @@ enum UploadState {
 }
 
 impl BlobUpload {
-    /// Disables forwarding, so that other replicas receive the file only once an operation references it.
-    #[must_use]
-    pub fn local(mut self) -> BlobUpload {
-        if let UploadState::Idle(writer) = &mut self.state {
-            writer.forward_never();
-        }
-        self
-    }
-
     /// Appends bytes to the file.
     ///
     /// # Errors

@@ -158,22 +158,10 @@ impl Fetcher {
         let store = self.store.clone();
         let mut partial = blocking(move || Partial::open(&store, &reference)).await??;
         // An earlier process may have received every byte but exited before installing the file.
-        while partial.length() < reference.size {
+        if partial.length() < reference.size {
             let left = reference.size - partial.length();
-            let response = self.request(reference.digest, partial.length(), left, source).await?;
-            let arrived = if partial.length() == 0 {
-                self.store.forwarded_uploads().claim(response.headers()).await
-            } else {
-                None
-            };
-            let Some(arrived) = arrived else {
-                partial = self.receive(response.into_body(), partial, reference.size, source).await?;
-                break;
-            };
-            // The peer forwarded the blob during the upload, so request only the remainder.
-            drop(response);
-            let store = self.store.clone();
-            partial = blocking(move || arrived.name(&store, &reference.digest)).await??;
+            let body = self.request(reference.digest, partial.length(), left, source).await?;
+            partial = self.receive(body, partial, reference.size, source).await?;
         }
         if partial.length() < reference.size {
             return Err(FetchError::Connection {
@@ -239,8 +227,7 @@ impl Fetcher {
     ) -> Result<(Incoming, ReplicaId), FetchError> {
         let mut result = Err(FetchError::NoSource);
         for source in sources {
-            result =
-                self.request(digest, offset, length, *source).await.map(|response| (response.into_body(), *source));
+            result = self.request(digest, offset, length, *source).await.map(|body| (body, *source));
             if result.is_ok() {
                 break;
             }
@@ -249,13 +236,7 @@ impl Fetcher {
     }
 
     /// Requests `length` bytes of a blob, starting at `from`.
-    async fn request(
-        &self,
-        digest: Digest,
-        from: u64,
-        length: u64,
-        source: ReplicaId,
-    ) -> Result<Response<Incoming>, FetchError> {
+    async fn request(&self, digest: Digest, from: u64, length: u64, source: ReplicaId) -> Result<Incoming, FetchError> {
         let failed = |reason: String| FetchError::Connection { replica: source, reason };
         let mut request = Request::get(format!("/blobs/{digest}")).header(HOST, "peer");
         if length > 0 {
@@ -265,8 +246,8 @@ impl Fetcher {
         let response = tokio::time::timeout(IDLE_TIMEOUT, send(&self.connect, source, request)).await;
         let response = response.map_err(|_| failed("request timed out".to_owned()))?.map_err(failed)?;
         match response.status() {
-            StatusCode::OK if from == 0 => Ok(response),
-            StatusCode::PARTIAL_CONTENT => Ok(response),
+            StatusCode::OK if from == 0 => Ok(response.into_body()),
+            StatusCode::PARTIAL_CONTENT => Ok(response.into_body()),
             StatusCode::NOT_FOUND => Err(FetchError::Missing(source)),
             status => Err(failed(format!("unexpected HTTP status {status}"))),
         }
@@ -317,7 +298,7 @@ async fn next_frame(body: &mut Incoming, source: ReplicaId) -> Result<Option<Byt
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::{StreamExt as _, TryFutureExt as _};
@@ -333,7 +314,7 @@ pub(super) mod tests {
         peer_that(store, Arc::new(|_| None)).await
     }
 
-    pub async fn peer_that(store: BlobStore, on_served: super::super::OnServed) -> (Connect, Arc<AtomicUsize>) {
+    async fn peer_that(store: BlobStore, on_served: super::super::OnServed) -> (Connect, Arc<AtomicUsize>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -358,7 +339,7 @@ pub(super) mod tests {
         (connect, connections)
     }
 
-    pub fn store() -> (tempfile::TempDir, BlobStore) {
+    fn store() -> (tempfile::TempDir, BlobStore) {
         let directory = tempfile::tempdir().unwrap();
         let store = BlobStore::open(directory.path()).unwrap();
         (directory, store)
@@ -370,11 +351,11 @@ pub(super) mod tests {
         writer.finish().unwrap()
     }
 
-    pub fn bytes() -> Vec<u8> {
+    fn bytes() -> Vec<u8> {
         (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect()
     }
 
-    pub const SOURCE: &[ReplicaId] = &[ReplicaId(2)];
+    const SOURCE: &[ReplicaId] = &[ReplicaId(2)];
 
     #[tokio::test]
     async fn concurrent_requests_share_one_fetch() {

@@ -9,7 +9,6 @@ mod bucket;
 mod buffers;
 mod checksums;
 mod fetcher;
-mod forward;
 mod partial;
 mod prefetch;
 mod server;
@@ -20,11 +19,10 @@ mod writeback;
 pub(crate) use crate::net::http_client::{Connect, send};
 pub(crate) use bucket::{Census, MediaBucket};
 pub use fetcher::{FetchError, Fetcher};
-pub use forward::Forwarder;
 pub use prefetch::Prefetcher;
 pub use server::{BlobBody, OnServed, handle_request, status};
 pub use store::{BlobPin, BlobStore, BlobWriter};
-pub use stream::{blob_stream, file_stream};
+pub use stream::blob_stream;
 
 /// Returns the replicas to fetch from, in order of preference.
 pub type Sources = Arc<dyn Fn() -> Vec<ReplicaId> + Send + Sync>;

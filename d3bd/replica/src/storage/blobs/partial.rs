@@ -1,4 +1,4 @@
-//! An incomplete blob: an upload, a forwarded upload or a fetch in progress.
+//! An incomplete blob: an upload or a fetch in progress.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -80,18 +80,6 @@ impl Partial {
     /// Waits for any background sync, because another attempt may resume this file.
     pub(super) fn settle(&mut self) -> io::Result<()> {
         self.writeback.settle().map_err(|error| self.discard(error))
-    }
-
-    /// Renames an unnamed file to the partial file for `digest`.
-    pub(super) fn name(mut self, store: &BlobStore, digest: &Digest) -> io::Result<Partial> {
-        debug_assert!(!self.path.is_named, "only an unnamed file is renamed");
-        self.settle()?;
-        let path = store.partial_path(digest);
-        std::fs::rename(self.path(), &path)?;
-        self.writeback = Writeback::of(path.clone());
-        self.path.path = path;
-        self.path.is_named = true;
-        Ok(self)
     }
 
     /// Installs the file in the store. If the digest does not match, deletes it and returns `false`.

@@ -1,5 +1,4 @@
-//! The peer endpoints for blobs: `GET /blobs/SHA256`, optionally with `Range: bytes=FROM-` or `bytes=FROM-LAST`, and
-//! `POST /uploads/NUMBER` for forwarded uploads.
+//! The peer endpoint for blobs: `GET /blobs/SHA256`, optionally with `Range: bytes=FROM-` or `bytes=FROM-LAST`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +12,7 @@ use hyper::body::Frame;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use hyper::{Method, Request, Response, StatusCode};
 
-use super::{BlobStore, blob_stream, forward};
+use super::{BlobStore, blob_stream};
 use crate::tasks::blocking::blocking;
 use crate::tasks::throttle::RateLimiter;
 
@@ -29,16 +28,12 @@ pub fn status(status: StatusCode) -> Response<BlobBody> {
     response
 }
 
-/// Handles a blob request or a forwarded upload.
+/// Handles a blob request.
 pub async fn handle_request(
     request: Request<hyper::body::Incoming>,
     store: BlobStore,
     on_served: OnServed,
 ) -> Response<BlobBody> {
-    let number = request.uri().path().strip_prefix(forward::PATH).and_then(|number| number.parse().ok());
-    if let (&Method::POST, Some(number)) = (request.method(), number) {
-        return status(forward::receive(number, request.into_body(), store).await);
-    }
     if request.method() != Method::GET {
         return status(StatusCode::METHOD_NOT_ALLOWED);
     }
@@ -75,9 +70,6 @@ pub async fn handle_request(
     let body = StreamBody::new(paced).boxed_unsync();
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_LENGTH, length.into());
-    if let Some(number) = store.forwarded_uploads().number(&digest) {
-        response.headers_mut().insert(forward::NUMBER, number.into());
-    }
     if length < size {
         let last = (from + length).saturating_sub(1);
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;

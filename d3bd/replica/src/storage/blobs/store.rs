@@ -17,7 +17,6 @@ use d3b::{BlobReference, Digest, Hasher, lock};
 
 use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
-use super::forward::{self, ForwardedUploads, Forwarder, Forwarding};
 use super::partial::Partial;
 use crate::storage::disk::{DiskSpace, hash_database};
 
@@ -44,7 +43,6 @@ struct StoreState {
     pins: Mutex<BTreeMap<Digest, usize>>,
     chunks: ChunkCache,
     has_set_aside: AtomicBool,
-    forwarded_uploads: ForwardedUploads,
     bucket: OnceLock<Arc<MediaBucket>>,
 }
 
@@ -109,7 +107,6 @@ impl BlobStore {
             pins: Mutex::default(),
             chunks: ChunkCache::default(),
             has_set_aside: AtomicBool::new(false),
-            forwarded_uploads: ForwardedUploads::default(),
             bucket: OnceLock::new(),
         };
         Ok(BlobStore { shared: Arc::new(shared) })
@@ -149,11 +146,6 @@ impl BlobStore {
         BlobPin { shared: Arc::clone(&self.shared), digest: *digest }
     }
 
-    /// Returns whether a blob is pinned.
-    pub(super) fn is_pinned(&self, digest: &Digest) -> bool {
-        self.shared.pins().contains_key(digest)
-    }
-
     /// The free space on the disk.
     pub(crate) fn space(&self) -> io::Result<DiskSpace> {
         DiskSpace::of(&self.shared.directory)
@@ -166,11 +158,6 @@ impl BlobStore {
     /// Whether a corrupt blob was quarantined since the last call.
     pub(crate) fn take_has_set_aside(&self) -> bool {
         self.shared.has_set_aside.swap(false, Ordering::Relaxed)
-    }
-
-    /// Returns the uploads being forwarded to or from this replica.
-    pub(super) fn forwarded_uploads(&self) -> &ForwardedUploads {
-        &self.shared.forwarded_uploads
     }
 
     fn location(&self, digest: &Digest) -> PathBuf {
@@ -196,7 +183,7 @@ impl BlobStore {
     pub fn writer(&self, size_max: u64) -> io::Result<BlobWriter> {
         let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.temporary.join(format!("upload-{}-{number}", std::process::id()));
-        Ok(BlobWriter { store: self.clone(), partial: Partial::unnamed(path)?, size_max, forward: Forward::Never })
+        Ok(BlobWriter { store: self.clone(), partial: Partial::unnamed(path)?, size_max })
     }
 
     /// Stores a small blob and pins it.
@@ -424,16 +411,6 @@ pub struct BlobWriter {
     store: BlobStore,
     partial: Partial,
     size_max: u64,
-    forward: Forward,
-}
-
-/// Whether the blob is forwarded to peers while it is being written.
-#[derive(Debug)]
-enum Forward {
-    Never,
-    /// Start forwarding once the blob is large enough.
-    Later(Forwarder),
-    Now(Forwarding),
 }
 
 impl BlobWriter {
@@ -448,33 +425,7 @@ impl BlobWriter {
             let text = format!("the file exceeds the size limit of {} bytes", self.size_max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
-        self.partial.write(bytes, &self.store)?;
-        self.forward();
-        Ok(())
-    }
-
-    /// Forwards the blob to peers while it is being written, if it grows large enough.
-    #[must_use]
-    pub fn forwarded_by(mut self, forwarder: Forwarder) -> BlobWriter {
-        self.forward = Forward::Later(forwarder);
-        self
-    }
-
-    pub(crate) fn forward_never(&mut self) {
-        self.forward = Forward::Never;
-    }
-
-    fn forward(&mut self) {
-        let length = self.partial.length();
-        if let Forward::Later(forwarder) = &self.forward
-            && length >= forward::SIZE_MIN
-        {
-            let forwarding = Forwarding::begin(forwarder, &self.store, self.partial.path());
-            self.forward = forwarding.map_or(Forward::Never, Forward::Now);
-        }
-        if let Forward::Now(forwarding) = &self.forward {
-            forwarding.written(length);
-        }
+        self.partial.write(bytes, &self.store)
     }
 
     /// Makes the blob durable and installs it in the store.
@@ -484,9 +435,6 @@ impl BlobWriter {
     /// Fails on a disk error, leaving nothing behind.
     pub fn finish(self) -> io::Result<BlobReference> {
         let reference = self.partial.reference();
-        if let Forward::Now(forwarding) = self.forward {
-            forwarding.complete(reference.digest);
-        }
         self.partial.finish(&self.store, &reference.digest)?;
         Ok(reference)
     }

@@ -1,14 +1,15 @@
-//! Streams files to sockets. Data in the page cache is read directly on the async thread. Anything else is read on
+//! Streams blobs to sockets. Data in the page cache is read directly on the async thread. Anything else is read on
 //! blocking threads, one chunk ahead of the socket.
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::BlobReference;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::BlobStore;
@@ -17,19 +18,14 @@ use super::checksums::{CHUNK_BYTES, ChunkHasher, ChunkSums};
 use crate::tasks::blocking::{BlockingTask, blocking};
 
 /// The task yields after this many consecutive chunks from the page cache.
-const YIELD_INTERVAL: u32 = 4;
+const YIELD_INTERVAL: u64 = 4;
 /// A full read of a larger blob is hashed while it is sent, because hashing first could make the client time out.
 const HASHED_FIRST_BYTES_MAX: u64 = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
-/// Streams `length` bytes of a file, starting at `offset`. Ends with an error if the file is too short.
+/// Streams `length` bytes of a blob, starting at `offset`. Verifies each chunk before it is sent.
 ///
 /// Memory use is a few 256 KiB chunks, regardless of length. A blocking thread is used only during a read, never while
 /// waiting for the socket, so slow clients cannot exhaust the thread pool.
-pub fn file_stream(file: File, offset: u64, length: u64) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    stream(FileReader::new(Arc::new(file), offset, length, None))
-}
-
-/// Like [`file_stream`], for a blob. Verifies each chunk before it is sent.
 ///
 /// If the chunk checksums are not cached, the blob is hashed first. A full read above [`HASHED_FIRST_BYTES_MAX`] is
 /// instead hashed on the fly, and its last chunk is sent only if the digest matches. A corrupt blob ends the stream
@@ -51,9 +47,11 @@ pub async fn blob_stream(
         None if length == blob.size && length > HASHED_FIRST_BYTES_MAX => Method::Digest(Box::default()),
         None => Method::Chunks(hash_first(store, &file, blob).await?),
     };
-    let mut reader = FileReader::new(file, offset, length, Some(Check { store: store.clone(), blob, method }));
-    let first = reader.next().await.transpose()?;
-    Ok(futures_util::stream::iter(first.map(Ok)).chain(stream(reader)))
+    let range = offset..offset.saturating_add(length);
+    let reader = BlobReader { store: store.clone(), file, blob, method, range, buffers: Buffers::default() };
+    let (first, rest) = Reading::Cached(reader).next().await?.unzip();
+    let rest = stream::try_unfold(rest.unwrap_or(Reading::Done), Reading::next);
+    Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
 async fn hash_first(store: &BlobStore, file: &Arc<File>, blob: BlobReference) -> io::Result<ChunkSums> {
@@ -77,33 +75,48 @@ fn corrupt(store: &BlobStore, blob: BlobReference) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("blob {} is corrupt", blob.digest))
 }
 
-fn stream(reader: FileReader) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    futures_util::stream::unfold(reader, |mut reader| async move {
-        let chunk = reader.next().await?;
-        Some((chunk, reader))
-    })
-}
-
 /// The state of a stream.
-struct FileReader {
-    file: Arc<File>,
-    /// The offset of the next byte to send.
-    at: u64,
-    end: u64,
-    /// The read-ahead of the next chunk. It owns the [`Check`] while it runs.
-    ahead: Option<BlockingTask<(io::Result<Bytes>, Option<Check>)>>,
-    /// `None` if the file is not a blob.
-    check: Option<Check>,
-    buffers: Buffers,
-    /// Number of chunks read since the task last yielded.
-    since_yield: u32,
+enum Reading {
+    /// Every chunk so far was in the page cache.
+    Cached(BlobReader),
+    /// A blocking thread is reading the next chunk.
+    Ahead(BlockingTask<io::Result<(Bytes, BlobReader)>>),
+    Done,
 }
 
-/// Verifies the chunks of a blob.
-struct Check {
+impl Reading {
+    fn ahead(mut reader: BlobReader) -> Reading {
+        if reader.range.is_empty() {
+            return Reading::Done;
+        }
+        Reading::Ahead(blocking(move || Ok((reader.read()?, reader))))
+    }
+
+    async fn next(mut self) -> io::Result<Option<(Bytes, Reading)>> {
+        if let Reading::Cached(mut reader) = self {
+            if reader.chunk_index() % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
+                tokio::task::yield_now().await;
+            }
+            self = match reader.read_cached() {
+                Some(chunk) => return Ok(Some((chunk?, Reading::Cached(reader)))),
+                None => Reading::ahead(reader),
+            };
+        }
+        let Reading::Ahead(task) = self else { return Ok(None) };
+        let (chunk, reader) = task.await??;
+        Ok(Some((chunk, Reading::ahead(reader))))
+    }
+}
+
+/// Reads and verifies whole chunks, even if only part of one is sent.
+struct BlobReader {
     store: BlobStore,
+    file: Arc<File>,
     blob: BlobReference,
     method: Method,
+    /// The bytes that remain to be sent.
+    range: Range<u64>,
+    buffers: Buffers,
 }
 
 enum Method {
@@ -111,109 +124,61 @@ enum Method {
     Digest(Box<ChunkHasher>),
 }
 
-impl Check {
-    /// Returns the chunk at offset `start` if it is intact.
-    fn verify(&mut self, start: u64, chunk: io::Result<Bytes>) -> io::Result<Bytes> {
-        debug_assert!(start.is_multiple_of(CHUNK_BYTES as u64), "blobs are verified in whole chunks");
-        let is_intact = match (&chunk, &mut self.method) {
-            (Err(error), _) => error.kind() != io::ErrorKind::UnexpectedEof,
-            (Ok(bytes), Method::Chunks(sums)) => {
-                sums.get((start / CHUNK_BYTES as u64) as usize) == Some(&xxh3_64(bytes))
-            }
-            (Ok(bytes), Method::Digest(hasher)) => {
-                debug_assert_eq!(hasher.length(), start, "a digest covers the chunks in order");
-                hasher.update(bytes);
-                hasher.length() < self.blob.size
-                    || self.store.chunks().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
-            }
-        };
-        if is_intact { chunk } else { Err(corrupt(&self.store, self.blob)) }
-    }
-}
-
-impl FileReader {
-    fn new(file: Arc<File>, offset: u64, length: u64, check: Option<Check>) -> FileReader {
-        let end = offset.saturating_add(length);
-        FileReader { file, at: offset, end, ahead: None, check, buffers: Buffers::default(), since_yield: 0 }
+impl BlobReader {
+    fn chunk_index(&self) -> u64 {
+        self.range.start / CHUNK_BYTES as u64
     }
 
-    /// Returns the offset and length of the next read. Blobs are read in whole chunks, even if only part of one is
-    /// sent.
+    /// Returns the offset and length of the next chunk.
     fn next_chunk(&self) -> (u64, usize) {
-        debug_assert!(self.ahead.is_none(), "the read-ahead holds the check, so this chunk would be unverified");
-        let (start, end) = match &self.check {
-            Some(check) => (self.at - self.at % CHUNK_BYTES as u64, check.blob.size.max(self.end)),
-            None => (self.at, self.end),
-        };
-        (start, (end - start).min(CHUNK_BYTES as u64) as usize)
+        debug_assert!(!self.range.is_empty(), "nothing is read after the end of the range");
+        let start = self.chunk_index() * CHUNK_BYTES as u64;
+        (start, (self.blob.size.max(self.range.end) - start).min(CHUNK_BYTES as u64) as usize)
     }
 
-    /// Trims the chunk at offset `start` to the requested range.
-    fn wanted(start: u64, chunk: &Bytes, at: u64, end: u64) -> Bytes {
-        chunk.slice((at - start) as usize..(end - start).min(chunk.len() as u64) as usize)
-    }
-
-    /// Reads the next chunk if it is in the page cache.
-    fn cached(&mut self) -> Option<io::Result<Bytes>> {
+    /// Reads the next chunk if there is one, and that needs neither the disk nor SHA-256.
+    fn read_cached(&mut self) -> Option<io::Result<Bytes>> {
+        if self.range.is_empty() || matches!(self.method, Method::Digest(_)) {
+            return None;
+        }
         let (start, length) = self.next_chunk();
         let mut buffer = self.buffers.take(length);
         // On an error or EOF, fall back to the blocking read, which reports it.
         read_cached(&self.file, buffer.as_mut_slice(), start).ok().filter(|read| *read == length)?;
-        let mut chunk = Ok(buffer.filled(length));
-        if let Some(check) = &mut self.check {
-            chunk = check.verify(start, chunk);
-        }
-        Some(chunk.map(|chunk| FileReader::wanted(start, &chunk, self.at, self.end)))
+        Some(self.verify(start, &buffer.filled(length)))
     }
 
-    fn read_ahead(&mut self) {
-        if self.ahead.is_none() && self.at < self.end {
-            let (start, length) = self.next_chunk();
-            let file = Arc::clone(&self.file);
-            let at = self.at;
-            let end = self.end;
-            let mut buffer = self.buffers.take(length);
-            let mut check = self.check.take();
-            self.ahead = Some(blocking(move || {
-                let mut chunk = file.read_exact_at(buffer.as_mut_slice(), start).map(|()| buffer.filled(length));
-                if let Some(check) = &mut check {
-                    chunk = check.verify(start, chunk);
-                }
-                (chunk.map(|chunk| FileReader::wanted(start, &chunk, at, end)), check)
-            }));
+    /// Reads the next chunk. Blocks.
+    fn read(&mut self) -> io::Result<Bytes> {
+        let (start, length) = self.next_chunk();
+        let mut buffer = self.buffers.take(length);
+        match self.file.read_exact_at(buffer.as_mut_slice(), start) {
+            Ok(()) => self.verify(start, &buffer.filled(length)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(corrupt(&self.store, self.blob)),
+            Err(error) => Err(error),
         }
     }
 
-    async fn next(&mut self) -> Option<io::Result<Bytes>> {
-        if self.at >= self.end {
-            return None;
-        }
-        // SHA-256 is too slow for an async thread.
-        if self.ahead.is_none() && !matches!(self.check, Some(Check { method: Method::Digest(_), .. })) {
-            self.since_yield += 1;
-            if self.since_yield >= YIELD_INTERVAL {
-                self.since_yield = 0;
-                tokio::task::yield_now().await;
+    /// Verifies the chunk at offset `start`, and advances past it. Returns the part that is in the range.
+    fn verify(&mut self, start: u64, chunk: &Bytes) -> io::Result<Bytes> {
+        debug_assert!(start.is_multiple_of(CHUNK_BYTES as u64), "blobs are verified in whole chunks");
+        let index = self.chunk_index() as usize;
+        let is_intact = match &mut self.method {
+            Method::Chunks(sums) => sums.get(index) == Some(&xxh3_64(chunk)),
+            Method::Digest(hasher) => {
+                debug_assert_eq!(hasher.length(), start, "a digest covers the chunks in order");
+                hasher.update(chunk);
+                hasher.length() < self.blob.size
+                    || self.store.chunks().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
             }
-            if let Some(chunk) = self.cached() {
-                self.advance(&chunk);
-                return Some(chunk);
-            }
+        };
+        if !is_intact {
+            return Err(corrupt(&self.store, self.blob));
         }
-        // From here on, chunks are read ahead on blocking threads.
-        self.read_ahead();
-        let read = self.ahead.take()?.await;
-        let chunk;
-        (chunk, self.check) = read.unwrap_or_else(|error| (Err(error.into()), None));
-        self.advance(&chunk);
-        self.read_ahead();
-        Some(chunk)
-    }
-
-    /// An error ends the stream.
-    fn advance(&mut self, chunk: &io::Result<Bytes>) {
-        self.at = chunk.as_ref().map_or(self.end, |bytes| self.at + bytes.len() as u64);
-        debug_assert!(self.at <= self.end, "the stream has sent more than the requested range");
+        let end = self.range.end.min(start + chunk.len() as u64);
+        let from = std::mem::replace(&mut self.range.start, end);
+        debug_assert!(from < end, "every chunk advances the stream");
+        Ok(chunk.slice((from - start) as usize..(end - start) as usize))
     }
 }
 
@@ -231,14 +196,13 @@ fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<usize> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
 
     use super::*;
 
     async fn collect(bytes: &[u8], offset: u64, length: u64) -> io::Result<Vec<u8>> {
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(bytes).unwrap();
-        let mut stream = std::pin::pin!(file_stream(file, offset, length));
+        let (_directory, store, blob) = stored(bytes);
+        let file = store.open_file(&blob.digest)?;
+        let mut stream = std::pin::pin!(blob_stream(&store, file, blob, offset, length).await?);
         let mut collected = Vec::new();
         while let Some(chunk) = stream.next().await {
             let chunk = chunk?;
@@ -259,7 +223,7 @@ mod tests {
     #[tokio::test]
     async fn fails_on_truncated_file() {
         let error = collect(b"abc", 0, 10).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 
     fn stored(bytes: &[u8]) -> (tempfile::TempDir, BlobStore, BlobReference) {
@@ -327,10 +291,10 @@ mod tests {
             tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build().unwrap();
         runtime.block_on(async {
             let mut waiting = Vec::new();
+            let (_directory, store, blob) = stored(&vec![7; 4 * CHUNK_BYTES]);
             for _ in 0..8 {
-                let mut file = tempfile::tempfile().unwrap();
-                file.write_all(&vec![7; 8 * CHUNK_BYTES]).unwrap();
-                let mut stream = Box::pin(file_stream(file, 0, 8 * CHUNK_BYTES as u64));
+                let file = store.open_file(&blob.digest).unwrap();
+                let mut stream = Box::pin(blob_stream(&store, file, blob, 0, blob.size).await.unwrap());
                 assert_eq!(stream.next().await.unwrap().unwrap().len(), CHUNK_BYTES);
                 waiting.push(stream);
             }
