@@ -137,7 +137,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
     }
     let (key, request, serial) = match deduplication {
         Deduplication::Key(key, request) => (key, request, None),
-        Deduplication::Serial(_) if !matches!(operation, Operation::Sql { media: None, .. }) => {
+        Deduplication::Serial(_) if !operation.may_have_serial() => {
             return Err(DecodeError::Serial);
         }
         Deduplication::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
@@ -145,39 +145,56 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
     Ok(Command { origin, author, serial, counters, limits, keyed: KeyedOperation { key, request, operation } })
 }
 
-/// The variant index of [`Operation::Script`].
-const SCRIPT: u32 = 5;
+/// The variants of [`DatabaseOperation`](crate::DatabaseOperation), in the same order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[allow(missing_docs)]
+pub enum Kind {
+    Sql,
+    Transaction,
+    Script,
+    Large,
+    KeepChanges,
+    Compare,
+    ReserveRowids,
+    SetTransactionMode,
+}
 
-/// Returns true if the encoded command is a script. Decodes only a prefix.
-pub fn is_script(bytes: &[u8]) -> bool {
-    let head = postcard::take_from_bytes::<(CommandHead, u32)>(bytes.get(1..).unwrap_or_default());
-    matches!(head, Ok(((_, SCRIPT), _)))
+/// The start of an encoded [`Operation::Database`]. Other operations fail to decode as this type.
+#[derive(Deserialize)]
+enum OperationHead<Name> {
+    Database(Name, Kind),
 }
 
 /// Returns the first statement of an encoded command that has a [`Serial`], and is therefore plain SQL. Decodes only a
 /// prefix.
 pub fn first_sql(bytes: &[u8]) -> Option<&str> {
-    // Operation variant, database name, statement count, first statement.
-    match postcard::take_from_bytes::<(CommandHead, (u32, &str, usize, &str))>(bytes.get(1..)?).ok()? {
-        (((_, _, Deduplication::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
+    // A batch starts with its statement count.
+    match postcard::from_bytes::<(CommandHead, OperationHead<&str>, usize, &str)>(bytes.get(1..)?).ok()? {
+        ((_, _, Deduplication::Serial(_), ..), OperationHead::Database(_, Kind::Sql), 1.., sql) => Some(sql),
         _ => None,
     }
 }
 
-/// Returns the idempotency key, if any, and the target database of an encoded command. Decodes only a prefix. Returns
-/// `None` for catalogue changes, account changes and invalid input.
-pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
-    /// The [`Operation`] variants whose first field is a database name.
-    const WITH_DATABASE: [u32; 6] = [0, 2, 4, SCRIPT, 8, 10];
+/// What routing needs to know about an [`Operation::Database`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The idempotency key, or `None` if the command has a [`Serial`].
+    pub key: Option<IdempotencyKey>,
+    /// The database name.
+    pub db: DatabaseName,
+    /// The kind of operation.
+    pub kind: Kind,
+}
+
+/// Returns the target of an encoded command, or `None` for an [`Operation::Catalogue`] and for invalid input. Decodes only
+/// a prefix.
+pub fn target(bytes: &[u8]) -> Option<Target> {
     let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
-    let (((_, _, deduplication, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
-    if !WITH_DATABASE.contains(&variant) {
-        return None;
-    }
-    let (db, _) = postcard::take_from_bytes(rest).ok()?;
+    let ((_, _, deduplication, ..), OperationHead::Database(db, kind)): (CommandHead, _) =
+        postcard::from_bytes(body).ok()?;
     match deduplication {
-        Deduplication::Key(key, _) => Some((Some(key), db)),
-        Deduplication::Serial(_) => Some((None, db)),
+        Deduplication::Key(key, _) => Some(Target { key: Some(key), db, kind }),
+        Deduplication::Serial(_) => Some(Target { key: None, db, kind }),
     }
 }
 
@@ -207,8 +224,8 @@ mod tests {
     use super::*;
     use crate::access::Proof;
     use crate::{
-        AccessChange, AccountName, Arguments, CatalogueChange, DatabaseName, FileId, Identity, MediaChange,
-        ResultDigest, ResultParts, Slot, Statement, Transaction, TransactionStep, Value,
+        AccessChange, AccountName, Arguments, Batch, CatalogueChange, DatabaseName, DatabaseOperation, FileId,
+        Identity, MediaChange, ResultDigest, ResultParts, Slot, Statement, Transaction, TransactionStep, Value,
     };
 
     fn command() -> Command {
@@ -221,17 +238,15 @@ mod tests {
             keyed: KeyedOperation {
                 key: IdempotencyKey::new("k1").unwrap(),
                 request: Digest::of(b"request"),
-                operation: Operation::Sql {
-                    db: DatabaseName::new("shop").unwrap(),
+                operation: Batch {
                     statements: vec![Statement {
                         sql: "INSERT INTO t VALUES(?, ?)".into(),
                         arguments: Arguments::Positional(vec![Value::Real(0.5), Value::Null]),
                         expect: None,
                     }],
-                    deferred_foreign_keys: false,
-                    media: None,
-                    autocommit: false,
-                },
+                    ..Batch::default()
+                }
+                .on(DatabaseName::new("shop").unwrap()),
             },
         }
     }
@@ -263,35 +278,33 @@ mod tests {
 
     #[test]
     fn decodes_target_from_prefix() {
-        let Operation::Sql { db, statements, .. } = command().keyed.operation else { panic!("expected SQL") };
-        let sql = |media| Operation::Sql {
-            db: db.clone(),
-            statements: statements.clone(),
-            deferred_foreign_keys: true,
-            media,
-            autocommit: false,
-        };
-        let steps = Vec::new();
+        let Operation::Database(db, sql) = command().keyed.operation else { panic!("expected SQL") };
         let transaction =
-            Transaction { db: db.clone(), began: Slot(7), foreign_keys: true, counters: Counters::default(), steps };
+            Transaction { began: Slot(7), foreign_keys: true, counters: Counters::default(), steps: Vec::new() };
         let blob = crate::BlobReference { digest: Digest::of(b"large"), size: 5 };
-        let operations = [
-            (Operation::Large { db: db.clone(), blob, earliest_ms: 7 }, true),
-            (sql(None), true),
-            (sql(Some(MediaChange::Delete { file_id: FileId::new("cat").unwrap() })), true),
-            (Operation::Transaction(transaction), true),
-            (Operation::KeepChanges { db: db.clone(), keep: true }, true),
-            (Operation::ReserveRowids { db: db.clone(), table: "t".to_owned(), count: 1, gap: 0 }, true),
-            (Operation::Script { db: db.clone(), text: crate::script::ScriptText::Inline(Vec::new()) }, true),
-            (Operation::Catalogue(CatalogueChange::Delete { name: db.clone(), discard_keys: false }), false),
-            (Operation::Access(AccessChange::DeleteAccount { name: AccountName::new("ada").unwrap() }), false),
+        let media = Some(MediaChange::Delete { file_id: FileId::new("cat").unwrap() });
+        let of_database = [
+            (sql, Kind::Sql),
+            (DatabaseOperation::Sql(Batch { media, ..Batch::default() }), Kind::Sql),
+            (DatabaseOperation::Transaction(transaction), Kind::Transaction),
+            (DatabaseOperation::Script(crate::script::ScriptText::Inline(Vec::new())), Kind::Script),
+            (DatabaseOperation::Large { blob, earliest_ms: 7 }, Kind::Large),
+            (DatabaseOperation::KeepChanges { keep: true }, Kind::KeepChanges),
+            (DatabaseOperation::Compare, Kind::Compare),
+            (DatabaseOperation::ReserveRowids { table: "t".to_owned(), count: 1, gap: 0 }, Kind::ReserveRowids),
+            (DatabaseOperation::SetTransactionMode { concurrent: true }, Kind::SetTransactionMode),
         ];
-        for (operation, has_database) in operations {
+        let of_catalogue = [
+            (CatalogueChange::Delete { name: db.clone(), discard_keys: false }.into(), None),
+            (AccessChange::DeleteAccount { name: AccountName::new("ada").unwrap() }.into(), None),
+        ];
+        let of_database = of_database.map(|(operation, kind)| (operation.on(db.clone()), Some(kind)));
+        for (operation, kind) in of_database.into_iter().chain(of_catalogue) {
             let plain = Command { keyed: KeyedOperation { operation, ..command().keyed }, ..command() };
             let author = Some(Author { identity: Identity::Operator, ..Author::anyone(Some([10, 0, 0, 7].into())) });
             let serial = Some(Serial { number: 300, oldest: 299 });
             let expected = |key: Option<&str>| {
-                has_database.then(|| (key.map(|key| IdempotencyKey::new(key).unwrap()), db.clone()))
+                kind.map(|kind| Target { key: key.map(|key| IdempotencyKey::new(key).unwrap()), db: db.clone(), kind })
             };
             assert_eq!(target(&encode(&plain)), expected(Some("k1")), "{plain:?}");
             let counters = Counters { last_insert_rowid: 9, ..Counters::default() };
@@ -321,7 +334,8 @@ mod tests {
         let db = DatabaseName::new("shop").unwrap();
         let counters = Counters::default();
         let steps = vec![step(7), step(300), step(299)];
-        let operation = Operation::Transaction(Transaction { db, began: Slot(7), foreign_keys: true, counters, steps });
+        let operation =
+            DatabaseOperation::Transaction(Transaction { began: Slot(7), foreign_keys: true, counters, steps }).on(db);
         let transaction = Command { keyed: KeyedOperation { operation, ..command().keyed }, ..command() };
         let bytes = encode(&transaction);
         assert_eq!((earliest_ms(&bytes), decode(&bytes)), (300, Ok(transaction)));

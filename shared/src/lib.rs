@@ -55,9 +55,9 @@ pub use ids::{
     AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot, SqliteVersion,
 };
 pub use operation::{
-    Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation, MediaChange,
-    Operation, OperationResult, Outcome, ResultDigest, ResultParts, RowidRule, Statement, StatementResult, Transaction,
-    TransactionStep,
+    Arguments, Batch, BlobReference, CatalogueChange, CatalogueOperation, Counters, DatabaseOperation, Expectation,
+    InsertMode, KeyedOperation, MediaChange, Operation, OperationResult, Outcome, ResultDigest, ResultParts, RowidRule,
+    Statement, StatementResult, Transaction, TransactionStep,
 };
 pub use rejection::{Effect, Reason, Rejection};
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};

@@ -2,7 +2,9 @@
 
 use d3b::api::{MediaInfo, MediaList, SlotResponse};
 use d3b::position::{History, Position};
-use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement};
+use d3b::{
+    ApiError, Batch, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement,
+};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
@@ -246,13 +248,7 @@ async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> 
     let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
-    let operation = Operation::Sql {
-        db: db.clone(),
-        statements: Vec::new(),
-        deferred_foreign_keys: false,
-        media,
-        autocommit: false,
-    };
+    let operation = Batch { statements: Vec::new(), media, ..Batch::default() }.on(db.clone());
     let write = ctx.handle().write(operation, options).await?;
     let history = ctx.history(&db).await;
     body["slot"] = history.position(write.slot).0.into();
@@ -270,13 +266,7 @@ impl StoredFile {
     fn operation(&self, statements: Vec<Statement>) -> Operation {
         let media =
             MediaChange::Upload { file_id: self.file_id.clone(), blob: self.blob, media_type: self.media_type.clone() };
-        Operation::Sql {
-            db: self.db.clone(),
-            statements,
-            deferred_foreign_keys: false,
-            media: Some(media),
-            autocommit: false,
-        }
+        Batch { statements, media: Some(media), ..Batch::default() }.on(self.db.clone())
     }
 
     fn info(&self, position: Position) -> MediaInfo {

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Counters, DatabaseName, Digest, Operation, OperationResult};
+use d3b::{Batch, Counters, DatabaseName, DatabaseOperation, Digest, OperationResult};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -101,8 +101,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     }
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
-    let operation =
-        Operation::Sql { db: db.clone(), statements, deferred_foreign_keys, media: None, autocommit: false };
+    let operation = Batch { statements, deferred_foreign_keys, ..Batch::default() }.on(db.clone());
     let response = ctx.handle().write(operation, options).await?;
     let history = ctx.history(&db).await;
     let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
@@ -138,7 +137,7 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
     let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
     options.counters = counters;
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
-    let response = ctx.handle().write(Operation::Script { db: db.clone(), text }, options).await?;
+    let response = ctx.handle().write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
     let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];

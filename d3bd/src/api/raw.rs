@@ -1,8 +1,8 @@
 //! `POST /`: the original API. Its wire format is frozen so that old clients keep working.
 
 use d3b::{
-    ApiError, Arguments, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink, SinkClosed, Statement,
-    Value, ValueRef,
+    ApiError, Arguments, Batch, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
+    Statement, Value, ValueRef,
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -196,7 +196,7 @@ fn catalogue_query(example: &str) -> ApiError {
 
 fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange) -> Operation {
     let statements = statement.into_iter().collect();
-    Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media), autocommit: false }
+    Batch { statements, media: Some(media), ..Batch::default() }.on(db)
 }
 
 fn read_request(text: &str) -> Result<RawRequest> {

@@ -9,7 +9,7 @@ use d3b::functions::{Functions, Round, StepFunctions, row_size};
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey, Operation,
+    ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey,
     OperationResult, Reason, ResultParts, Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
@@ -388,8 +388,7 @@ impl Stream {
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
         self.check_results()?;
         self.abandon_rounds().await;
-        let operation =
-            Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None, autocommit };
+        let operation = Batch { statements, autocommit, ..Batch::default() }.on(self.db.clone());
         let reply = self.handle().write(operation, self.write_options()).await?;
         Ok(self.results(reply.result))
     }

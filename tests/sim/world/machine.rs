@@ -10,9 +10,10 @@ use d3b::command;
 use d3b::entry::Applied;
 use d3b::entry::{ChosenEntry, FingerprintRead};
 use d3b::{
-    Arguments, BlobReference, CatalogueChange, Code, Counters, DatabaseId, Digest, Expectation, FileId, IdempotencyKey,
-    MediaChange, Operation, OperationResult, Outcome, Rejection, ReplicaId, ResultDigest, ResultParts, RowidRule, Slot,
-    Statement, StatementResult, Transaction, TransactionStep, Value, mutant,
+    Arguments, Batch, BlobReference, CatalogueChange, CatalogueOperation, Code, Counters, DatabaseId,
+    DatabaseOperation, Digest, Expectation, FileId, IdempotencyKey, MediaChange, Operation, OperationResult, Outcome,
+    Rejection, ReplicaId, ResultDigest, ResultParts, RowidRule, Slot, Statement, StatementResult, Transaction,
+    TransactionStep, Value, mutant,
 };
 use d3b_driver::transactions::Snapshot;
 use d3b_engine::overlay::StepStamp;
@@ -21,7 +22,7 @@ use d3b_engine::{ApplyResult, Blobs};
 use super::SimMutant;
 use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{
-    self, ACCOUNT, ACCOUNTS, CHANGE, DATABASE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
+    self, ACCOUNT, ACCOUNTS, CHANGE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
 };
 use d3b_tests::rng::Random;
 
@@ -485,7 +486,7 @@ impl FakeData {
     /// Executes an operation atomically.
     fn execute(&mut self, operation: &Operation, mutant: Option<SimMutant>) -> Outcome {
         match operation {
-            Operation::Sql { statements, media, .. } => {
+            Operation::Database(_, DatabaseOperation::Sql(Batch { statements, media, .. })) => {
                 let mut undo = Vec::new();
                 let mut result = Ok(());
                 for statement in statements {
@@ -510,22 +511,24 @@ impl FakeData {
                     }
                 }
             }
-            Operation::Catalogue(CatalogueChange::Upload { name, owner, .. }) => {
+            Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::Upload { name, owner, .. })) => {
                 let replaced = self.database.replace(owner.parse().unwrap_or(0)).is_some();
                 Ok(OperationResult::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced })
             }
-            Operation::Catalogue(CatalogueChange::Delete { name, .. }) => match self.database.take() {
-                Some(_) => Ok(OperationResult::Catalogue {
-                    id: DatabaseId::derive(name, ""),
-                    name: name.clone(),
-                    replaced: false,
-                }),
-                None => Err(Rejection::new(Code::DatabaseNotFound, "no such database")),
-            },
-            Operation::Transaction(transaction) if transaction.steps.is_empty() => {
+            Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::Delete { name, .. })) => {
+                match self.database.take() {
+                    Some(_) => Ok(OperationResult::Catalogue {
+                        id: DatabaseId::derive(name, ""),
+                        name: name.clone(),
+                        replaced: false,
+                    }),
+                    None => Err(Rejection::new(Code::DatabaseNotFound, "no such database")),
+                }
+            }
+            Operation::Database(_, DatabaseOperation::Transaction(transaction)) if transaction.steps.is_empty() => {
                 Err(Rejection::new(Code::TransactionNotFound, "the transaction was aborted"))
             }
-            Operation::Transaction(transaction) => {
+            Operation::Database(_, DatabaseOperation::Transaction(transaction)) => {
                 let mut undo = Vec::new();
                 let result = self.replay(transaction, &mut undo, mutant);
                 if result.is_err() {
@@ -533,28 +536,14 @@ impl FakeData {
                 }
                 result.map(|()| OperationResult::Results(Vec::new()))
             }
-            Operation::ReserveRowids { count, gap, .. } => {
+            Operation::Database(_, DatabaseOperation::ReserveRowids { count, gap, .. }) => {
                 let unreserved = if mutant!(RowidReservedTwice) { 0 } else { self.unreserved };
                 let first = unreserved.max(self.next_rowid() + i64::from(*gap));
                 self.unreserved = first + i64::from(*count);
                 let rows = vec![vec![Value::Integer(first)]];
                 Ok(OperationResult::Results(vec![StatementResult { rows, ..StatementResult::default() }]))
             }
-            Operation::Access(_)
-            | Operation::KeepChanges { .. }
-            | Operation::Compare { .. }
-            | Operation::SetTransactionMode { .. }
-            | Operation::Quota { .. }
-            | Operation::Sink(_)
-            | Operation::Large { .. }
-            | Operation::Script { .. }
-            | Operation::Catalogue(
-                CatalogueChange::RawUpload { .. }
-                | CatalogueChange::RawDelete { .. }
-                | CatalogueChange::Restore { .. }
-                | CatalogueChange::Rename { .. }
-                | CatalogueChange::RestoreDatabase { .. },
-            ) => Err(Rejection::new(Code::BadRequest, "not supported by the fake")),
+            _ => Err(Rejection::new(Code::BadRequest, "not supported by the fake")),
         }
     }
 
@@ -563,7 +552,11 @@ impl FakeData {
         let command = entry.command.filter(|_| !entry.voided).map(command::decode)?.ok()?;
         let is_repeated = self.requests.contains_key(&command.keyed.key);
         match command.keyed.operation {
-            Operation::Catalogue(CatalogueChange::Upload { blob, .. }) if !is_repeated => blob,
+            Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::Upload { blob, .. }))
+                if !is_repeated =>
+            {
+                blob
+            }
             _ => None,
         }
     }
@@ -586,8 +579,8 @@ impl FakeData {
         };
         let Some(Ok(command)) = entry.command.map(command::decode) else { return applied };
         let keyed = command.keyed;
-        let is_forgotten =
-            mutant == Some(SimMutant::CommitRepeated) && matches!(keyed.operation, Operation::Transaction(_));
+        let is_forgotten = mutant == Some(SimMutant::CommitRepeated)
+            && matches!(keyed.operation, Operation::Database(_, DatabaseOperation::Transaction(_)));
         let outcome = match self.requests.get(&keyed.key).filter(|_| !is_forgotten) {
             Some((request, slot, outcome)) if *request == keyed.request => {
                 applied.executed_at = *slot;
@@ -624,20 +617,11 @@ impl FakeData {
 /// The disk space an operation needs in the fake.
 fn bytes_of(operation: &Operation) -> u64 {
     match operation {
-        Operation::Sql { statements, .. } => {
+        Operation::Database(_, DatabaseOperation::Sql(Batch { statements, .. })) => {
             100 * statements.iter().filter(|it| it.sql.as_str() != DELETE).count() as u64
         }
-        Operation::Transaction(transaction) => 100 * transaction.steps.len() as u64,
-        Operation::Access(_)
-        | Operation::KeepChanges { .. }
-        | Operation::Compare { .. }
-        | Operation::ReserveRowids { .. }
-        | Operation::SetTransactionMode { .. }
-        | Operation::Large { .. }
-        | Operation::Script { .. }
-        | Operation::Catalogue(_)
-        | Operation::Quota { .. }
-        | Operation::Sink(_) => 0,
+        Operation::Database(_, DatabaseOperation::Transaction(transaction)) => 100 * transaction.steps.len() as u64,
+        _ => 0,
     }
 }
 
@@ -706,7 +690,9 @@ impl Machine for Fake {
 
     fn is_poison(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return false };
-        let Operation::Sql { statements, .. } = command.keyed.operation else { return false };
+        let Operation::Database(_, DatabaseOperation::Sql(Batch { statements, .. })) = command.keyed.operation else {
+            return false;
+        };
         let kills = |statement: &Statement| {
             let kills_all = workload::statement(POISON, &[0], None);
             *statement == kills_all || *statement == workload::statement(POISON, &[u64::from(replica.0)], None)
@@ -794,13 +780,8 @@ impl Machine for Fake {
 
     fn overlay(&self, _execution: u32) -> Result<FakeOverlay, String> {
         let FakeData { accounts, unreserved, changed, .. } = *self.state;
-        let transaction = Transaction {
-            db: workload::name(DATABASE),
-            began: changed,
-            foreign_keys: true,
-            counters: Counters::default(),
-            steps: Vec::new(),
-        };
+        let transaction =
+            Transaction { began: changed, foreign_keys: true, counters: Counters::default(), steps: Vec::new() };
         let state =
             FakeData { accounts, transferred: self.state.transferred.clone(), unreserved, ..FakeData::default() };
         Ok(FakeOverlay { state, transaction, is_speculative: false, reserved: None })

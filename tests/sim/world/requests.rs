@@ -6,7 +6,7 @@ use bytes::Bytes;
 use d3b::Origin;
 use d3b::command;
 use d3b::operation::KeyedOperation;
-use d3b::{Code, Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
+use d3b::{Code, DatabaseOperation, Digest, IdempotencyKey, Outcome, ReplicaId, Slot};
 use d3b::{Command, Ticket};
 use d3b_driver::{Event, ReadRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
@@ -131,7 +131,7 @@ impl<M: Machine> World<M> {
                 let origin = Origin { replica: id, incarnation: identity.incarnation, ticket };
                 let client_key = request.key.clone().filter(|_| reservation.is_none());
                 let operation = reservation
-                    .or(transaction.map(Operation::Transaction))
+                    .or(transaction.map(|it| DatabaseOperation::Transaction(it).on(workload::name(workload::DATABASE))))
                     .unwrap_or_else(|| workload::operation(request.register, request.action, request.token, !M::REAL));
                 let busy_until = operation.waits_for_lock().then(|| Ticks(now.ticks.0 + busy_ms.min(timeout_ms)));
                 let blob = operation.blob();
@@ -143,7 +143,7 @@ impl<M: Machine> World<M> {
                     }
                     node.disk.blobs.put(reference, time);
                 }
-                let needs_serial = request.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
+                let needs_serial = request.key.is_none() && operation.may_have_serial();
                 let serial = needs_serial.then(|| process.serials.begin(ticket));
                 let key = client_key.unwrap_or_else(|| origin.key());
                 let digest = Digest::of(&request.token.to_le_bytes());

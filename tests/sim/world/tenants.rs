@@ -4,7 +4,7 @@
 //! replicas' fingerprints differ, or a token is lost or stored twice.
 
 use d3b::api::usage::QuotaSetting;
-use d3b::{CatalogueChange, Code, FileId, InsertMode, Operation, Outcome};
+use d3b::{Batch, CatalogueChange, CatalogueOperation, Code, FileId, InsertMode, Operation, Outcome};
 
 use super::workload::{self, TOKEN};
 use d3b_tests::rng::Random;
@@ -51,15 +51,12 @@ impl TenantRequest {
 
     pub fn operation(self, token: u64) -> Operation {
         let file_id = FileId::new(format!("tenant {token}")).expect("invalid file ID");
-        let sql = |name, sql, arguments: &[u64]| Operation::Sql {
-            db: workload::name(name),
-            statements: vec![workload::statement(sql, arguments, None)],
-            deferred_foreign_keys: false,
-            media: None,
-            autocommit: false,
+        let sql = |name, sql, arguments: &[u64]| {
+            Batch { statements: vec![workload::statement(sql, arguments, None)], ..Batch::default() }
+                .on(workload::name(name))
         };
         match self {
-            TenantRequest::Create(name) => Operation::Catalogue(CatalogueChange::Upload {
+            TenantRequest::Create(name) => Operation::from(CatalogueChange::Upload {
                 name: workload::name(name),
                 owner: "1".to_owned(),
                 file_id,
@@ -68,15 +65,13 @@ impl TenantRequest {
             }),
             TenantRequest::CreateTable(name) => sql(name, "CREATE TABLE done(token INTEGER)", &[]),
             TenantRequest::Insert(name) => sql(name, TOKEN, &[token]),
-            TenantRequest::Quota(name, bytes) => Operation::Quota {
+            TenantRequest::Quota(name, bytes) => Operation::Catalogue(CatalogueOperation::Quota {
                 db: Some(workload::name(name)),
                 setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::Bytes),
-            },
-            TenantRequest::Rename(name, to) => Operation::Catalogue(CatalogueChange::Rename {
-                name: workload::name(name),
-                to: workload::name(to),
-                file_id,
             }),
+            TenantRequest::Rename(name, to) => {
+                Operation::from(CatalogueChange::Rename { name: workload::name(name), to: workload::name(to), file_id })
+            }
         }
     }
 }

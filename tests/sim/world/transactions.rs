@@ -49,7 +49,7 @@ pub struct SimTransaction {
 pub enum TransactionPhase {
     Beginning,
     Running,
-    /// Its insert waits for rowids. See [`d3b::Operation::ReserveRowids`].
+    /// Its insert waits for rowids. See [`d3b::DatabaseOperation::ReserveRowids`].
     Reserving {
         count: u32,
         gap: u32,
@@ -299,8 +299,7 @@ impl<M: Machine> Transactions<'_, M> {
             Ok(Finished::Writes(statements)) => Ok(statements),
             Err(rejection) => Err(rejection),
         };
-        let (commit, proposed) =
-            Commit::new(&workload::name(DATABASE), statements).map_err(|_| Observed::Done(false))?;
+        let (commit, proposed) = Commit::new(statements).map_err(|_| Observed::Done(false))?;
         transaction.phase = TransactionPhase::Committing(Some(commit));
         Ok(proposed)
     }

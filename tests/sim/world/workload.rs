@@ -2,8 +2,8 @@
 //! covers them all.
 
 use d3b::{
-    Arguments, BlobReference, CatalogueChange, DatabaseName, Digest, Expectation, FileId, InsertMode, MediaChange,
-    Operation, Statement, Value,
+    Arguments, Batch, BlobReference, CatalogueChange, DatabaseName, DatabaseOperation, Digest, Expectation, FileId,
+    InsertMode, MediaChange, Operation, Statement, Value,
 };
 
 use super::tenants::TenantRequest;
@@ -113,13 +113,7 @@ pub fn statement(sql: &str, arguments: &[u64], expect: Option<Expectation>) -> S
 #[must_use]
 pub fn operation(register: Register, action: RegisterAction, token: u64, files: bool) -> Operation {
     let done = statement(TOKEN, &[token], None);
-    let sql = |statements, media| Operation::Sql {
-        db: name(DATABASE),
-        statements,
-        deferred_foreign_keys: false,
-        media,
-        autocommit: false,
-    };
+    let sql = |statements, media| Batch { statements, media, ..Batch::default() }.on(name(DATABASE));
     let one = Some(Expectation::RowsAffected(1));
     match (register, action) {
         (Register::Row(row), RegisterAction::Write(value)) => {
@@ -137,7 +131,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
         (Register::File(file), RegisterAction::Delete) => {
             sql(vec![done], Some(MediaChange::Delete { file_id: file_id(file) }))
         }
-        (Register::Database, RegisterAction::Write(value)) => Operation::Catalogue(CatalogueChange::Upload {
+        (Register::Database, RegisterAction::Write(value)) => Operation::from(CatalogueChange::Upload {
             name: name(TEMPORARY),
             owner: value.to_string(),
             file_id: FileId::new(format!("image {value}")).expect("invalid file ID"),
@@ -145,7 +139,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
             mode: InsertMode::Replace,
         }),
         (Register::Database, RegisterAction::Delete) => {
-            Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY), discard_keys: false })
+            Operation::from(CatalogueChange::Delete { name: name(TEMPORARY), discard_keys: false })
         }
         (Register::SetUp(step), RegisterAction::Write(_)) => set_up(step),
         (Register::Tenant(request), _) => request.operation(token),
@@ -159,31 +153,26 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
 /// Builds a rowid reservation for [`TRANSFERRED`].
 #[must_use]
 pub fn reservation(count: u32, gap: u32) -> Operation {
-    Operation::ReserveRowids { db: name(DATABASE), table: "transferred".to_owned(), count, gap }
+    DatabaseOperation::ReserveRowids { table: "transferred".to_owned(), count, gap }.on(name(DATABASE))
 }
 
 /// Builds a poison operation. See [`POISON`].
 #[must_use]
 pub fn poison(victim: u64) -> Operation {
     let statements = vec![statement(POISON, &[victim], None)];
-    Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media: None, autocommit: false }
+    Batch { statements, ..Batch::default() }.on(name(DATABASE))
 }
 
 /// One step in setting up [`DATABASE`]. The last step is only used with the real engine.
 fn set_up(step: usize) -> Operation {
     if step == 2 {
-        return Operation::KeepChanges { db: name(DATABASE), keep: true };
+        return DatabaseOperation::KeepChanges { keep: true }.on(name(DATABASE));
     }
     if step == 1 {
-        return Operation::Sql {
-            db: name(DATABASE),
-            statements: SCHEMA.iter().map(|sql| statement(sql, &[], None)).collect(),
-            deferred_foreign_keys: false,
-            media: None,
-            autocommit: false,
-        };
+        return Batch { statements: SCHEMA.iter().map(|sql| statement(sql, &[], None)).collect(), ..Batch::default() }
+            .on(name(DATABASE));
     }
-    Operation::Catalogue(CatalogueChange::Upload {
+    Operation::from(CatalogueChange::Upload {
         name: name(DATABASE),
         owner: "1".to_owned(),
         file_id: FileId::new("kv").expect("invalid file ID"),

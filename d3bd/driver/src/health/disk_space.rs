@@ -12,7 +12,10 @@
 
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::sql::StatementInfo;
-use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId, Slot};
+use d3b::{
+    BlobReference, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange, Operation,
+    ReplicaId, Slot,
+};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
 
@@ -92,39 +95,41 @@ pub enum Need {
 #[must_use]
 pub fn need(operation: &Operation) -> Need {
     match operation {
-        Operation::Sql { media: Some(MediaChange::Delete { .. }), .. }
-        | Operation::Access(_)
-        | Operation::Quota { .. }
-        | Operation::Sink(_)
-        | Operation::Compare { .. }
-        | Operation::ReserveRowids { .. }
-        | Operation::SetTransactionMode { .. } => Need::Little,
-        Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } => {
-            Need::Blob { here: 0, elsewhere: blob.size }
-        }
-        Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| it.sql.info().frees_space()) => {
-            Need::Removal
-        }
-        Operation::KeepChanges { keep: false, .. } => Need::Removal,
-        Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { keep: true, .. } => Need::Write,
-        // The rows in a blob are written to the WAL, and then to the database file.
-        Operation::Script { .. } | Operation::Large { .. } => {
-            operation.blob().map_or(Need::Write, |blob| Need::Blob { here: blob.size, elsewhere: 2 * blob.size })
-        }
-        Operation::Catalogue(change) => match change {
+        Operation::Database(_, operation) => database_need(operation),
+        Operation::Catalogue(CatalogueOperation::Databases(change)) => match change {
             // Replacing a database with an empty one frees space too. If the name is new, the engine checks the budget.
             CatalogueChange::Delete { .. }
             | CatalogueChange::RawDelete { .. }
             | CatalogueChange::Upload { blob: None, mode: InsertMode::Replace, .. } => Need::Little,
-            CatalogueChange::Upload { blob: Some(blob), .. }
-            | CatalogueChange::RawUpload { blob, .. }
-            | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
-            // A restore has already checked that its files fit.
-            CatalogueChange::Upload { blob: None, .. }
-            | CatalogueChange::Restore { .. }
-            | CatalogueChange::Rename { .. } => Need::Write,
+            _ => change.blob().map_or(Need::Write, copied_blob),
         },
+        // A restore has already checked that its files fit.
+        Operation::Catalogue(CatalogueOperation::Restore { .. }) => Need::Write,
+        Operation::Catalogue(
+            CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Quota { .. },
+        ) => Need::Little,
     }
+}
+
+fn database_need(operation: &DatabaseOperation) -> Need {
+    use DatabaseOperation as D;
+    match operation {
+        D::Sql(batch) => match &batch.media {
+            Some(MediaChange::Delete { .. }) => Need::Little,
+            Some(MediaChange::Upload { blob, .. }) => Need::Blob { here: 0, elsewhere: blob.size },
+            None if batch.statements.iter().all(|it| it.sql.info().frees_space()) => Need::Removal,
+            None => Need::Write,
+        },
+        D::Compare | D::ReserveRowids { .. } | D::SetTransactionMode { .. } => Need::Little,
+        D::KeepChanges { keep: false } => Need::Removal,
+        D::Transaction(_) | D::KeepChanges { keep: true } => Need::Write,
+        D::Script(_) | D::Large { .. } => operation.blob().map_or(Need::Write, copied_blob),
+    }
+}
+
+/// The requirement of a blob whose contents are copied into a database.
+fn copied_blob(blob: BlobReference) -> Need {
+    Need::Blob { here: blob.size, elsewhere: 2 * blob.size }
 }
 
 /// Returns the member with the least free space, and its disk. Full disks are ignored if a majority of voters has
@@ -174,7 +179,7 @@ impl Disks {
         let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !StatementInfo::of(sql).frees_space());
         // A script's default limits grow with its length, so it always needs a budget.
         if !is_usual
-            && d3b::command::is_script(command)
+            && d3b::command::target(command).is_some_and(|it| it.kind == d3b::command::Kind::Script)
             && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
         {
             return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
@@ -184,7 +189,9 @@ impl Disks {
         let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
         let operation = decoded.map(|command| command.keyed.operation);
         let need = operation.as_ref().map_or(Need::Write, need);
-        if let Some(Operation::Catalogue(_)) = operation {
+        if let Some(Operation::Catalogue(CatalogueOperation::Databases(_) | CatalogueOperation::Restore { .. })) =
+            operation
+        {
             // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
             let free = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
             return budget(free, disk.database, 0, WriteLimits::DEFAULT);

@@ -1,7 +1,7 @@
 //! Decides how the scrubber checks each database, so that replicas compute content digests at the same slot.
 //!
 //! An idle database is at the same slot everywhere, and each replica scrubs it on its own schedule. A busy database is not. For those,
-//! the leader appends an [`Operation::Compare`](d3b::Operation::Compare) entry, and every replica scrubs the snapshot at that entry,
+//! the leader appends an [`DatabaseOperation::Compare`](d3b::DatabaseOperation::Compare) entry, and every replica scrubs the snapshot at that entry,
 //! as in CockroachDB's consistency checker. Either way the digests are gossiped, and the majority decides.
 //!
 //! A database gets at most one such entry per scrub round, and only after a write. The entry is not a write itself, so the log of an

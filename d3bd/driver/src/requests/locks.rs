@@ -145,7 +145,9 @@ impl Locks {
     /// Decides whether a write may be proposed now. It waits at most `hold`, and ignores the lock if that is `None`.
     pub(crate) fn admit(&mut self, write: PendingCommand, hold: Option<Ticks>, now: Ticks) -> Admission {
         let Some(hold) = hold.filter(|_| !self.queues.is_empty()) else { return Admission::Propose(write) };
-        let Some((key, db)) = command::target(&write.command) else { return Admission::Propose(write) };
+        let Some(command::Target { key, db, .. }) = command::target(&write.command) else {
+            return Admission::Propose(write);
+        };
         let Some(queue) = self.queues.get_mut(&db) else { return Admission::Propose(write) };
         let Some(holder) = &queue.holder else {
             queue.predecessors.clear();
@@ -349,7 +351,7 @@ impl LockRequests {
 #[cfg(test)]
 mod tests {
     use d3b::command::{Command, Origin};
-    use d3b::{Counters, Digest, KeyedOperation, Operation};
+    use d3b::{Counters, Digest, KeyedOperation};
 
     use super::*;
 
@@ -380,7 +382,7 @@ mod tests {
 
         /// Submits a write with the key of transaction `id`. Returns whether it was proposed at once.
         fn write(&mut self, db: &str, id: u64) -> bool {
-            let operation = Operation::KeepChanges { db: DatabaseName::new(db).unwrap(), keep: true };
+            let operation = d3b::DatabaseOperation::KeepChanges { keep: true }.on(DatabaseName::new(db).unwrap());
             let keyed = KeyedOperation { key: owner(0, id).key, request: Digest([0; 32]), operation };
             let origin = Origin { replica: ME, incarnation: 1, ticket: Ticket(id) };
             let command =

@@ -46,12 +46,11 @@ impl Commit {
     /// # Errors
     ///
     /// Returns any other error of the host.
-    pub fn new(db: &DatabaseName, reply: Result<Transaction, Rejection>) -> Result<(Commit, Transaction), Rejection> {
+    pub fn new(reply: Result<Transaction, Rejection>) -> Result<(Commit, Transaction), Rejection> {
         match reply {
             Ok(transaction) => Ok((Commit { is_counted: true }, transaction)),
             Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
                 let empty = Transaction {
-                    db: db.clone(),
                     began: Slot::ZERO,
                     foreign_keys: true,
                     counters: Counters::default(),

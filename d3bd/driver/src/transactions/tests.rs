@@ -108,7 +108,7 @@ fn refused_commit_does_not_discount_an_earlier_one() {
     host.leave(NOW, &mut turn);
     // The first coordinator has crashed, and the second cannot reach the host.
     let unreachable: Result<Transaction, _> = Err(Rejection::new(Code::NotReady, "unreachable"));
-    let (commit, proposed) = Commit::new(&db(), unreachable).unwrap();
+    let (commit, proposed) = Commit::new(unreachable).unwrap();
     assert!(proposed.steps.is_empty());
     assert_eq!(commit.settlement(Some(Rejection::new(Code::Busy, "locked"))), None);
     assert_eq!(host.roll_back(turn.id(), &db()), Ok(true));

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, PublicKey, Tenant, Token};
 use d3b::{
-    AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Operation, Rejection, Rights, Role, Slot,
-    StatementResult,
+    AccessChange, AccountName, Author, CatalogueOperation, Code, DatabaseName, Digest, Identity, Operation, Rejection,
+    Rights, Role, Slot, StatementResult,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
 use rusqlite::{CachedStatement, Connection, OptionalExtension, Row, params};
@@ -391,7 +391,7 @@ pub(crate) fn auth_failure(
     let is_allowed = match operation {
         _ if tenant_of(author).is_some_and(|tenant| !rights.include(tenant.role, &tenant.db)) => false,
         // Authorized separately, by `check_author` and `check_admin`.
-        Operation::Access(_) | Operation::Sink(_) => true,
+        Operation::Catalogue(CatalogueOperation::Access(_) | CatalogueOperation::Sink(_)) => true,
         _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
         _ => rights.include(Role::Writer, &operation.subject()),
     };

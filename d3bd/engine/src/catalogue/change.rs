@@ -6,14 +6,19 @@
 use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
-use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Operation, OperationResult, Outcome, Rejection};
+use d3b::{
+    BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Operation,
+    OperationResult, Rejection, StatementResult,
+};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
 
 use super::restore::{BackupLookup, LocalBackup};
 use super::revoked::Revoked;
+use super::{access, quotas, sinks};
 use crate::Blobs;
-use crate::database::Database;
-use crate::database::apply::{self, Conclusion, Execution};
+use crate::database::apply::{self, Conclusion, Execution, atomically};
+use crate::database::{Database, media};
 use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
 
@@ -43,23 +48,47 @@ impl CatalogueWork {
         blobs: &dyn Blobs,
     ) -> Result<Execution, ApplyError> {
         let operation = &entry.keyed.operation;
-        let execution = match (operation, operation.database()) {
-            (Operation::Catalogue(change), _) => match (apply::conclude_by_key(catalogue, entry)?, change) {
-                (Some(conclusion), _) => Execution::Done(conclusion),
-                (None, CatalogueChange::Restore { manifest }) => self.restore(catalogue, entry, *manifest, blobs)?,
-                (None, change) => change_rows(catalogue, entry, change)?,
-            },
-            (_, db) if db.is_catalogue() => apply::execute(catalogue, entry, None)?,
-            (_, db) => apply::reject_unknown_database(catalogue, entry, &db)?,
+        if let Some(conclusion) = apply::conclude_by_key(catalogue, entry)? {
+            return Ok(Execution::Done(conclusion));
+        }
+        let execution = match operation {
+            Operation::Catalogue(operation) => self.execute_fresh(catalogue, entry, operation, blobs)?,
+            Operation::Database(db, operation) => {
+                let change = entry.keyed.operation.batch().map(media::describe).unwrap_or_default();
+                let result = execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results);
+                conclude(catalogue, entry, result, &change)?
+            }
         };
-        if let Execution::Done(Conclusion { outcome: Ok(_), executed_at, .. }) = &execution
-            && *executed_at == entry.slot
-            && operation.changes_accounts()
-        {
+        if matches!(execution, Execution::Done(Conclusion { outcome: Ok(_), .. })) && operation.changes_accounts() {
             self.revoked.changed = entry.slot;
             super::set_revoked(catalogue, &self.revoked)?;
         }
         Ok(execution)
+    }
+
+    /// Executes an operation that is not a duplicate.
+    fn execute_fresh(
+        &self,
+        catalogue: &mut Database,
+        entry: Entry<'_>,
+        operation: &CatalogueOperation,
+        blobs: &dyn Blobs,
+    ) -> Result<Execution, ApplyError> {
+        let (results, change) = match operation {
+            CatalogueOperation::Databases(change) => return change_rows(catalogue, entry, change),
+            CatalogueOperation::Restore { manifest } => return self.restore(catalogue, entry, *manifest, blobs),
+            CatalogueOperation::Access(change) => {
+                (atomically(catalogue, entry, false, |it| access::change(it, entry, change)), access::describe(change))
+            }
+            CatalogueOperation::Sink(change) => {
+                (atomically(catalogue, entry, false, |it| sinks::change(it, entry, change)), sinks::describe(change))
+            }
+            CatalogueOperation::Quota { db, setting } => {
+                let set = atomically(catalogue, entry, false, |it| quotas::change(it, entry, db.as_ref(), *setting));
+                (set.map(|()| Vec::new()), format!("quota {} {setting}", db.as_ref().map_or("", DatabaseName::as_str)))
+            }
+        };
+        conclude(catalogue, entry, results.map(OperationResult::Results), &change)
     }
 
     /// Restores a backup, if the catalogue is empty.
@@ -80,7 +109,7 @@ impl CatalogueWork {
         let (from, names) = backup.open()?;
         // Released by the commit that follows this entry.
         catalogue.run_own("/*d3b*/SAVEPOINT d3b_change")?;
-        let new_ids = match apply::atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
+        let new_ids = match atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
             Ok(new_ids) => new_ids,
             Err(error) => return conclude(catalogue, entry, Err(error), &change),
         };
@@ -104,10 +133,35 @@ impl CatalogueWork {
     }
 }
 
+/// Executes a database operation whose name does not resolve to a user database. The catalogue itself accepts only plain SQL.
+fn execute_as_database(
+    catalogue: &mut Database,
+    entry: Entry<'_>,
+    db: &DatabaseName,
+    operation: &DatabaseOperation,
+) -> Result<Vec<StatementResult>, OperationError> {
+    if !db.is_catalogue() {
+        return Err(super::not_found(db).into());
+    }
+    let DatabaseOperation::Sql(batch) = operation else {
+        let detail = "the catalogue does not support scripts, transactions, large batches, settings or a change feed";
+        let hint = "send statements separately; d3bctl log shows which databases were created and dropped";
+        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
+    };
+    let mode = if access::has_accounts(catalogue)? { Mode::ReplicatedRead } else { Mode::OneTable };
+    apply::execute_batch(catalogue, entry, batch, mode).map_err(|error| match error {
+        OperationError::Rejected(rejection) if rejection.code == Code::StatementDenied => {
+            let hint = "create and drop databases with d3bctl, or PUT /v1/db/NAME/file and DELETE /v1/db/NAME";
+            rejection.with_hint(hint).into()
+        }
+        other => other,
+    })
+}
+
 /// Updates the catalogue rows to create, replace, rename or drop a database.
 fn change_rows(catalogue: &mut Database, entry: Entry<'_>, change: &CatalogueChange) -> Result<Execution, ApplyError> {
     // Replacing or dropping a database frees space, so only a new database is checked against the write budget.
-    let result = apply::atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
+    let result = atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
         let changed = super::change(catalogue, entry, change)?;
         let is_new = changed.replaced.is_none() && !matches!(change, CatalogueChange::Rename { .. });
         if let Some(budget) = entry.budget.filter(|it| is_new && it.bytes < NEW_DATABASE_BYTES) {
@@ -130,11 +184,5 @@ fn conclude(
     result: Result<OperationResult, OperationError>,
     change: &str,
 ) -> Result<Execution, ApplyError> {
-    let outcome: Outcome = match result {
-        Ok(result) => Ok(result),
-        Err(OperationError::Rejected(rejection)) if catalogue.has_ended() => return Ok(Execution::Ended(rejection)),
-        Err(OperationError::Rejected(rejection)) => Err(rejection),
-        Err(OperationError::Failed(error)) => return Err(error.into()),
-    };
-    Ok(Execution::Done(apply::conclude(catalogue, entry, outcome, change)?))
+    Ok(apply::conclude_attempt(catalogue, entry, result, change)?)
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use d3b::entry::Applied;
 use d3b::lineage::RestoreOrigin;
-use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation};
+use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName};
 use d3b_sqlite::context::OperationContext;
 use rusqlite::Connection;
 
@@ -112,10 +112,7 @@ impl FileTask {
     fn export(&mut self, watermarks: &Watermarks, entry: Entry<'_>) -> Result<(), InstallError> {
         let Inheritance { source, unapplied } = &self.inheritance;
         let discards_keys = self.is_voided
-            || matches!(
-                entry.keyed.operation,
-                Operation::Catalogue(CatalogueChange::Delete { discard_keys: true, .. })
-            );
+            || matches!(entry.keyed.operation.change(), Some(CatalogueChange::Delete { discard_keys: true, .. }));
         let mut export = match (std::mem::replace(&mut self.stage, TaskStage::Started), source) {
             (TaskStage::Exporting(export), _) => export,
             _ if discards_keys => Box::new(KeyExport::discarded(entry)),

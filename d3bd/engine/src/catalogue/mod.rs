@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use d3b::lineage::RestoreOrigin;
 use d3b::position::PositionOffset;
 use d3b::{
-    CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection, Slot, Statement,
-    StatementResult,
+    CatalogueChange, CatalogueOperation, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection,
+    Slot, Statement, StatementResult,
 };
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -278,7 +278,7 @@ pub(crate) fn created_by(
     slot: Slot,
     operation: &Operation,
 ) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
-    if matches!(operation, Operation::Catalogue(CatalogueChange::Restore { .. })) {
+    if matches!(operation, Operation::Catalogue(CatalogueOperation::Restore { .. })) {
         return Ok(None);
     }
     let sql = "/*d3b*/SELECT id, coalesce((SELECT name FROM sqlite_d3b_former_names WHERE id = h.id ORDER BY until_slot), name) \
@@ -375,9 +375,6 @@ pub(crate) fn change(
         CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
         CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
-        CatalogueChange::Restore { .. } => {
-            Err(Rejection::new(Code::Internal, "a cluster restore cannot be applied as a row change").into())
-        }
     }
 }
 

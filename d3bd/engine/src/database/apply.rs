@@ -13,8 +13,8 @@ use std::sync::Arc;
 use d3b::api::usage::quota_exceeded;
 use d3b::script::ScriptText;
 use d3b::{
-    BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
-    Statement, StatementResult, Transaction, mutant,
+    Batch, BlobReference, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, OperationResult, Outcome,
+    Rejection, Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
@@ -25,8 +25,6 @@ use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::txid::TxidSource;
 use rusqlite::ErrorCode;
 
-use crate::catalogue;
-use crate::catalogue::{access, quotas, sinks};
 use crate::database::Database;
 use crate::database::changes::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
@@ -59,13 +57,16 @@ pub(crate) struct Conclusion {
     pub fingerprint: Fingerprint,
 }
 
-/// Executes an SQL operation in the open transaction. `file` is the operation's blob, if it needs one.
+/// Executes an entry on a user database, in the open transaction. `file` is the operation's blob, if it needs one.
 pub(crate) fn execute(
     database: &mut Database,
     entry: Entry<'_>,
     file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
-    let execution = execute_operation(database, entry, file)?;
+    let execution = match conclude_by_key(database, entry)? {
+        Some(conclusion) => Execution::Done(conclusion),
+        None => execute_fresh(database, entry, &entry.keyed.operation, file)?,
+    };
     if !database.guard.has_used_virtual() || matches!(execution, Execution::Ended(_)) {
         return Ok(execution);
     }
@@ -83,22 +84,10 @@ pub(crate) fn execute(
     }
 }
 
-fn execute_operation(
-    database: &mut Database,
-    entry: Entry<'_>,
-    file: Option<script::ScriptFile>,
-) -> rusqlite::Result<Execution> {
-    if let Some(conclusion) = conclude_by_key(database, entry)? {
-        return Ok(Execution::Done(conclusion));
-    }
-    execute_fresh(database, entry, &entry.keyed.operation, file)
-}
-
-/// Reads the SQL of an [`Operation::Large`].
+/// Reads the SQL of an [`DatabaseOperation::Large`].
 fn read_large(file: Option<script::ScriptFile>, blob: &BlobReference) -> Result<Operation, OperationError> {
-    // The catalogue's job opens no blob.
     let Some(file) = file.filter(|_| blob.size <= Operation::LARGE_BYTES_MAX) else {
-        let detail = format!("the operation is too large for this database: {} bytes", blob.size);
+        let detail = format!("the operation is too large: {} bytes", blob.size);
         return Err(Rejection::new(Code::TooLarge, detail).into());
     };
     let mut bytes = Vec::with_capacity(blob.size as usize);
@@ -115,26 +104,21 @@ fn execute_fresh(
     operation: &Operation,
     file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
-    let (statements, deferred_foreign_keys, media, autocommit) = match operation {
-        Operation::Large { blob, .. } => {
-            return match read_large(file, blob) {
-                Ok(operation) => execute_fresh(database, entry, &operation, None),
-                Err(error) => conclude_sql(database, entry, Err(error), ""),
-            };
-        }
-        Operation::Sql { statements, deferred_foreign_keys, media, autocommit, .. } => {
-            (statements, deferred_foreign_keys, media, *autocommit)
-        }
-        Operation::Transaction(transaction) => {
+    let Operation::Database(_, operation) = operation else {
+        unreachable!("the router sends catalogue operations to the catalogue");
+    };
+    let (results, change) = match operation {
+        DatabaseOperation::Sql(batch) => (execute_batch(database, entry, batch, Mode::Write), media::describe(batch)),
+        DatabaseOperation::Large { blob, .. } => match read_large(file, blob) {
+            Ok(operation) => return execute_fresh(database, entry, &operation, None),
+            Err(error) => (Err(error), String::new()),
+        },
+        DatabaseOperation::Transaction(transaction) => {
             let replayed = execute_transaction(database, entry, transaction);
             database.set_foreign_keys(true)?;
-            return conclude_sql(database, entry, replayed.map(|()| Vec::new()), "");
+            (replayed.map(|()| Vec::new()), String::new())
         }
-        Operation::Script { .. } if database.id == DatabaseId::catalogue() => {
-            let rejection = Rejection::new(Code::StatementDenied, "scripts cannot be run on the catalogue");
-            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
-        }
-        Operation::Script { text, .. } => {
+        DatabaseOperation::Script(text) => {
             let results = atomically(database, entry, false, |database| match text {
                 ScriptText::Inline(bytes) => script::run(database, &mut &bytes[..], text.size()),
                 ScriptText::Blob(_) => {
@@ -143,76 +127,47 @@ fn execute_fresh(
             });
             database.set_foreign_keys(true)?;
             database.defer_foreign_keys(false)?;
-            return conclude_sql(database, entry, results, "");
+            (results, String::new())
         }
-        Operation::Access(change) => {
-            let changed = atomically(database, entry, false, |catalogue| access::change(catalogue, entry, change));
-            return conclude_sql(database, entry, changed, &access::describe(change));
-        }
-        Operation::Sink(change) => {
-            let changed = atomically(database, entry, false, |catalogue| sinks::change(catalogue, entry, change));
-            return conclude_sql(database, entry, changed, &sinks::describe(change));
-        }
-        Operation::Quota { db, setting } => {
-            let set = |catalogue: &mut Database| quotas::change(catalogue, entry, db.as_ref(), *setting);
-            let set = atomically(database, entry, false, set).map(|()| Vec::new());
-            let name = db.as_ref().map_or("", DatabaseName::as_str);
-            return conclude_sql(database, entry, set, &format!("quota {name} {setting}"));
-        }
-        Operation::KeepChanges { keep, .. } => {
-            let set = |database: &mut Database| changes::set_enabled(database, entry.slot, *keep);
-            let set = atomically(database, entry, false, set);
+        DatabaseOperation::KeepChanges { keep } => {
+            let set = atomically(database, entry, false, |database| changes::set_enabled(database, entry.slot, *keep));
             if set.is_ok() {
                 database.keeps_changes = *keep;
             }
-            let change = if *keep { "keep changes" } else { "drop changes" };
-            return conclude_sql(database, entry, set.map(|()| Vec::new()), change);
+            (set.map(|()| Vec::new()), if *keep { "keep changes" } else { "drop changes" }.to_owned())
         }
-        Operation::ReserveRowids { table, count, gap, .. } => {
+        DatabaseOperation::ReserveRowids { table, count, gap } => {
             // This can only be rejected before it writes, so it needs no savepoint.
             let reserved = rowids::reserve(database, table, *count, *gap).map(|result| vec![result]);
-            let change = format!("reserve rowids of {table} below {:?}", database.reservations.get(table));
-            return conclude_sql(database, entry, reserved, &change);
+            (reserved, format!("reserve rowids of {table} below {:?}", database.reservations.get(table)))
         }
-        Operation::SetTransactionMode { .. } if database.id == DatabaseId::catalogue() => {
-            let rejection = Rejection::new(Code::StatementDenied, "the catalogue has no settings");
-            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
-        }
-        Operation::SetTransactionMode { concurrent, .. } => {
+        DatabaseOperation::SetTransactionMode { concurrent } => {
             database.own("/*d3b*/UPDATE sqlite_d3b_state SET concurrent = ?")?.execute([concurrent])?;
             database.is_concurrent = *concurrent;
-            return conclude_sql(database, entry, Ok(Vec::new()), &format!("concurrent {concurrent}"));
+            (Ok(Vec::new()), format!("concurrent {concurrent}"))
         }
-        Operation::Compare { .. } => unreachable!("the job handles comparisons"),
-        Operation::Catalogue(_) => {
-            let rejection = Rejection::new(Code::Internal, "a catalogue change was routed to a user database");
-            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
-        }
+        DatabaseOperation::Compare => unreachable!("the job handles comparisons"),
     };
-    let mode = if database.id != DatabaseId::catalogue() {
-        Mode::Write
-    } else if access::has_accounts(database)? {
-        Mode::ReplicatedRead
-    } else {
-        Mode::OneTable
-    };
+    conclude_attempt(database, entry, results.map(OperationResult::Results), &change)
+}
+
+/// Executes a batch atomically, with the statements that `mode` allows.
+pub(crate) fn execute_batch(
+    database: &mut Database,
+    entry: Entry<'_>,
+    batch: &Batch,
+    mode: Mode,
+) -> Result<Vec<StatementResult>, OperationError> {
     // The inner error rejects the operation without rolling it back.
-    let run = |database: &mut Database| match context::observe(|| {
-        run(database, statements, media.as_ref(), mode, entry.slot)
-    }) {
+    let run = |database: &mut Database| match context::observe(|| run(database, batch, mode, entry.slot)) {
         (Err(OperationError::Rejected(rejection)), report)
-            if autocommit && mode == Mode::Write && statement::keeps_changes(&rejection, &report) =>
+            if batch.autocommit && mode == Mode::Write && statement::keeps_changes(&rejection, &report) =>
         {
             Ok(Err(rejection.keeping_changes().into()))
         }
         (results, _) => results.map(Ok),
     };
-    let results = atomically(database, entry, *deferred_foreign_keys, run).flatten().map_err(|error| match error {
-        OperationError::Rejected(rejection) => OperationError::Rejected(with_catalogue_hint(rejection, mode)),
-        failed @ OperationError::Failed(_) => failed,
-    });
-    let change = media.as_ref().map(media::describe).unwrap_or_default();
-    conclude_sql(database, entry, results, &change)
+    atomically(database, entry, batch.deferred_foreign_keys, run).flatten()
 }
 
 /// Executes the commit of an interactive transaction, and leaves foreign keys set as that transaction had them.
@@ -232,27 +187,18 @@ pub(crate) fn execute_transaction(
 }
 
 /// Concludes an entry after [`atomically`]. `change` describes any effects other than SQL row changes.
-fn conclude_sql(
+pub(crate) fn conclude_attempt(
     database: &mut Database,
     entry: Entry<'_>,
-    results: Result<Vec<StatementResult>, OperationError>,
+    result: Result<OperationResult, OperationError>,
     change: &str,
 ) -> rusqlite::Result<Execution> {
-    match results {
-        Ok(results) => conclude(database, entry, Ok(OperationResult::Results(results)), change).map(Execution::Done),
+    match result {
+        Ok(result) => conclude(database, entry, Ok(result), change).map(Execution::Done),
         Err(OperationError::Rejected(rejection)) if database.has_ended() => Ok(Execution::Ended(rejection)),
         Err(OperationError::Rejected(rejection)) => conclude(database, entry, Err(rejection), "").map(Execution::Done),
         Err(OperationError::Failed(error)) => Err(error),
     }
-}
-
-/// Rejects an operation whose database does not exist. The catalogue stores the outcome.
-pub(crate) fn reject_unknown_database(
-    catalogue: &mut Database,
-    entry: Entry<'_>,
-    name: &DatabaseName,
-) -> rusqlite::Result<Execution> {
-    reject(catalogue, entry, catalogue::not_found(name))
 }
 
 /// Rejects an operation, unless its idempotency key already has an outcome. A retry gets the same response.
@@ -339,23 +285,9 @@ fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rus
     Ok(fingerprint)
 }
 
-fn with_catalogue_hint(rejection: Rejection, mode: Mode) -> Rejection {
-    match mode {
-        Mode::ReplicatedRead | Mode::OneTable if rejection.code == Code::StatementDenied => {
-            rejection.with_hint("create and drop databases with d3bctl, or PUT /v1/db/NAME/file and DELETE /v1/db/NAME")
-        }
-        _ => rejection,
-    }
-}
-
 /// Runs the statements and the media change of an operation.
-fn run(
-    database: &mut Database,
-    statements: &[Statement],
-    media: Option<&MediaChange>,
-    mode: Mode,
-    slot: Slot,
-) -> Result<Vec<StatementResult>, OperationError> {
+fn run(database: &mut Database, batch: &Batch, mode: Mode, slot: Slot) -> Result<Vec<StatementResult>, OperationError> {
+    let Batch { statements, media, .. } = batch;
     if statements.is_empty() && media.is_none() {
         return Err(Rejection::new(Code::BadRequest, "the operation contains no statements").into());
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use d3b::{BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
+use d3b::{Batch, BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::guard::Mode;
 use rusqlite::{Connection, OptionalExtension as _, params};
@@ -75,13 +75,14 @@ pub(crate) fn inherit(from: &Connection, to: &Connection) -> rusqlite::Result<()
     Ok(())
 }
 
-/// Describes a change for the fingerprint.
-pub(crate) fn describe(change: &MediaChange) -> String {
-    match change {
-        MediaChange::Upload { file_id, blob, media_type } => {
+/// Describes a batch's media change for the fingerprint.
+pub(crate) fn describe(batch: &Batch) -> String {
+    match &batch.media {
+        Some(MediaChange::Upload { file_id, blob, media_type }) => {
             format!("upload {} {} {} {media_type}", file_id.as_str(), blob.digest, blob.size)
         }
-        MediaChange::Delete { file_id } => format!("delete {}", file_id.as_str()),
+        Some(MediaChange::Delete { file_id }) => format!("delete {}", file_id.as_str()),
+        None => String::new(),
     }
 }
 

@@ -19,8 +19,8 @@ use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    Code, Counters, DatabaseId, DatabaseName, Operation, Rejection, ResultDigest, ResultParts, Slot, Statement,
-    StatementResult, Transaction, TransactionStep, command, mutant,
+    Code, Counters, DatabaseId, DatabaseName, DatabaseOperation, Operation, Rejection, ResultDigest, ResultParts, Slot,
+    Statement, StatementResult, Transaction, TransactionStep, command, mutant,
 };
 use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::{self, OperationContext};
@@ -61,6 +61,7 @@ pub struct Overlay {
     execution: u32,
     slice: Arc<TimeSlice>,
     readers: Readers,
+    db: DatabaseName,
     /// The statements to replay at commit.
     transaction: Transaction,
     limits: Option<WriteLimits>,
@@ -184,7 +185,8 @@ impl Overlay {
             execution,
             slice,
             readers: readers.clone(),
-            transaction: Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
+            db: db.clone(),
+            transaction: Transaction { began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
             predecessors: Vec::new(),
             rowids: None,
@@ -232,7 +234,9 @@ impl Overlay {
         self.slice.begin(Some(time_max));
         let apply = |(slot, bytes): &(Slot, Bytes)| {
             let Ok(command) = command::decode(bytes) else { return false };
-            let Operation::Transaction(transaction) = &command.keyed.operation else { return false };
+            let Operation::Database(_, DatabaseOperation::Transaction(transaction)) = &command.keyed.operation else {
+                return false;
+            };
             let entry = Entry {
                 slot: *slot,
                 time_ms: command::earliest_ms(bytes),
@@ -293,7 +297,7 @@ impl Overlay {
         {
             return None;
         }
-        NameReader(&self.readers).known_origin(&self.transaction.db).filter(|origin| *origin == self.origin())?;
+        NameReader(&self.readers).known_origin(&self.db).filter(|origin| *origin == self.origin())?;
         let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
         (!self.is_interrupted).then_some(step)
     }
@@ -416,7 +420,7 @@ impl Overlay {
     /// Prepares for the next statement, unless the database has lost its name. An interrupt rolls back SQLite's transaction, so after
     /// one this repeats everything on the same snapshot.
     fn resume(&mut self, time_max: Duration) -> Result<(), Rejection> {
-        if NameReader(&self.readers).origin(&self.transaction.db)? != Some(self.origin()) {
+        if NameReader(&self.readers).origin(&self.db)? != Some(self.origin()) {
             return Err(transaction::name_lost());
         }
         if !std::mem::take(&mut self.is_interrupted) {
@@ -567,6 +571,12 @@ impl Overlay {
         let is_confirmed =
             |step: &TransactionStep| step.reads && (!self.is_speculative() || mutant!(SpeculativeReadsTrusted));
         !self.transaction.steps.iter().all(|step| is_confirmed(step) || step.statement.sql.info().is_savepoint())
+    }
+
+    /// The name that the database had when the transaction started.
+    #[must_use]
+    pub fn db(&self) -> &DatabaseName {
+        &self.db
     }
 
     /// The transaction so far, as it would be proposed for commit.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::entry::Applied;
-use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, mutant};
+use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, Rejection, Slot, mutant};
 use d3b_sqlite::error::is_full;
 
 use super::Scheduler;
@@ -254,11 +254,10 @@ impl Handover {
             } else if let Some(task) = &queued.task {
                 // The predecessor was never built.
                 inheritance = task.inheritance.clone();
-                is_predictable &=
-                    !matches!(queued.operation(), Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
+                is_predictable &= !matches!(queued.operation().change(), Some(CatalogueChange::RestoreDatabase { .. }));
             } else if !entry.has_serial
                 && queued.auth_failure.is_none()
-                && !matches!(queued.operation(), Operation::Compare { .. })
+                && !matches!(queued.operation(), Operation::Database(_, DatabaseOperation::Compare))
             {
                 let write = UnappliedWrite::new(entry, queued.voided);
                 is_predictable &= write.is_predictable();

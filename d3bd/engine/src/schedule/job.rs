@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{BlobReference, DatabaseId, Operation, OperationResult, Slot, mutant};
+use d3b::{BlobReference, DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{context, limits};
@@ -244,7 +244,11 @@ impl Job {
             return self.step_task(blobs);
         }
         self.open()?;
-        if self.backlog.next().is_some_and(|next| matches!(next.operation(), Operation::Compare { .. })) {
+        if self
+            .backlog
+            .next()
+            .is_some_and(|next| matches!(next.operation(), Operation::Database(_, DatabaseOperation::Compare)))
+        {
             return self.compare().map(|()| true);
         }
         let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_requested(self.id, next.operation()));

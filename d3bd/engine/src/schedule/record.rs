@@ -261,8 +261,8 @@ impl QueuedEntry {
     /// crashed, so all others must commit it too.
     pub fn is_voided_by_task(&self) -> bool {
         matches!(
-            self.operation(),
-            Operation::Catalogue(
+            self.operation().change(),
+            Some(
                 CatalogueChange::Upload { .. }
                     | CatalogueChange::RestoreDatabase { .. }
                     | CatalogueChange::Rename { .. }

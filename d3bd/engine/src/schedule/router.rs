@@ -7,7 +7,7 @@
 //! [`super::handover`].
 
 use d3b::entry::{Applied, ChosenEntry};
-use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, command, mutant};
+use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot, command, mutant};
 use foldhash::HashMap;
 
 use super::Scheduler;
@@ -116,11 +116,7 @@ impl Router {
             let slot = first.slot;
             let subject = first.operation().subject();
             let is_any = first.operation().may_concern_any();
-            self.executing = match first.operation() {
-                Operation::Catalogue(CatalogueChange::Restore { .. }) => None,
-                Operation::Catalogue(_) => Some(first.for_task()),
-                _ => None,
-            };
+            self.executing = first.operation().change().map(|_| first.for_task());
             let name = first.operation().database();
             let auth_failure = match first.auth_failure {
                 None => self.revoked.check_name(&self.catalogue, first.entry())?,

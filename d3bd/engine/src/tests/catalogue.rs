@@ -173,11 +173,11 @@ fn catalogue_is_read_only_to_sql() {
 
 fn raw_upload(sql: &str, id: &str, blob: BlobReference) -> Operation {
     let statement = statement(sql, vec![]);
-    Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id: file_id(id), blob })
+    Operation::from(CatalogueChange::RawUpload { statement, file_id: file_id(id), blob })
 }
 
 fn raw_delete(sql: &str, id: &str) -> Operation {
-    Operation::Catalogue(CatalogueChange::RawDelete { statement: statement(sql, vec![]), file_id: file_id(id) })
+    Operation::from(CatalogueChange::RawDelete { statement: statement(sql, vec![]), file_id: file_id(id) })
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::overlay::StepStamp;
 use crate::{ChangedRow, Changes};
 
 fn keep(lab: &mut Lab, keep: bool) -> Applied {
-    lab.one(Operation::KeepChanges { db: name("shop"), keep })
+    lab.one(DatabaseOperation::KeepChanges { keep }.on(name("shop")))
 }
 
 fn page(lab: &mut Lab, from: Slot) -> Result<crate::reader::ChangesPage, Rejection> {
@@ -118,7 +118,7 @@ fn omits_rolled_back_changes() {
             );
             assert!(step.open, "{text}: {step:?}");
         }
-        results(&lab.one(Operation::Transaction(overlay.into_transaction())));
+        results(&lab.one(commit_of(overlay)));
         let mut changes = last_changes(&mut lab);
         assert!(changes.pop().unwrap().starts_with("t: "), "{text}");
         assert_eq!(changes, expected, "{text}");
@@ -165,7 +165,7 @@ fn records_column_names_at_time_of_change() {
         );
         step.result.unwrap();
     }
-    results(&lab.one(Operation::Transaction(overlay.into_transaction())));
+    results(&lab.one(commit_of(overlay)));
     let last = lab.engine().queued();
     let changes = page(&mut lab, last).unwrap().entries.remove(0).changes;
     assert_eq!((changes.rows.len(), &*columns_of(&changes, 0)), (1, "b=Integer(5) s=Integer(6) c=Integer(6)"));
@@ -227,7 +227,7 @@ impl Mirror {
             Err(rejection) if rejection.code == Code::DatabaseNotFound => return None,
             Err(rejection) => {
                 if rejection.code == Code::Precondition {
-                    lab.one(Operation::KeepChanges { db: name(db), keep: true });
+                    lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name(db)));
                 }
                 self.next = lab.engine().queued().next();
             }

@@ -24,7 +24,7 @@ const ORPHANS: &str = "PRAGMA foreign_keys = OFF;
 const DEFER: &str = "PRAGMA defer_foreign_keys = ON";
 
 fn script(text: &str) -> Operation {
-    Operation::Script { db: name("shop"), text: ScriptText::Inline(text.into()) }
+    DatabaseOperation::Script(ScriptText::Inline(text.into())).on(name("shop"))
 }
 
 fn lab_with(schema: &str) -> Lab {
@@ -83,7 +83,7 @@ fn deferred_foreign_keys_behave_like_stock_sqlite() {
 
         let overlay = overlay(&mut lab_with(ORPHANS), statements);
         assert_eq!(overlay.check_commit().is_ok(), commits, "{text}");
-        for operation in [sql("shop", statements), script(&text), Operation::Transaction(overlay.into_transaction())] {
+        for operation in [sql("shop", statements), script(&text), commit_of(overlay)] {
             let mut lab = lab_with(ORPHANS);
             let outcome = apply_between_others(&mut lab, operation.clone()).outcome.unwrap();
             let code = outcome.err().map(|rejection| rejection.code);
@@ -135,7 +135,7 @@ fn rollback_during_replay_is_a_conflict() {
     );
     let overlay = overlay(&mut lab, &["INSERT INTO guarded VALUES(1)", "INSERT INTO later VALUES(1)"]);
     lab.one(sql("shop", &["INSERT INTO flag VALUES(1)"]));
-    check_code(&apply_between_others(&mut lab, Operation::Transaction(overlay.into_transaction())), Code::Conflict);
+    check_code(&apply_between_others(&mut lab, commit_of(overlay)), Code::Conflict);
     assert_eq!(lab.rows("shop", "SELECT * FROM later").len(), 0);
 }
 
@@ -179,7 +179,7 @@ fn failed_fts_flush_during_replay_is_a_conflict() {
     let mut lab = lab_with(&dump("fts5", &format!("{FTS5_SHADOWS} INSERT INTO f_idx VALUES(2, x'', 2);")));
     let overlay = overlay(&mut lab, &["INSERT INTO f(rowid, x) VALUES(2, 'two')", "SELECT 1"]);
     results(&lab.one(sql("shop", &["INSERT INTO f(rowid, x) VALUES(1, 'one')"])));
-    check_code(&apply_between_others(&mut lab, Operation::Transaction(overlay.into_transaction())), Code::Conflict);
+    check_code(&apply_between_others(&mut lab, commit_of(overlay)), Code::Conflict);
 }
 
 #[test]

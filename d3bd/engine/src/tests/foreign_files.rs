@@ -126,7 +126,7 @@ fn tables_may_shadow_table_valued_functions() {
         "CREATE TABLE p(id INTEGER PRIMARY KEY, e F32_BLOB(1)); CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)";
     open_as_application(&path).execute_batch(&format!("BEGIN; {tables} {schema}; COMMIT")).unwrap();
     upload_file(&mut lab, &path);
-    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop")));
     play(
         &mut lab,
         "INSERT INTO p VALUES(1, '[1]') && INSERT INTO c VALUES(1) && CREATE INDEX i ON p(libsql_vector_idx(e))
@@ -138,7 +138,7 @@ fn tables_may_shadow_table_valued_functions() {
          VACUUM",
     );
     let text = d3b::script::ScriptText::Inline("DROP TABLE p".into());
-    check_code(&lab.one(Operation::Script { db: name("shop"), text }), Code::Constraint);
+    check_code(&lab.one(DatabaseOperation::Script(text).on(name("shop"))), Code::Constraint);
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn lab_with(columns: &str) -> Lab {
     let mut lab = Lab::in_memory(Options::default());
     lab.one(create("shop"));
     results(&lab.one(sql("shop", &[&format!("CREATE TABLE t(id INTEGER PRIMARY KEY, {columns})")])));
-    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop")));
     lab
 }
 
@@ -61,7 +61,7 @@ fn column_names_count_for_the_change_feed() {
     let mut lab = lab_with(&"c".repeat(1_000));
     // The names are stored again after each rollback.
     let text = ScriptText::Inline("BEGIN; ROLLBACK; INSERT INTO t DEFAULT VALUES;\n".repeat(100).into());
-    let applied = lab.one(Operation::Script { db: name("shop"), text });
+    let applied = lab.one(DatabaseOperation::Script(text).on(name("shop")));
     assert_eq!(results(&applied)[0].rows_affected, 100);
     assert_eq!(
         changes_at(&mut lab, applied.slot),

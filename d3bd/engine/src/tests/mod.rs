@@ -56,9 +56,9 @@ use std::path::{Path, PathBuf};
 
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
 use d3b::{
-    Arguments, BlobReference, CatalogueChange, Code, Command, DatabaseId, DatabaseName, Digest, Expectation, FileId,
-    IdempotencyKey, InsertMode, KeyedOperation, MediaChange, Operation, OperationResult, Origin, Rejection, ReplicaId,
-    Serial, Slot, Statement, StatementResult, Ticket, Value, command,
+    Arguments, Batch, BlobReference, CatalogueChange, CatalogueOperation, Code, Command, DatabaseId, DatabaseName,
+    DatabaseOperation, Digest, Expectation, FileId, IdempotencyKey, InsertMode, KeyedOperation, MediaChange, Operation,
+    OperationResult, Origin, Rejection, ReplicaId, Serial, Slot, Statement, StatementResult, Ticket, Value, command,
 };
 use tempfile::TempDir;
 
@@ -473,36 +473,24 @@ pub(crate) fn statement(sql: &str, arguments: Vec<Value>) -> Statement {
 }
 
 pub(crate) fn sql(database: &str, texts: &[&str]) -> Operation {
-    Operation::Sql {
-        db: name(database),
-        statements: texts.iter().map(|text| statement(text, vec![])).collect(),
-        deferred_foreign_keys: false,
-        media: None,
-        autocommit: false,
-    }
+    Batch { statements: texts.iter().map(|text| statement(text, vec![])).collect(), ..Batch::default() }
+        .on(name(database))
 }
 
-pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation {
-    match operation {
-        Operation::Sql { db, statements, deferred_foreign_keys, .. } => {
-            Operation::Sql { db, statements, deferred_foreign_keys, media: Some(change), autocommit: false }
-        }
-        Operation::Catalogue(_)
-        | Operation::Transaction(_)
-        | Operation::Access(_)
-        | Operation::KeepChanges { .. }
-        | Operation::Compare { .. }
-        | Operation::ReserveRowids { .. }
-        | Operation::SetTransactionMode { .. }
-        | Operation::Quota { .. }
-        | Operation::Sink(_)
-        | Operation::Large { .. }
-        | Operation::Script { .. } => operation,
+pub(crate) fn with_media(mut operation: Operation, change: MediaChange) -> Operation {
+    if let Operation::Database(_, DatabaseOperation::Sql(batch)) = &mut operation {
+        batch.media = Some(change);
     }
+    operation
+}
+
+/// The commit of an interactive transaction.
+pub(crate) fn commit_of(overlay: crate::overlay::Overlay) -> Operation {
+    DatabaseOperation::Transaction(overlay.transaction().clone()).on(overlay.db().clone())
 }
 
 pub(crate) fn upload(database: &str, blob: Option<BlobReference>, mode: InsertMode) -> Operation {
-    Operation::Catalogue(CatalogueChange::Upload {
+    Operation::from(CatalogueChange::Upload {
         name: name(database),
         owner: "ann".to_owned(),
         file_id: file_id(&format!("{database}.sqlite3")),
@@ -516,16 +504,16 @@ pub(crate) fn create(database: &str) -> Operation {
 }
 
 pub(crate) fn rename(database: &str, to: &str) -> Operation {
-    Operation::Catalogue(CatalogueChange::Rename { name: name(database), to: name(to), file_id: file_id(to) })
+    Operation::from(CatalogueChange::Rename { name: name(database), to: name(to), file_id: file_id(to) })
 }
 
 /// Drops a database and discards its keys, as a replica does when the database is out of service.
 pub(crate) fn discard(database: &str) -> Operation {
-    Operation::Catalogue(CatalogueChange::Delete { name: name(database), discard_keys: true })
+    Operation::from(CatalogueChange::Delete { name: name(database), discard_keys: true })
 }
 
 pub(crate) fn delete(database: &str) -> Operation {
-    Operation::Catalogue(CatalogueChange::Delete { name: name(database), discard_keys: false })
+    Operation::from(CatalogueChange::Delete { name: name(database), discard_keys: false })
 }
 
 #[track_caller]

@@ -37,13 +37,7 @@ fn failed_expectation_rolls_back_batch() {
         vec![statement("INSERT INTO t(x) VALUES(1)", vec![]), statement("DELETE FROM t WHERE x = 9", vec![])];
     statements[0].expect = Some(Expectation::RowsAffected(1));
     statements[1].expect = Some(Expectation::RowsAffected(1));
-    let batch = |statements| Operation::Sql {
-        db: name("shop"),
-        statements,
-        deferred_foreign_keys: false,
-        media: None,
-        autocommit: false,
-    };
+    let batch = |statements| Batch { statements, ..Batch::default() }.on(name("shop"));
     let applied = lab.one(batch(statements.clone()));
     check_code(&applied, Code::ExpectationFailed);
     assert_eq!(rejected(&applied).statement, Some(1));
@@ -78,12 +72,12 @@ fn deferred_foreign_keys_are_checked_at_the_end_of_each_operation() {
     lab.append(sql("shop", &["INSERT INTO parent VALUES(7)"]));
     lab.append(sql("shop", &["INSERT INTO child VALUES(2, 8)", "INSERT INTO parent VALUES(8)"]));
     lab.append(sql("shop", &["INSERT INTO strict_child VALUES(9)", "INSERT INTO parent VALUES(9)"]));
-    let Operation::Sql { db, statements, media, .. } =
+    let Operation::Database(db, DatabaseOperation::Sql(Batch { statements, media, .. })) =
         sql("shop", &["INSERT INTO strict_child VALUES(9)", "INSERT INTO parent VALUES(9)"])
     else {
         unreachable!()
     };
-    lab.append(Operation::Sql { db, statements, deferred_foreign_keys: true, media, autocommit: false });
+    lab.append(Batch { statements, deferred_foreign_keys: true, media, ..Batch::default() }.on(db));
     lab.append(sql("shop", &["INSERT INTO strict_child VALUES(10)"]));
     let applied = lab.catch_up(10);
     check_code(&applied[0], Code::Constraint);
@@ -185,7 +179,7 @@ fn deep_json_is_an_outcome() {
     let mut lab = shop();
     let deep = format!("{}{}", "[".repeat(1_001), "]".repeat(1_001));
     let mut operation = sql("shop", &["INSERT INTO t(x) VALUES(json(?))"]);
-    if let Operation::Sql { statements, .. } = &mut operation {
+    if let Operation::Database(_, DatabaseOperation::Sql(Batch { statements, .. })) = &mut operation {
         statements[0].arguments = Arguments::Positional(vec![Value::Text(deep)]);
     }
     check_code(&lab.one(operation), Code::SqlError);

@@ -22,7 +22,7 @@ fn predecessor(lab: &mut Lab, earlier: &[(Slot, Bytes)], statements: &[&str]) ->
     let mut overlay = begin(lab).after(earlier, TIME_MAX).unwrap();
     statements.iter().for_each(|text| drop(rows(&mut overlay, text)));
     let slot = earlier.last().map_or(Slot(lab.log.len() as u64), |(slot, _)| *slot).next();
-    let operation = Operation::Transaction(overlay.into_transaction());
+    let operation = commit_of(overlay);
     let key = IdempotencyKey::new(format!("commit {slot}")).unwrap();
     let keyed = KeyedOperation { key, request: Digest([0; 32]), operation };
     let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(slot.0) };

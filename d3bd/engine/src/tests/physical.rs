@@ -26,7 +26,7 @@ fn commit_that_read_schema_succeeds_despite_different_page_numbers() {
         overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();
     }
     lab.one(sql("shop", &["INSERT INTO later VALUES(1)"]));
-    results(&lab.one(Operation::Transaction(overlay.into_transaction())));
+    results(&lab.one(commit_of(overlay)));
     let mut other = other.with_log_of(&lab);
     results(other.catch_up(10).last().unwrap());
     assert_eq!(other.fingerprints(), lab.fingerprints());

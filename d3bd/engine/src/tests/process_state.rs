@@ -116,13 +116,10 @@ fn plans_do_not_depend_on_earlier_entries() {
     lab.append(sql("shop", &[due]));
     for since in ["2023-11-14", "2023-11-15", "2032-06-30", "2023-11-14"] {
         let after = "INSERT INTO o SELECT id FROM e WHERE at > ? AND kind = 1";
-        lab.append(Operation::Sql {
-            db: name("shop"),
-            statements: vec![statement(after, vec![Value::Text(since.to_owned())])],
-            deferred_foreign_keys: false,
-            media: None,
-            autocommit: false,
-        });
+        lab.append(
+            Batch { statements: vec![statement(after, vec![Value::Text(since.to_owned())])], ..Batch::default() }
+                .on(name("shop")),
+        );
     }
     check_same(&mut lab);
 }

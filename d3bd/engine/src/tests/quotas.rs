@@ -24,7 +24,7 @@ pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
 }
 
 fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
-    Operation::Quota { db: db.map(name), setting }
+    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting })
 }
 
 fn insert(db: &str, bytes: u32) -> Operation {

@@ -168,7 +168,7 @@ fn transaction_ends_when_its_database_loses_its_name() {
         assert_eq!(overlay.run_now(&read, ResultParts::ALL, stamp), None);
         let step = overlay.run(read, ResultParts::ALL, stamp, time_max);
         assert_eq!((step.result.unwrap_err().code, step.open), (Code::Conflict, false));
-        let commit = lab.one(Operation::Transaction(overlay.into_transaction()));
+        let commit = lab.one(commit_of(overlay));
         check_code(&commit, if is_named { Code::Conflict } else { Code::DatabaseNotFound });
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn back_up(from: &mut Lab, to: &mut Lab) -> BlobReference {
 }
 
 pub(super) fn restore(manifest: BlobReference) -> Operation {
-    Operation::Catalogue(CatalogueChange::Restore { manifest })
+    Operation::Catalogue(CatalogueOperation::Restore { manifest })
 }
 
 fn count(lab: &mut Lab, database: &str) -> Value {

@@ -51,15 +51,15 @@ fn guarded() -> Lab {
     let mut lab = Lab::with_database("shop");
     lab.one(sql("shop", &["CREATE TABLE t(x)"]));
     let create = |name: &str, rights| AccessChange::CreateAccount { name: account(name), password: hash(name), rights };
-    lab.append(Operation::Access(create("root", Rights::ADMIN)));
+    lab.append(Operation::from(create("root", Rights::ADMIN)));
     let known = lab.last();
-    lab.append_by("root", password("root"), known, Operation::Access(create("ann", rights(Role::Writer))));
+    lab.append_by("root", password("root"), known, Operation::from(create("ann", rights(Role::Writer))));
     let id = "t".to_owned();
     let secret = Digest::of(b"t");
     let note = String::new();
     let new =
         NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false, public_key: None };
-    lab.append_by("root", password("root"), known, Operation::Access(AccessChange::CreateToken(new)));
+    lab.append_by("root", password("root"), known, Operation::from(AccessChange::CreateToken(new)));
     for applied in lab.catch_up(10) {
         results(&applied);
     }
@@ -68,7 +68,7 @@ fn guarded() -> Lab {
 
 fn by_root(lab: &mut Lab, change: AccessChange) {
     let known = lab.last();
-    lab.append_by("root", password("root"), known, Operation::Access(change));
+    lab.append_by("root", password("root"), known, Operation::from(change));
 }
 
 fn change(password: Option<&str>, rights: Option<Rights>) -> AccessChange {
@@ -97,7 +97,7 @@ fn revocation_applies_from_the_next_entry() {
             sql("shop", INSERT),
             sql("nowhere", INSERT),
             upload("shop", None, InsertMode::Replace),
-            Operation::KeepChanges { db: name("shop"), keep: true },
+            DatabaseOperation::KeepChanges { keep: true }.on(name("shop")),
         ];
         for operation in operations {
             lab.append_by("ann", proof.clone(), known, operation);
@@ -125,7 +125,7 @@ fn deleted_token_cannot_create_tokens() {
     let note = String::new();
     let new =
         NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false, public_key: None };
-    lab.append_by("ann", token("t"), known, Operation::Access(AccessChange::CreateToken(new)));
+    lab.append_by("ann", token("t"), known, Operation::from(AccessChange::CreateToken(new)));
     check_code(lab.catch_up(10).last().unwrap(), Code::Unauthorized);
     assert_eq!(lab.engine().readers().accounts().unwrap().tokens.values().len(), 0);
 }
@@ -173,7 +173,7 @@ fn password_change_revokes_tokens_except_listed_ones() {
             rights: None,
         };
         let known = lab.last();
-        lab.append_by(author, proof, known, Operation::Access(change));
+        lab.append_by(author, proof, known, Operation::from(change));
         assert_eq!(results(&lab.catch_up(1)[0])[0].rows_affected, revoked);
         assert_eq!(lab.engine().readers().accounts().unwrap().tokens.values().len() as u64, 1 - revoked);
     }
@@ -306,7 +306,7 @@ fn replay_denies_previously_denied_entries() {
         "root",
         password("root"),
         known,
-        Operation::Access(AccessChange::DeleteAccount { name: account("ann") }),
+        Operation::from(AccessChange::DeleteAccount { name: account("ann") }),
     );
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));
     assert!(matches!(lab.catch_up(10)[2].outcome, Some(Err(_))));

@@ -18,7 +18,7 @@ impl RowidSource for Reserved {
 }
 
 fn reservation(table: &str, count: u32, gap: u32) -> Operation {
-    Operation::ReserveRowids { db: name("shop"), table: table.to_owned(), count, gap }
+    DatabaseOperation::ReserveRowids { table: table.to_owned(), count, gap }.on(name("shop"))
 }
 
 #[track_caller]

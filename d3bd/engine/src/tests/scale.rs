@@ -62,11 +62,11 @@ fn account(text: &str) -> AccountName {
 
 fn create_account(text: &str, role: Role) -> Operation {
     let rights = Rights { role, databases: Vec::new() };
-    Operation::Access(AccessChange::CreateAccount { name: account(text), password: PasswordHash(text.into()), rights })
+    Operation::from(AccessChange::CreateAccount { name: account(text), password: PasswordHash(text.into()), rights })
 }
 
 fn change_account(text: &str, password: Option<&str>, role: Option<Role>) -> Operation {
-    Operation::Access(AccessChange::ChangeAccount {
+    Operation::from(AccessChange::ChangeAccount {
         name: account(text),
         password: password.map(|password| PasswordHash(password.to_owned())),
         keep_tokens: Vec::new(),
@@ -86,15 +86,15 @@ fn create_token(id: &str, owner: &str) -> Operation {
         is_session: false,
         public_key: None,
     };
-    Operation::Access(AccessChange::CreateToken(new))
+    Operation::from(AccessChange::CreateToken(new))
 }
 
 fn delete_token(id: &str, owner: &str) -> Operation {
-    Operation::Access(AccessChange::DeleteToken { id: id.to_owned(), account: account(owner) })
+    Operation::from(AccessChange::DeleteToken { id: id.to_owned(), account: account(owner) })
 }
 
 fn set_quota(db: Option<&str>) -> Operation {
-    Operation::Quota { db: db.map(name), setting: QuotaSetting::Bytes(1 << 30) }
+    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting: QuotaSetting::Bytes(1 << 30) })
 }
 
 /// Applies an operation that must succeed. Its author is the operator, or the account of a token.
@@ -176,22 +176,22 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
     let changes = [
         create("blog"),
         upload("blog", Some(blob), InsertMode::Replace),
-        Operation::Catalogue(restore("branch", RestoreOrigin::Branch(parent))),
-        Operation::Catalogue(restore("shop", RestoreOrigin::Rollback(id))),
+        Operation::from(restore("branch", RestoreOrigin::Branch(parent))),
+        Operation::from(restore("shop", RestoreOrigin::Rollback(id))),
         rename("blog", "news"),
         set_quota(Some("news")),
         set_quota(None),
         delete("news"),
-        Operation::Catalogue(raw_upload.clone()),
-        Operation::Catalogue(raw_upload),
-        Operation::Catalogue(CatalogueChange::RawDelete { statement: remove, file_id: file_id("raw.db") }),
+        Operation::from(raw_upload.clone()),
+        Operation::from(raw_upload),
+        Operation::from(CatalogueChange::RawDelete { statement: remove, file_id: file_id("raw.db") }),
         create_account("ann", Role::Admin),
         create_token("a", "ann"),
         create_token("b", "ann"),
         delete_token("a", "ann"),
         change_account("ann", None, Some(Role::Writer)),
         change_account("ann", Some("new"), None),
-        Operation::Access(AccessChange::DeleteAccount { name: account("ann") }),
+        Operation::from(AccessChange::DeleteAccount { name: account("ann") }),
     ];
     let page = DatabasePage { only: vec![name("shop")], ..DatabasePage::default() };
     for change in changes {
@@ -239,7 +239,7 @@ fn cached_accounts_follow_every_change() {
     changes.extend((0..70).map(|n| (None, create_token(&format!("t{n}"), "ann"), 0)));
     // This one overruns the journal.
     changes.push((None, change_account("ann", Some("new"), None), 70));
-    changes.push((None, Operation::Access(AccessChange::DeleteAccount { name: account("ann") }), 0));
+    changes.push((None, Operation::from(AccessChange::DeleteAccount { name: account("ann") }), 0));
     for (token, change, revoked) in changes {
         assert_eq!(results(&run(&mut lab, token, change))[0].rows_affected, revoked);
         let accounts = lab.engine().readers().accounts().unwrap();

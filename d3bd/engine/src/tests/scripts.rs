@@ -5,7 +5,7 @@ use d3b::script::ScriptText;
 use super::*;
 
 pub(super) fn script(text: &str) -> Operation {
-    Operation::Script { db: name("shop"), text: ScriptText::Inline(text.into()) }
+    DatabaseOperation::Script(ScriptText::Inline(text.into())).on(name("shop"))
 }
 
 #[test]
@@ -15,7 +15,7 @@ fn only_its_database_waits_for_an_intact_script_blob() {
     let text = b"CREATE TABLE t AS SELECT 1";
     let blob = lab.blob(text);
     let files = std::mem::take(&mut lab.files);
-    lab.append(Operation::Script { db: name("shop"), text: ScriptText::Blob(blob) });
+    lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name("shop")));
     lab.append(sql("shop", &["SELECT * FROM t"]));
     lab.append(sql("other", &["SELECT 1"]));
     let progress = lab.pull(10);
@@ -25,7 +25,7 @@ fn only_its_database_waits_for_an_intact_script_blob() {
     assert_eq!(lab.pull(10).needs_blob, Some((Slot(3), blob)));
     lab.blob(text);
     assert_eq!(results(&lab.catch_up(10)[1])[0].rows, [[Value::Integer(1)]]);
-    let of_catalogue = Operation::Script { db: DatabaseName::catalogue(), text: ScriptText::Blob(blob) };
+    let of_catalogue = DatabaseOperation::Script(ScriptText::Blob(blob)).on(DatabaseName::catalogue());
     check_code(&lab.one(of_catalogue), Code::StatementDenied);
 }
 

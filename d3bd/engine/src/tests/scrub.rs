@@ -165,8 +165,8 @@ fn comparison_pins_state_at_its_slot_without_side_effects() {
     let snapshots = readers.comparisons.subscribe();
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     let mut stopped = lab.replica(10);
-    lab.append(Operation::Compare { db: name("nowhere") });
-    (0..10).for_each(|_| lab.append(Operation::Compare { db: name("shop") }));
+    lab.append(DatabaseOperation::Compare.on(name("nowhere")));
+    (0..10).for_each(|_| lab.append(DatabaseOperation::Compare.on(name("shop"))));
     assert_eq!(lab.replica(10).fingerprints(), stopped.fingerprints());
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     lab.catch_up(100).iter().for_each(|applied| drop(results(applied)));

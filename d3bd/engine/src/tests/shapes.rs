@@ -25,7 +25,7 @@ fn lab_with(statements: &[&str]) -> Lab {
     let mut lab = Lab::in_memory(Options::default());
     lab.one(create("shop"));
     results(&lab.one(sql("shop", statements)));
-    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop")));
     lab
 }
 
@@ -129,7 +129,7 @@ fn copies_of_generated_tables_stay_in_sync() {
         for round in 0..150 {
             generator.step(&mut builder);
             for db in ["a", "app"].into_iter().filter(|_| round % 10 == 0) {
-                builder.lab.one(Operation::KeepChanges { db: name(db), keep: true });
+                builder.lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name(db)));
                 let schema = builder.lab.engine().readers().describe().schema(&name(db));
                 for table in schema.into_iter().flat_map(|schema| schema.objects).filter(|it| it.r#type == "table") {
                     // A filter forces each changed row through the scratch table.
@@ -174,7 +174,7 @@ fn requires_refetch_when_changes_are_unavailable() {
         (vec![upload("shop", None, InsertMode::Replace), sql("shop", &["CREATE TABLE t(x)"])], Code::SlotCompacted),
         (vec![sql("shop", &[large; 3])], Code::SlotCompacted),
         (vec![sql("shop", &[large]); 8], Code::SlotCompacted),
-        (vec![Operation::KeepChanges { db: name("shop"), keep: false }], Code::Precondition),
+        (vec![DatabaseOperation::KeepChanges { keep: false }.on(name("shop"))], Code::Precondition),
     ] {
         let mut lab = lab_with(&["CREATE TABLE t(x)", "INSERT INTO t VALUES(1), (2)"]);
         let [mut copying, mut following] = [(); 2].map(|()| LiveCopy::new(&mut lab, "shop", &shape("t", "")).unwrap());

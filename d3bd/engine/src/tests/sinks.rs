@@ -8,11 +8,11 @@ use crate::reader::{SinkPage, SinkReader};
 
 pub(super) fn add(db: &str, url: &str) -> Operation {
     let target = Box::new(SinkTarget { url: url.to_owned(), ..SinkTarget::default() });
-    Operation::Sink(SinkChange::Add { db: name(db), target })
+    Operation::from(SinkChange::Add { db: name(db), target })
 }
 
 fn report(id: u64, next: Slot) -> Operation {
-    Operation::Sink(SinkChange::Report([(id, SinkProgress { next, ..SinkProgress::default() })].into()))
+    Operation::from(SinkChange::Report([(id, SinkProgress { next, ..SinkProgress::default() })].into()))
 }
 
 fn sinks(lab: &mut Lab) -> Vec<StoredSink> {
@@ -30,7 +30,7 @@ fn page(lab: &mut Lab) -> SinkPage {
 /// A lab with a sink on the database `shop`, and the sink's ID.
 fn shop_with_sink() -> (Lab, u64) {
     let mut lab = shop();
-    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop")));
     let id = results(&lab.one(add("shop", "http://a")))[0].counters.last_insert_rowid;
     (lab, id.cast_unsigned())
 }
@@ -50,9 +50,9 @@ fn sink_position_never_decreases() {
     let SinkPage { gap, page } = page(&mut lab);
     assert_eq!((gap, page.entries.len(), page.entries[0].slot), (None, 1, second));
     assert_eq!(lab.replica(1).fingerprints(), lab.fingerprints());
-    results(&lab.one(Operation::Sink(SinkChange::Remove { id })));
+    results(&lab.one(Operation::from(SinkChange::Remove { id })));
     results(&lab.one(report(id, second.next())));
-    check_code(&lab.one(Operation::Sink(SinkChange::Remove { id })), Code::NotFound);
+    check_code(&lab.one(Operation::from(SinkChange::Remove { id })), Code::NotFound);
     assert_eq!(sinks(&mut lab), []);
 }
 

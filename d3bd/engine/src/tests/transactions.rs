@@ -30,7 +30,7 @@ fn error_of(step: StepResult) -> Rejection {
 }
 
 pub(super) fn commit(lab: &mut Lab, overlay: Overlay) -> Applied {
-    lab.one(Operation::Transaction(overlay.into_transaction()))
+    lab.one(commit_of(overlay))
 }
 
 #[track_caller]
@@ -274,7 +274,7 @@ fn deferred_foreign_keys_are_checked_at_the_commit() {
     assert_eq!(overlay.check_commit().unwrap_err().code, Code::Constraint);
     run(&mut overlay, "INSERT INTO t(id) VALUES(1)").result.unwrap();
     overlay.check_commit().unwrap();
-    lab.append(Operation::Transaction(overlay.into_transaction()));
+    lab.append(commit_of(overlay));
     // The next operation in the same batch gets the default rules again.
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)", "INSERT INTO t(id) VALUES(2)"]));
     let applied = lab.catch_up(10);
@@ -288,7 +288,7 @@ fn transaction_may_disable_foreign_keys() {
     lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"]));
     let mut overlay = lab.engine().readers().overlay(&name("shop"), false, Counters::default(), EXECUTION).unwrap();
     run(&mut overlay, "INSERT INTO c VALUES(1)").result.unwrap();
-    lab.append(Operation::Transaction(overlay.into_transaction()));
+    lab.append(commit_of(overlay));
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)"]));
     let applied = lab.catch_up(10);
     check_committed(&applied[0]);
@@ -333,7 +333,7 @@ fn aborted_transaction_cannot_be_committed_later() {
     let aborted = Transaction { steps: vec![], ..transaction.clone() };
     let request = Digest::of(b"the transaction");
     let mut send = |transaction: Transaction| {
-        let operation = Operation::Transaction(transaction);
+        let operation = DatabaseOperation::Transaction(transaction).on(name("shop"));
         let keyed = KeyedOperation { key: IdempotencyKey::new("1-abc").unwrap(), request, operation };
         let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(0) };
         lab.append_bytes(Some(command::encode(&Command {

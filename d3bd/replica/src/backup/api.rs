@@ -10,7 +10,10 @@ use d3b::api::access::{AccountInfo, CredentialList};
 use d3b::api::backup::BackupStatus;
 use d3b::lineage::RestoreOrigin;
 use d3b::restore::RestorePoint;
-use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Slot};
+use d3b::{
+    ApiError, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, Digest, IdempotencyKey,
+    Operation, Slot,
+};
 use d3b_backup::archive::{ArchivedMember, Header};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -421,7 +424,7 @@ impl BackupApi<'_> {
         let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins } = restored;
         let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {
-            (None, _) => CatalogueChange::Restore { manifest: reference },
+            (None, _) => CatalogueOperation::Restore { manifest: reference },
             (Some(_), Some(_)) if manifest.media.len() > MEDIA_MAX => {
                 return Err(ApiError::new(
                     Code::TooLarge,
@@ -435,14 +438,14 @@ impl BackupApi<'_> {
                 let owner = if is_same_owner { owner } else { String::new() };
                 let file_id = crate::services::catalogue::databases::file_id(&name);
                 let media = manifest.media.clone();
-                CatalogueChange::RestoreDatabase {
+                CatalogueOperation::Databases(CatalogueChange::RestoreDatabase {
                     name,
                     owner,
                     file_id,
                     blob: only.file,
                     media,
                     origin: Box::new(RestoreOrigin::Backup),
-                }
+                })
             }
             (Some(_), None) => {
                 let problem = left_out.first().map_or("", |it| &it.problem);
@@ -450,7 +453,9 @@ impl BackupApi<'_> {
             }
         };
         let mut options = options(&identity)?;
-        self.handle.usage().check_file(&change, None, &mut options.deadline).await?;
+        if let CatalogueOperation::Databases(change) = &change {
+            self.handle.usage().check_file(change, None, &mut options.deadline).await?;
+        }
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
         // With many files, the first ones may be near the end of their grace period by the time the last is sent. A
         // second round renews it, and is fast because the replicas already have the files.

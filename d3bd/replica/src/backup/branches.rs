@@ -125,7 +125,7 @@ impl BranchApi<'_> {
                 self.find_owned(&author_of(&options)?).await?;
                 self.check_unused(&to).await?;
                 let change = CatalogueChange::Rename { name: self.db.clone(), file_id: file_id(&to), to };
-                self.handle.write(Operation::Catalogue(change), options.clone()).await
+                self.handle.write(Operation::from(change), options.clone()).await
             }),
         )
         .await
@@ -364,7 +364,7 @@ impl BranchApi<'_> {
             origin: Box::new(origin),
         };
         self.handle.usage().check_file(&change, None, &mut options.deadline).await?;
-        self.handle.write(Operation::Catalogue(change), options).await
+        self.handle.write(Operation::from(change), options).await
     }
 
     /// Ensures that a media file outlives its deletion from the source. Replicas that have it only renew its grace period.

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::backoff::Backoff;
+use d3b::command::{Kind, Target};
 use d3b::sink::SinkChange;
-use d3b::{ApiError, BlobReference, Code, Operation, ReplicaId, Slot, command};
+use d3b::{ApiError, BlobReference, CatalogueOperation, Code, Operation, ReplicaId, Slot, command};
 use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
@@ -122,21 +123,22 @@ fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
 
 fn scope_of(record: &Record) -> EntryScope {
     let Payload::Command(bytes) = &record.entry.payload else { return EntryScope::Nothing };
-    if let Some((_, db)) = command::target(bytes).filter(|(_, db)| !db.is_catalogue()) {
-        return EntryScope::Database(db.to_string());
+    match command::target(bytes) {
+        Some(Target { kind: Kind::Compare, .. }) => EntryScope::Nothing,
+        Some(target) if target.db.is_catalogue() => EntryScope::All,
+        Some(target) => EntryScope::Database(target.db.to_string()),
+        None => command::decode(bytes).map_or(EntryScope::Nothing, |it| catalogue_scope(&it.keyed.operation)),
     }
-    let Ok(decoded) = command::decode(bytes) else { return EntryScope::Nothing };
-    let operation = decoded.keyed.operation;
+}
+
+/// Every catalogue operation that a client can send stores an idempotency key, which may decide a later outcome.
+fn catalogue_scope(operation: &Operation) -> EntryScope {
     let subject = operation.subject();
-    match operation.new_name() {
-        Some(to) => EntryScope::Rename([subject.to_string(), to.to_string()]),
-        // Every catalogue change that a client can send stores an idempotency key, which may decide a later outcome.
-        None if matches!(operation, Operation::Sink(SinkChange::Report(_)) | Operation::Compare { .. }) => {
-            EntryScope::Nothing
-        }
-        None if subject.is_catalogue() || operation.may_concern_any() => EntryScope::All,
-        None if operation.database().is_catalogue() => EntryScope::Name(subject.to_string()),
-        None => EntryScope::Database(subject.to_string()),
+    match (operation, operation.new_name()) {
+        (Operation::Catalogue(CatalogueOperation::Sink(SinkChange::Report(_))), _) => EntryScope::Nothing,
+        (_, Some(to)) => EntryScope::Rename([subject.to_string(), to.to_string()]),
+        _ if subject.is_catalogue() => EntryScope::All,
+        _ => EntryScope::Name(subject.to_string()),
     }
 }
 

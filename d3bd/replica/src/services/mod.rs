@@ -349,7 +349,7 @@ impl Handle {
         let unsent = UnsentWrite { replies: &parts.replies, ticket };
         // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
         // discarded for that long.
-        let has_serial = options.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
+        let has_serial = options.key.is_none() && operation.may_have_serial();
         let serial = has_serial.then(|| parts.replies.number_write(ticket));
         let key = match options.key {
             Some(key) => key,

@@ -1,7 +1,7 @@
 //! Finds the blobs that a log record references, including those listed in a restore manifest.
 
 use d3b::restore::{self, RestoreManifest};
-use d3b::{BlobReference, CatalogueChange, Operation};
+use d3b::{BlobReference, CatalogueChange, CatalogueOperation, Operation};
 use d3b_driver::entries::{Needed, blob_named_by, operation_on_files};
 use d3b_engine::Blobs;
 use d3b_paxos::types::Record;
@@ -20,13 +20,15 @@ pub fn blobs_of(record: &Record, blobs: &dyn Blobs) -> Vec<(Needed, BlobReferenc
 pub fn blobs_needed_by(operation: &Operation, blobs: &dyn Blobs) -> Vec<(Needed, BlobReference)> {
     let Some(first) = blob_named_by(operation) else { return Vec::new() };
     let mut all = vec![first];
-    if let Operation::Catalogue(CatalogueChange::Restore { manifest }) = operation
+    if let Operation::Catalogue(CatalogueOperation::Restore { manifest }) = operation
         && let Some(manifest) = read_manifest(manifest, blobs)
     {
         all.extend(manifest.files().map(|file| (Needed::ToApply, file)));
         all.extend(manifest.media.iter().map(|file| (Needed::Later, *file)));
     }
-    if let Operation::Catalogue(CatalogueChange::RestoreDatabase { media, .. }) = operation {
+    if let Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::RestoreDatabase { media, .. })) =
+        operation
+    {
         all.extend(media.iter().map(|file| (Needed::Later, *file)));
     }
     all

@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use d3b::access::Proof;
 use d3b::{
-    Author, BlobReference, Counters, DatabaseId, DatabaseName, Digest, Identity, Operation, ReplicaId, Slot, lock,
+    Author, BlobReference, Counters, DatabaseId, DatabaseName, DatabaseOperation, Digest, Identity, ReplicaId, Slot,
+    lock,
 };
 use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
@@ -346,7 +347,7 @@ impl ScrubRound {
             deadline: Instant::now() + COMPARE_TIMEOUT,
             counters: Counters::default(),
         };
-        if let Err(error) = runtime.block_on(handle.write(Operation::Compare { db }, options)) {
+        if let Err(error) = runtime.block_on(handle.write(DatabaseOperation::Compare.on(db), options)) {
             tracing::debug!(error = error.detail, "cannot propose a content comparison");
             return false;
         }

@@ -10,7 +10,7 @@ pub(crate) mod changed_rows;
 
 use std::collections::BTreeMap;
 
-use d3b::{Code, DatabaseId, Rejection, Slot};
+use d3b::Slot;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::limits;
 use rusqlite::{Connection, params};
@@ -32,11 +32,6 @@ const ADD_FIRST: &str =
 
 /// Enables the change feed after `slot`, or disables it and deletes the retained changes.
 pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> Result<(), OperationError> {
-    if database.id == DatabaseId::catalogue() {
-        return Err(Rejection::new(Code::StatementDenied, "the catalogue has no change feed")
-            .with_hint("run d3bctl log to see which databases were created and dropped")
-            .into());
-    }
     if keep == database.keeps_changes {
         return Ok(());
     }

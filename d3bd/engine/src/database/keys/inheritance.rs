@@ -10,7 +10,7 @@
 //! Each drop or rename has a marker row that says whether this replica has all keys, see [`ExportStatus`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Code, DatabaseName, MediaChange, Operation, Slot, mutant};
+use d3b::{Batch, Code, DatabaseName, DatabaseOperation, MediaChange, Operation, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
@@ -113,11 +113,13 @@ impl UnappliedWrite {
     pub fn new(entry: Entry<'_>, is_voided: bool) -> UnappliedWrite {
         let effect = match &entry.keyed.operation {
             _ if is_voided => InheritedEffect::None,
-            Operation::Sql { media: Some(change), statements, .. } if statements.is_empty() => {
+            Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(change), statements, .. }))
+                if statements.is_empty() =>
+            {
                 InheritedEffect::Media(change.clone())
             }
-            Operation::Sql { media: Some(_), .. } => InheritedEffect::Unknown,
-            Operation::KeepChanges { keep, .. } => InheritedEffect::KeepChanges(*keep),
+            Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(_), .. })) => InheritedEffect::Unknown,
+            Operation::Database(_, DatabaseOperation::KeepChanges { keep, .. }) => InheritedEffect::KeepChanges(*keep),
             _ => InheritedEffect::None,
         };
         UnappliedWrite { key: KeyRow::of(entry), effect }

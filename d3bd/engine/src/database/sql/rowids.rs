@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use d3b::sql::quoted_name;
-use d3b::{Code, DatabaseId, Rejection, RowidRule, StatementResult, Value, mutant};
+use d3b::{Code, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::rowids::NewRowid;
@@ -40,7 +40,7 @@ pub(crate) fn reserve(
 ) -> Result<StatementResult, OperationError> {
     let refusal = || Rejection::new(Code::SqlError, format!("cannot reserve rowids in table {table:?}"));
     let highest = match highest_rowid(database, table) {
-        Ok(highest) => highest.filter(|_| database.id != DatabaseId::catalogue()),
+        Ok(highest) => highest,
         // An uploaded table may depend on a function or collation that d3b does not have.
         Err(error) => return Err(rejection(error, &database.guard)?.into()),
     };

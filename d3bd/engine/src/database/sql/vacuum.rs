@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use d3b::api::ByteSize;
 use d3b::fs::if_exists;
 use d3b::sql::message::names_vacuum_copy;
-use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
+use d3b::{Batch, Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::rejection::rejection;
@@ -33,7 +33,7 @@ const ROW_BYTES_MAX: u64 = 4 << 30;
 
 /// Whether an operation is a lone VACUUM on a user database.
 pub(crate) fn is_requested(id: DatabaseId, operation: &Operation) -> bool {
-    let Operation::Sql { statements, media: None, .. } = operation else { return false };
+    let Some(Batch { statements, media: None, .. }) = operation.batch() else { return false };
     matches!(&statements[..], [only] if only.sql.info().is_vacuum()) && id != DatabaseId::catalogue()
 }
 

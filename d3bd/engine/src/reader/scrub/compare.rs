@@ -1,4 +1,4 @@
-//! Pins a read snapshot at each [`Operation::Compare`](d3b::Operation::Compare) entry, so that every replica scrubs the same state.
+//! Pins a read snapshot at each [`DatabaseOperation::Compare`](d3b::DatabaseOperation::Compare) entry, so that every replica scrubs the same state.
 //! The writer only opens the snapshot. Another thread reads it while later entries are applied.
 
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -57,7 +57,7 @@ impl Reference {
                  INSERT INTO parent(name) VALUES('first')",
             ));
             lab.append(upload("shop", Some(image), InsertMode::CreateOnly));
-            lab.append(Operation::KeepChanges { db: name("shop"), keep: true });
+            lab.append(DatabaseOperation::KeepChanges { keep: true }.on(name("shop")));
         });
         self.stage("writes in an open transaction", true, |lab| {
             lab.append_keyed("once", sql("shop", &["INSERT INTO parent(name) VALUES(hex(randomblob(4))) RETURNING *"]));
@@ -78,14 +78,14 @@ impl Reference {
                     .result
                     .unwrap();
             }
-            lab.append(Operation::Transaction(overlay.into_transaction()));
+            lab.append(commit_of(overlay));
         });
         self.stage("vacuum", true, |lab| lab.append(sql("shop", &["VACUUM"])));
         self.stage("script with schema changes", true, |lab| {
             let text = b"BEGIN; CREATE VIRTUAL TABLE words USING fts5(x); INSERT INTO words SELECT name FROM parent;
                          ALTER TABLE child ADD COLUMN note DEFAULT 'none'; COMMIT; SELECT * FROM words('first');";
             let blob = lab.blob(text);
-            lab.append(Operation::Script { db: name("shop"), text: ScriptText::Blob(blob) });
+            lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name("shop")));
         });
         self.stage("replace", false, |lab| {
             lab.append(upload("shop", None, InsertMode::Replace));
@@ -98,7 +98,7 @@ impl Reference {
         self.stage("account", false, |lab| {
             let name = AccountName::new("root").unwrap();
             let password = PasswordHash("a hash".to_owned());
-            lab.append(Operation::Access(AccessChange::CreateAccount { name, password, rights: Rights::ADMIN }));
+            lab.append(Operation::from(AccessChange::CreateAccount { name, password, rights: Rights::ADMIN }));
         });
     }
 
@@ -317,7 +317,7 @@ fn replacement_inherits_unapplied_media_changes() {
     lab.one(upload_media("old", &[]));
     lab.append(with_media(sql("busy", &[]), MediaChange::Delete { file_id: file_id("old") }));
     lab.append(upload_media("new", &[]));
-    lab.append(Operation::KeepChanges { db: name("busy"), keep: true });
+    lab.append(DatabaseOperation::KeepChanges { keep: true }.on(name("busy")));
     lab.append(upload("busy", None, InsertMode::Replace));
     catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
     let inherited = |lab: &mut Lab| {
@@ -377,7 +377,7 @@ fn with_poison_entry(possibly_applied: Slot) -> Lab {
     lab.engine().set_possibly_applied(possibly_applied);
     let blob = lab.blob(b"INSERT INTO t VALUES('poison')");
     lab.append(sql("busy", &["INSERT INTO t VALUES('before')"]));
-    lab.append(Operation::Script { db: name("busy"), text: ScriptText::Blob(blob) });
+    lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name("busy")));
     lab.append(sql("busy", &["INSERT INTO t VALUES('after')"]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     let applied = apply_jobs(&mut lab, |job, _| job.run(&PanickingBlobs));

@@ -3,7 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use d3b::{
-    CatalogueChange, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, OperationResult, Outcome, Slot, command,
+    CatalogueChange, CatalogueOperation, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, OperationResult,
+    Outcome, Slot, command,
 };
 
 use super::log::LogBuilder;
@@ -116,30 +117,22 @@ fn follow(
     latest: &mut HashMap<DatabaseName, DatabaseId>,
 ) {
     let created = match (operation, outcome) {
-        (Operation::Catalogue(CatalogueChange::Upload { name, .. }), Ok(OperationResult::Catalogue { id, .. })) => {
-            (name.clone(), *id)
-        }
-        (Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, .. }), Ok(_)) => {
+        (
+            Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::Upload { name, .. })),
+            Ok(OperationResult::Catalogue { id, .. }),
+        ) => (name.clone(), *id),
+        (
+            Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::RawUpload {
+                statement, file_id, ..
+            })),
+            Ok(_),
+        ) => {
             let name = statement.sql.split('\'').nth(1).and_then(|name| DatabaseName::new(name).ok());
             let name = name.expect("the generator writes the name first");
             let id = DatabaseId::derive(&name, &format!("{}\0{slot}", file_id.as_str()));
             (name, id)
         }
-        (
-            Operation::Catalogue(_)
-            | Operation::Sql { .. }
-            | Operation::Transaction(_)
-            | Operation::Access(_)
-            | Operation::KeepChanges { .. }
-            | Operation::Compare { .. }
-            | Operation::ReserveRowids { .. }
-            | Operation::SetTransactionMode { .. }
-            | Operation::Quota { .. }
-            | Operation::Sink(_)
-            | Operation::Large { .. }
-            | Operation::Script { .. },
-            _,
-        ) => return,
+        _ => return,
     };
     let (name, id) = created;
     if let Some(before) = latest.insert(name, id) {

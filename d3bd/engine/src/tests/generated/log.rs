@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use d3b::{Arguments, CatalogueChange, Counters, Expectation, MediaChange, Operation, ResultParts, Statement};
+use d3b::{
+    Arguments, Batch, CatalogueChange, Counters, DatabaseOperation, Expectation, MediaChange, Operation, ResultParts,
+    Statement,
+};
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use super::applications::{APPLICATIONS, Application, complete};
@@ -104,7 +107,7 @@ impl<'l> LogBuilder<'l> {
 }
 
 fn batch(database: &str, statements: Vec<Statement>, deferred_foreign_keys: bool) -> Operation {
-    Operation::Sql { db: name(database), statements, deferred_foreign_keys, media: None, autocommit: false }
+    Batch { statements, deferred_foreign_keys, ..Batch::default() }.on(name(database))
 }
 
 impl Generator {
@@ -155,7 +158,7 @@ impl Generator {
                 RequestId::Key(uuid(builder.lab.clock_ms.saturating_add_signed(offset / 12), self.rng.below(4)))
             }
             1 => RequestId::Key(format!("again {}", self.rng.below(6))),
-            2..=9 if matches!(operation, Operation::Sql { .. }) => builder.new_number(),
+            2..=9 if matches!(operation, Operation::Database(_, DatabaseOperation::Sql(_))) => builder.new_number(),
             _ => builder.new_key(),
         };
         builder.push(name, operation);
@@ -178,7 +181,7 @@ impl Generator {
             12 => builder.push_bytes(None),
             13 if self.rng.one_in(2) => {
                 let keep = !self.rng.one_in(4);
-                self.send(builder, Operation::KeepChanges { db: name(database), keep });
+                self.send(builder, DatabaseOperation::KeepChanges { keep }.on(name(database)));
             }
             13 => builder.push_bytes(Some(vec![1, self.rng.below(256) as u8, 7])),
             14..=19 => {
@@ -243,7 +246,7 @@ impl Generator {
             _ => {}
         }
         let key = builder.new_key();
-        builder.push(key, Operation::Transaction(overlay.into_transaction()));
+        builder.push(key, commit_of(overlay));
         let outcome = builder.applied.last().and_then(|applied| applied.outcome.as_ref());
         assert!(between == 1 || matches!(outcome, Some(Ok(_))), "no other write intervened: {outcome:?}");
     }
@@ -314,7 +317,7 @@ impl Generator {
             let sql = format!("INSERT {or}INTO tables(name, fileid) VALUES('{database}', '{file}')");
             CatalogueChange::RawUpload { statement: statement(&sql, vec![]), file_id: file_id(&file), blob }
         };
-        self.send(builder, Operation::Catalogue(change));
+        self.send(builder, Operation::from(change));
     }
 
     fn media(&mut self, builder: &mut LogBuilder<'_>, database: &str) {

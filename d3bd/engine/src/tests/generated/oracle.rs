@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use d3b::{
-    Arguments, CatalogueChange, Code, Counters, Expectation, Operation, OperationResult, Rejection, Statement,
-    StatementResult, Value,
+    Arguments, Batch, CatalogueChange, CatalogueOperation, Code, Counters, DatabaseOperation, Expectation, Operation,
+    OperationResult, Rejection, Statement, StatementResult, Value,
 };
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
@@ -51,28 +51,18 @@ impl Oracle {
                 continue;
             }
             let compared = match operation {
-                Operation::Sql { db, .. } => match self.files.get(db) {
+                Operation::Database(db, DatabaseOperation::Sql(_)) => match self.files.get(db) {
                     None => Ok(()),
                     Some(file) => compare(&open(file), operation, outcome),
                 },
-                Operation::KeepChanges { .. }
-                | Operation::Compare { .. }
-                | Operation::ReserveRowids { .. }
-                | Operation::SetTransactionMode { .. } => Ok(()),
-                Operation::Transaction(_)
-                | Operation::Access(_)
-                | Operation::Large { .. }
-                | Operation::Script { .. }
-                | Operation::Quota { .. }
-                | Operation::Sink(_) => {
-                    unreachable!("logs for the oracle contain no such operations")
-                }
-                Operation::Catalogue(change) => {
+                Operation::Database(_, DatabaseOperation::KeepChanges { .. }) => Ok(()),
+                Operation::Catalogue(CatalogueOperation::Databases(change)) => {
                     if outcome.is_ok() {
                         self.follow(change, &builder.lab.files);
                     }
                     Ok(())
                 }
+                _ => unreachable!("logs for the oracle contain no such operations"),
             };
             compared.map_err(|reason| format!("slot {}: {reason}\n{operation:#?}", applied.slot))?;
             self.compared += 1;
@@ -91,9 +81,7 @@ impl Oracle {
             CatalogueChange::RawUpload { statement, blob, .. } => {
                 (name(statement.sql.split('\'').nth(1).unwrap()), Some(*blob))
             }
-            CatalogueChange::Restore { .. }
-            | CatalogueChange::RestoreDatabase { .. }
-            | CatalogueChange::Rename { .. } => {
+            CatalogueChange::RestoreDatabase { .. } | CatalogueChange::Rename { .. } => {
                 unreachable!("no generated log restores a backup or renames a database")
             }
             // The deleted database is unknown, so stop comparing all of them.
@@ -177,7 +165,10 @@ fn is_rule(rejection: &Rejection) -> bool {
 
 /// Executes an operation and compares the outcome.
 fn compare(connection: &Connection, operation: &Operation, outcome: &d3b::Outcome) -> Result<(), String> {
-    let Operation::Sql { statements, deferred_foreign_keys, .. } = operation else { return Ok(()) };
+    let Operation::Database(_, DatabaseOperation::Sql(Batch { statements, deferred_foreign_keys, .. })) = operation
+    else {
+        return Ok(());
+    };
     if outcome.as_ref().is_err_and(is_rule) {
         return Ok(());
     }

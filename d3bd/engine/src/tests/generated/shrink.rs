@@ -35,23 +35,11 @@ pub(crate) fn shrink(log: &[Entry], files: &Files) -> Option<String> {
 
 fn describe(operation: &Operation) -> String {
     match operation {
-        Operation::Sql { db, statements, media, .. } => {
+        Operation::Database(db, DatabaseOperation::Sql(Batch { statements, media, .. })) => {
             let texts: Vec<String> = statements.iter().map(|it| format!("{} {:?}", it.sql, it.arguments)).collect();
             format!("{db} {media:?}\n    {}", texts.join("\n    "))
         }
-        Operation::Catalogue(change) => format!("{change:?}"),
-        Operation::Transaction(transaction) => format!("{transaction:?}"),
-        Operation::Access(change) => format!("{change:?}"),
-        Operation::KeepChanges { .. }
-        | Operation::Compare { .. }
-        | Operation::ReserveRowids { .. }
-        | Operation::SetTransactionMode { .. }
-        | Operation::Large { .. }
-        | Operation::Script { .. }
-        | Operation::Quota { .. }
-        | Operation::Sink(_) => {
-            format!("{operation:?}")
-        }
+        _ => format!("{operation:?}"),
     }
 }
 

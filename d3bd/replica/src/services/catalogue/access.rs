@@ -37,7 +37,7 @@ impl Handle {
     /// Fails if the author is not authorized, the change conflicts with existing accounts, or the cluster is
     /// unavailable.
     pub async fn change_access(&self, change: AccessChange, options: WriteOptions) -> Result<(Slot, u64), ApiError> {
-        let response = self.write(Operation::Access(change), options).await?;
+        let response = self.write(Operation::from(change), options).await?;
         let slot = response.slot;
         let revoked = match response.result {
             OperationResult::Results(results) => results.iter().map(|result| result.rows_affected).sum(),

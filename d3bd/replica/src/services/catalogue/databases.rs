@@ -8,8 +8,8 @@ use d3b::access::Tenant;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
-    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
-    Operation, Outcome, Role, Slot, Statement, StatementResult,
+    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, DatabaseOperation, Digest, FileId,
+    IdempotencyKey, InsertMode, Operation, Outcome, Role, Slot, Statement, StatementResult,
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
@@ -279,7 +279,7 @@ impl DatabaseApi<'_> {
         settings: DatabaseSettings,
         options: WriteOptions,
     ) -> Result<Slot, ApiError> {
-        let operation = Operation::SetTransactionMode { db, concurrent: settings.begin_concurrent };
+        let operation = DatabaseOperation::SetTransactionMode { concurrent: settings.begin_concurrent }.on(db);
         Ok(self.handle.write(operation, options).await?.slot)
     }
 
@@ -289,7 +289,7 @@ impl DatabaseApi<'_> {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
-        Ok(self.handle.write(Operation::KeepChanges { db, keep }, options).await?.slot)
+        Ok(self.handle.write(DatabaseOperation::KeepChanges { keep }.on(db), options).await?.slot)
     }
 
     /// Reads a page of locally applied changes, starting at slot `from`.
@@ -375,7 +375,7 @@ impl DatabaseApi<'_> {
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
         self.handle.usage().check_file(&change, Some(size), &mut options.deadline).await?;
-        Ok((self.handle.write(Operation::Catalogue(change), options).await?, notices))
+        Ok((self.handle.write(Operation::from(change), options).await?, notices))
     }
 
     /// Drops a database and its media files.
@@ -387,7 +387,7 @@ impl DatabaseApi<'_> {
         fence_catalogue(&name)?;
         // The request would have been relayed if another replica served the database.
         let discard_keys = !self.handle.relay().serves(Some(&name)).await;
-        self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name, discard_keys }), options).await
+        self.handle.write(Operation::from(CatalogueChange::Delete { name, discard_keys }), options).await
     }
 
     /// Executes a raw client's `INSERT INTO tables ...`, which is accompanied by a database file.
@@ -408,7 +408,7 @@ impl DatabaseApi<'_> {
         for notice in notices {
             tracing::warn!(%file_id, notice, "notice about an uploaded database");
         }
-        self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
+        self.handle.write(Operation::from(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
     }
 
     /// Executes a raw client's `DELETE FROM tables ...`.
@@ -422,7 +422,7 @@ impl DatabaseApi<'_> {
         file_id: FileId,
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        self.handle.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
+        self.handle.write(Operation::from(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
     /// Validates an uploaded file before its operation is proposed, and extends the write deadline by the time this

@@ -62,7 +62,7 @@ impl SinkApi<'_> {
                 .keep_changes(db.clone(), true, WriteOptions { key: None, ..options.clone() })
                 .await?;
         }
-        let written = self.handle.write(Operation::Sink(change), options).await?;
+        let written = self.handle.write(Operation::from(change), options).await?;
         let id = match written.result {
             OperationResult::Results(results) => results.first().map_or(0, |result| result.counters.last_insert_rowid),
             OperationResult::Catalogue { .. } => 0,

@@ -5,7 +5,7 @@ use std::time::Instant;
 use d3b::api::ByteSize;
 use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
-use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Operation, Slot};
+use d3b::{ApiError, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, Operation, Slot};
 use d3b_engine::MEDIA_ROW_BYTES;
 use d3b_engine::reader::UsageReader;
 
@@ -64,7 +64,7 @@ impl UsageApi<'_> {
         options: WriteOptions,
     ) -> Result<Slot, ApiError> {
         let name = db.clone().unwrap_or_else(DatabaseName::catalogue);
-        let written = self.handle.write(Operation::Quota { db, setting }, options).await;
+        let written = self.handle.write(Operation::Catalogue(CatalogueOperation::Quota { db, setting }), options).await;
         Ok(written.map_err(|error| error.with_db(name.as_str()))?.slot)
     }
 

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{MediaInfo, MediaList};
-use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation};
+use d3b::{
+    ApiError, Batch, BlobReference, Code, DatabaseName, DatabaseOperation, Digest, FileId, MediaChange, Operation,
+};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 
@@ -162,7 +164,11 @@ impl MediaApi<'_> {
         operation: &Operation,
         deadline: &mut Instant,
     ) -> Result<Option<BlobPin>, ApiError> {
-        let Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } = *operation else { return Ok(None) };
+        let Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(MediaChange::Upload { blob, .. }), .. })) =
+            *operation
+        else {
+            return Ok(None);
+        };
         let blobs = self.handle.parts().blobs.clone();
         let started_at = Instant::now();
         let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(None) };

@@ -1,7 +1,7 @@
 //! File uploads into the blob store.
 
 use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, BlobReference, Code, Operation, Statement};
+use d3b::{ApiError, BlobReference, Code, DatabaseOperation, Operation, Statement};
 
 use crate::error::io_error;
 use crate::services::{Handle, acquire_permit};
@@ -50,7 +50,7 @@ pub(crate) async fn store_large(handle: &Handle, operation: Operation) -> Result
     while !bytes.is_empty() {
         upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
     }
-    Ok(Operation::Large { db, blob: upload.finish().await?, earliest_ms })
+    Ok(DatabaseOperation::Large { blob: upload.finish().await?, earliest_ms }.on(db))
 }
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.

@@ -11,7 +11,10 @@ use d3b::lineage::RestoreOrigin;
 use d3b::script::{ScriptReader, ScriptText};
 use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
-use d3b::{AccessChange, Arguments, CatalogueChange, InsertMode, MediaChange, Operation, Rights, Statement, Value};
+use d3b::{
+    AccessChange, Arguments, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange,
+    Operation, Rights, Statement, Value,
+};
 use d3b_paxos::types::{Configuration, Payload, Record};
 
 /// Maximum number of arguments per statement in an abbreviated entry.
@@ -211,54 +214,63 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
         entry.address = author.address.map(|address| address.to_string());
     }
     entry.db = Some(command.keyed.operation.subject().to_string());
-    let (kind, change, statements) = match command.keyed.operation {
-        Operation::Sql { statements, media, .. } => ("sql", media.as_ref().map(describe_media_change), statements),
-        Operation::Transaction(transaction) => {
-            ("transaction", None, transaction.steps.into_iter().map(|step| step.statement).collect())
-        }
-        Operation::Script { text: ScriptText::Inline(bytes), .. } => {
-            let texts = ScriptReader::new(&bytes[..]).map_while(|it| Some(it.ok()?.sql));
-            ("script", None, texts.map(Statement::new).collect())
-        }
-        Operation::Script { text: ScriptText::Blob(blob), .. } => {
-            ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)), Vec::new())
-        }
-        Operation::Large { blob, .. } => (
-            "sql",
-            Some(format!("run {} bytes of statements and arguments with SHA-256 {}", blob.size, blob.digest)),
-            Vec::new(),
-        ),
-        Operation::KeepChanges { keep, .. } => {
-            let description = if keep { "enable change data capture" } else { "disable change data capture" };
-            ("changes", Some(description.to_owned()), Vec::new())
-        }
-        Operation::ReserveRowids { table, count, .. } => {
-            ("rowids", Some(format!("reserve {count} rowids in table {table}")), Vec::new())
-        }
-        Operation::SetTransactionMode { concurrent, .. } => {
-            let mode = if concurrent { "concurrent" } else { "deferred" };
-            ("settings", Some(format!("set the default transaction mode to {mode}")), Vec::new())
-        }
-        Operation::Compare { .. } => ("compare", Some("compare contents across replicas".to_owned()), Vec::new()),
-        Operation::Access(change) => ("access", Some(describe_access_change(&change)), Vec::new()),
-        Operation::Sink(change) => ("sink", Some(describe_sink_change(&change)), Vec::new()),
-        Operation::Quota { db, setting } => {
-            let quota = db.map_or_else(|| "the default quota".to_owned(), |db| format!("the quota of {db}"));
-            ("quota", Some(format!("set {quota} to {setting}")), Vec::new())
-        }
-        Operation::Catalogue(change) => {
-            let description = Some(describe_catalogue_change(&change));
-            match change {
-                CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. } => {
-                    ("catalogue", description, vec![statement])
-                }
-                _ => ("catalogue", description, Vec::new()),
-            }
-        }
+    let (kind, change) = match &command.keyed.operation {
+        Operation::Database(_, operation) => describe_database_operation(operation),
+        Operation::Catalogue(operation) => describe_catalogue_operation(operation),
     };
     entry.kind = kind.to_owned();
     entry.change = change;
-    statements
+    match command.keyed.operation {
+        Operation::Database(_, DatabaseOperation::Sql(batch)) => batch.statements,
+        Operation::Database(_, DatabaseOperation::Transaction(it)) => {
+            it.steps.into_iter().map(|step| step.statement).collect()
+        }
+        Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) => {
+            ScriptReader::new(&bytes[..]).map_while(|it| Some(Statement::new(it.ok()?.sql))).collect()
+        }
+        Operation::Catalogue(CatalogueOperation::Databases(
+            CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. },
+        )) => vec![statement],
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the kind of an operation, and what it does besides running its statements.
+fn describe_database_operation(operation: &DatabaseOperation) -> (&'static str, Option<String>) {
+    use DatabaseOperation as D;
+    match operation {
+        D::Sql(batch) => ("sql", batch.media.as_ref().map(describe_media_change)),
+        D::Transaction(_) => ("transaction", None),
+        D::Script(ScriptText::Inline(_)) => ("script", None),
+        D::Script(ScriptText::Blob(blob)) => {
+            ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)))
+        }
+        D::Large { blob, .. } => {
+            ("sql", Some(format!("run {} bytes of statements and arguments with SHA-256 {}", blob.size, blob.digest)))
+        }
+        D::KeepChanges { keep: true } => ("changes", Some("enable change data capture".to_owned())),
+        D::KeepChanges { keep: false } => ("changes", Some("disable change data capture".to_owned())),
+        D::ReserveRowids { table, count, .. } => ("rowids", Some(format!("reserve {count} rowids in table {table}"))),
+        D::SetTransactionMode { concurrent } => {
+            let mode = if *concurrent { "concurrent" } else { "deferred" };
+            ("settings", Some(format!("set the default transaction mode to {mode}")))
+        }
+        D::Compare => ("compare", Some("compare contents across replicas".to_owned())),
+    }
+}
+
+fn describe_catalogue_operation(operation: &CatalogueOperation) -> (&'static str, Option<String>) {
+    use CatalogueOperation as C;
+    match operation {
+        C::Databases(change) => ("catalogue", Some(describe_catalogue_change(change))),
+        C::Restore { manifest } => {
+            ("catalogue", Some(format!("restore a backup, manifest sha256 {}", manifest.digest)))
+        }
+        C::Access(change) => ("access", Some(describe_access_change(change))),
+        C::Sink(change) => ("sink", Some(describe_sink_change(change))),
+        C::Quota { db: Some(db), setting } => ("quota", Some(format!("set the quota of {db} to {setting}"))),
+        C::Quota { db: None, setting } => ("quota", Some(format!("set the default quota to {setting}"))),
+    }
 }
 
 /// Omits the target, because even its URL may be secret.
@@ -308,7 +320,6 @@ fn describe_catalogue_change(change: &CatalogueChange) -> String {
             RestoreOrigin::Rollback(_) => format!("roll back database to a copy of {} bytes", blob.size),
         },
         CatalogueChange::Rename { to, .. } => format!("rename database to {to}"),
-        CatalogueChange::Restore { manifest } => format!("restore a backup, manifest sha256 {}", manifest.digest),
         CatalogueChange::RawDelete { file_id, .. } => format!("drop the database of {file_id}"),
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::sql::Sql;
-use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, RowSink, Slot, Statement};
+use d3b::{ApiError, Batch, Code, DatabaseName, Reason, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
 use crate::metrics;
@@ -72,13 +72,7 @@ impl Handle {
                 Ok(Executed::Read { sink, slot })
             }
             Some(write) => {
-                let operation = Operation::Sql {
-                    db,
-                    statements: vec![statement],
-                    deferred_foreign_keys: false,
-                    media: None,
-                    autocommit: true,
-                };
+                let operation = Batch { statements: vec![statement], autocommit: true, ..Batch::default() }.on(db);
                 Ok(Executed::Write(Box::pin(self.write(operation, write)).await?))
             }
         }

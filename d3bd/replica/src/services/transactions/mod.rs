@@ -12,8 +12,8 @@ use d3b::api::TransactionMode;
 use d3b::functions::{MissingResults, Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, Rejection, ReplicaId,
-    ResultParts, Slot, Statement, StatementResult, Value,
+    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, OperationResult, Rejection,
+    ReplicaId, ResultParts, Slot, Statement, StatementResult, Value,
 };
 use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId};
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
@@ -232,8 +232,10 @@ impl TransactionApi<'_> {
             counters: Counters::default(),
         };
         let reserve = |gap| {
-            self.handle
-                .write(Operation::ReserveRowids { db: db.clone(), table: table.clone(), count, gap }, options.clone())
+            self.handle.write(
+                DatabaseOperation::ReserveRowids { table: table.clone(), count, gap }.on(db.clone()),
+                options.clone(),
+            )
         };
         let response = match reserve(0).await {
             Err(error) if error.code == Code::Busy => reserve(LOCK_HOLDER_ROWIDS).await,
@@ -322,12 +324,12 @@ impl TransactionApi<'_> {
             Ok(other) => return Err(unexpected(&other)),
             Err(rejection) => Err(rejection),
         };
-        let (commit, transaction) = Commit::new(&db, statements).map_err(|rejection| about(&db, rejection))?;
+        let (commit, transaction) = Commit::new(statements).map_err(|rejection| about(&db, rejection))?;
         let request = Digest::of(id.to_string().as_bytes());
         let key = Some(id.key());
         let options =
             WriteOptions { key, request, author, busy_timeout, deadline, extension, counters: Counters::default() };
-        let committed = self.handle.write(Operation::Transaction(transaction), options).await;
+        let committed = self.handle.write(DatabaseOperation::Transaction(transaction).on(db.clone()), options).await;
         if let Some(settlement) = commit.settlement(committed.as_ref().err().cloned().map(Rejection::from)) {
             if matches!(settlement, Settlement::Conflict(_)) {
                 metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use d3b::command::{self, Command, Origin};
 use d3b::{
-    BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey, InsertMode,
+    Batch, BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey, InsertMode,
     KeyedOperation, Operation, ReplicaId, Slot, Statement, Ticket,
 };
 use d3b_engine::{EXECUTION, Engine, Options};
@@ -33,7 +33,7 @@ const DISK: DiskId = DiskId([3; 16]);
 fn operations() -> Vec<Operation> {
     let name = |text: &str| DatabaseName::new(text).unwrap();
     let upload = |text: &str| {
-        Operation::Catalogue(CatalogueChange::Upload {
+        Operation::from(CatalogueChange::Upload {
             name: name(text),
             owner: String::new(),
             file_id: FileId::new(text).unwrap(),
@@ -41,13 +41,7 @@ fn operations() -> Vec<Operation> {
             mode: InsertMode::Replace,
         })
     };
-    let sql = |db: &str, text: &str| Operation::Sql {
-        db: name(db),
-        statements: vec![Statement::new(text)],
-        deferred_foreign_keys: false,
-        media: None,
-        autocommit: false,
-    };
+    let sql = |db: &str, text: &str| Batch { statements: vec![Statement::new(text)], ..Batch::default() }.on(name(db));
     let mut all = vec![upload("a"), upload("b"), sql("a", "CREATE TABLE t(x)"), sql("b", "CREATE TABLE t(x)")];
     for round in 0..8 {
         all.push(sql("a", "INSERT INTO t VALUES(random())"));

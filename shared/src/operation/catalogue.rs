@@ -1,0 +1,141 @@
+//! Operations on the catalogue: the list of databases, accounts, sinks and quotas.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::usage::QuotaSetting;
+use crate::lineage::RestoreOrigin;
+use crate::sink::SinkChange;
+use crate::{AccessChange, BlobReference, DatabaseName, FileId, Operation, Statement};
+
+/// An operation that the catalogue executes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, derive_more::From)]
+pub enum CatalogueOperation {
+    /// Creates, replaces, renames or drops a database.
+    #[from]
+    Databases(CatalogueChange),
+    /// Restores a backup into an empty cluster. Fails with `exists` if the cluster has a database.
+    Restore {
+        /// A [`RestoreManifest`](crate::restore::RestoreManifest): the list of the files in the backup.
+        manifest: BlobReference,
+    },
+    /// A change to the accounts.
+    #[from]
+    Access(AccessChange),
+    /// A change to the sinks. Requires execution version [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION).
+    #[from]
+    Sink(SinkChange),
+    /// Sets the storage quota for the entries after this one.
+    Quota {
+        /// The database name, or `None` for the cluster default.
+        db: Option<DatabaseName>,
+        /// The new quota.
+        setting: QuotaSetting,
+    },
+}
+
+impl<T: Into<CatalogueOperation>> From<T> for Operation {
+    fn from(operation: T) -> Operation {
+        Operation::Catalogue(operation.into())
+    }
+}
+
+/// Whether an upload may replace a database with the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InsertMode {
+    /// Creates or replaces the database.
+    Replace,
+    /// Creates the database. Fails with `exists` if it already exists.
+    CreateOnly,
+}
+
+/// A change to the catalogue's list of databases.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CatalogueChange {
+    /// Creates or replaces a database.
+    Upload {
+        /// The database name. Never the catalogue's.
+        name: DatabaseName,
+        /// The creating account, or an arbitrary string in a cluster without accounts.
+        owner: String,
+        /// The value of the catalogue's `fileid` column.
+        file_id: FileId,
+        /// The SQLite file; `None` creates an empty database.
+        blob: Option<BlobReference>,
+        /// Whether an existing database may be replaced.
+        mode: InsertMode,
+    },
+    /// Drops a database and its media. Fails with `db-not-found` if it does not exist.
+    Delete {
+        /// The database name.
+        name: DatabaseName,
+        /// Whether its idempotency keys are discarded instead of being passed to the next database with this name. Set if the
+        /// database is out of service, because its keys may be unreadable on every replica.
+        discard_keys: bool,
+    },
+    /// Uploads a database through the original API, where the client supplies the `INSERT INTO tables ...`. The
+    /// statement must change exactly one row, whose `fileid` is `file_id`. Otherwise it is rolled back with
+    /// `bad-request`.
+    RawUpload {
+        /// The client's statement.
+        statement: Statement,
+        /// The client-chosen file ID.
+        file_id: FileId,
+        /// The SQLite file.
+        blob: BlobReference,
+    },
+    /// Drops a database through the original API, using a `DELETE FROM tables ...` subject to the same rule.
+    RawDelete {
+        /// The client's statement.
+        statement: Statement,
+        /// The client-chosen file ID.
+        file_id: FileId,
+    },
+    /// Creates a database from a copy of another. Unless it is a rollback, fails with `exists` if the name is taken.
+    RestoreDatabase {
+        /// The new name.
+        name: DatabaseName,
+        /// The owner in the backup.
+        owner: String,
+        /// The value of the catalogue's `fileid` column.
+        file_id: FileId,
+        /// The SQLite file, including d3b's internal tables.
+        blob: BlobReference,
+        /// The media files the database references.
+        media: Vec<BlobReference>,
+        /// Where the copy comes from.
+        origin: Box<RestoreOrigin>,
+    },
+    /// Gives a database another name. Fails with `exists` if that name is taken.
+    Rename {
+        /// The current name.
+        name: DatabaseName,
+        /// The new name.
+        to: DatabaseName,
+        /// The new value of the catalogue's `fileid` column.
+        file_id: FileId,
+    },
+}
+
+impl CatalogueChange {
+    /// Returns the database name, or `None` for a raw change, which has it only in its SQL.
+    #[must_use]
+    pub fn name(&self) -> Option<&DatabaseName> {
+        match self {
+            Self::Upload { name, .. }
+            | Self::Delete { name, .. }
+            | Self::Rename { name, .. }
+            | Self::RestoreDatabase { name, .. } => Some(name),
+            Self::RawUpload { .. } | Self::RawDelete { .. } => None,
+        }
+    }
+
+    /// Returns the SQLite file of the new database.
+    #[must_use]
+    pub fn blob(&self) -> Option<BlobReference> {
+        match self {
+            Self::Upload { blob, .. } => *blob,
+            Self::RawUpload { blob, .. } | Self::RestoreDatabase { blob, .. } => Some(*blob),
+            Self::Delete { .. } | Self::RawDelete { .. } | Self::Rename { .. } => None,
+        }
+    }
+}
