@@ -1,29 +1,17 @@
-// CSV and JSON import into a new or existing table. The rows are sent as a single script, so the import is atomic.
+// The import dialog. The server reads the file with the same code as `d3bctl import`, and inserts its rows atomically.
 
-import { newKey, path, pause } from "./api.js";
-import { columnNames, decode, detectDialect, records, shownDelimiter } from "./csv.js";
+import { newKey, path, pause, upload } from "./api.js";
 import { count, dialog, field, h, errorBox, reload, size, toast } from "./dom.js";
 import { cell } from "./grid.js";
-import { isJson, objects } from "./json.js";
-import { declaredType, isNumeric, Profile } from "./profile.js";
 import { listColumns } from "./schema.js";
-import { coloured, folded, named, quoted } from "./syntax.js";
+import { coloured, named } from "./syntax.js";
 import { putFile, userError } from "./upload.js";
-import { literal } from "./values.js";
+import { parseExactly } from "./values.js";
 
 // The browser holds the whole file in memory.
 const FILE_BYTES_MAX = 256 << 20;
-const COLUMNS_MAX = 2000;
-const PREVIEW_ROWS = 6;
-// Yield to the event loop after this many rows.
-const SLICE_ROWS = 20_000;
-// Up to this many rows, each gets its own statement, so that an error identifies its line. Larger files use multi-row
-// statements, which are much faster.
-const SINGLE_ROWS_MAX = 20_000;
-const STATEMENT_ROWS_MAX = 200;
-const STATEMENT_LENGTH_MAX = 200_000;
-const QUOTES = { Double: '"', Single: "'", None: "" };
-const HEADERS = { Yes: true, No: false };
+// Each preview uploads the file, so it waits this many milliseconds for more input.
+const PREVIEW_DELAY_MS = 250;
 const TYPES = ["TEXT", "INTEGER", "REAL", "BLOB"];
 
 export function chooseFile(onFiles) {
@@ -59,17 +47,21 @@ async function importFile(db, tables, file, shown, intended) {
       `Save ${file.name} as CSV. To upload an SQLite file, drop it onto the database list.`,
     );
   }
-  const json = /\.(json|ndjson|jsonl)$/i.test(file.name) || (isJson(text) && !isTsv(file));
+  const url = path`v1/db/${db}/import`;
+  const content = new Blob([text]);
+  const bodyOf = (request) => new File([JSON.stringify({ file: file.name, ...request }), "\n", content], file.name);
   const stem = file.name.replace(/\.\w+$/, "");
   const option = (value, label, selected) => h("option", { value, selected }, label);
   const choice = (values) =>
     h(
       "select",
       {},
-      ["Detect", ...Object.keys(values)].map((label) => option(label, label)),
+      ["Detect", ...values].map((label) => option(label, label)),
     );
   const detected = (more) => h("input", { placeholder: "Detect", autocomplete: "off", spellcheck: "false", ...more });
-  const suggested = intended ? shown : (named(tables, stem) ?? (await fitting(shown, file, text, json)));
+  const suggested = intended ? shown : (named(tables, stem) ?? shown);
+  // The table on screen remains the target only if the first preview finds all columns in it.
+  let isGuess = !intended && !named(tables, stem);
   const target = h(
     "select",
     {},
@@ -77,18 +69,22 @@ async function importFile(db, tables, file, shown, intended) {
     tables.map((table, index) => option(index, table.name, table === suggested)),
   );
   const name = h("input", { value: stem, required: true, autocomplete: "off", spellcheck: "false" });
-  const delimiter = detected({ pattern: "tab|[^\"']", title: "One character, or tab" });
-  const quote = choice(QUOTES);
-  const header = choice(HEADERS);
+  const delimiter = detected({ pattern: "tab|(?![\"'])[ -~]", title: "One ASCII character, or tab" });
+  const quote = choice(["Double", "Single", "None"]);
+  const header = choice(["Yes", "No"]);
   const nulls = detected({ title: "Unquoted words that mean NULL, separated by spaces. Enter '' for none." });
   const decimalComma = h("input", { type: "checkbox" });
   const skip = h("input", { type: "checkbox" });
-  const dialectFields = [
+  const dialectFields = h(
+    "div",
+    { class: "fields" },
     field("Delimiter", delimiter),
     field("Quotes", quote),
     field("Header line", header),
     field("NULL markers", nulls),
-  ];
+  );
+  const commaField = h("label", { class: "check" }, decimalComma, "Decimal comma");
+  const rows = h("tbody", {});
   const notes = h("div", {});
   const nameField = field("Table name", name);
   const skipField = h("label", { class: "check" }, skip, "Skip duplicate keys");
@@ -98,118 +94,114 @@ async function importFile(db, tables, file, shown, intended) {
     "div",
     {},
     h("div", { class: "fields" }, field("Import into", target), nameField),
-    json ? [] : h("div", { class: "fields" }, dialectFields),
-    h("div", { class: "tools" }, json ? [] : h("label", { class: "check" }, decimalComma, "Decimal comma"), skipField),
+    dialectFields,
+    h("div", { class: "tools" }, commaField, skipField),
     preview,
   );
   let reading = new AbortController();
-  // Promise of the parsed file and the column mapping controls.
+  // Promise of the latest request and its preview.
   let prepared;
+  // The controls for each column, once the file has been read with the current options.
+  let choices;
   // Idempotency key, so that a retry cannot insert the rows twice.
   let key;
 
-  async function prepare() {
-    reading.abort();
-    reading = new AbortController();
-    const { signal } = reading;
+  async function prepare(delay, signal) {
     const table = tables[target.value];
     nameField.hidden = name.disabled = table !== undefined;
     skipField.hidden = table === undefined;
-    preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
-    const existing = table && (await listColumns(table, signal)).filter(({ generated }) => !generated);
-    const options = {
-      delimiter: delimiter.value === "tab" ? "\t" : delimiter.value[0],
-      quote: QUOTES[quote.value],
-      header: HEADERS[header.value],
-      nulls: nulls.value.match(/\S+/g)?.filter((marker) => marker !== "''"),
-      decimalComma: decimalComma.checked,
+    if (!choices) preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
+    await pause(delay, signal);
+    const columns = table ? await listColumns(table, signal) : [];
+    const request = {
+      table: table?.name ?? name.value,
+      existing: columns.filter(({ generated }) => !generated).map(({ name, type }) => ({ name, declared: type })),
+      targets: choices?.map((choice) => choice.read()),
+      options: {
+        delimiter: (delimiter.value === "tab" ? "\t" : delimiter.value).codePointAt(0),
+        quote: quote.value === "Detect" ? undefined : quote.value.toLowerCase(),
+        header: header.value === "Yes",
+        no_header: header.value === "No",
+        null: nulls.value.match(/\S+/g)?.map((marker) => (marker === "''" ? "" : marker)),
+        decimal_comma: decimalComma.checked,
+        create: !table,
+        skip_existing: Boolean(table) && skip.checked,
+      },
     };
-    const source = await scan(json ? openJson(file, text) : openCsv(file, text, options), signal);
-    if (!json) delimiter.placeholder = `Detected: ${shownDelimiter(source.options.dialect.delimiter)}`;
-    const choices = source.names.map((_, index) => (table ? existingColumn : newColumn)(source, index, existing));
-    const facts = [count(source.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
-    const head = h(
-      "tr",
-      {},
-      choices.map(({ element }) => h("th", {}, element)),
-    );
-    const rows = h("tbody", {});
-    preview.replaceChildren(
-      h(
-        "p",
-        { class: "facts" },
-        facts.map((fact) => h("span", {}, fact)),
-      ),
-      h("div", { class: "grid" }, h("table", {}, h("thead", {}, head), rows)),
-      statements,
-      notes,
-      h(
-        "p",
-        { class: "hint" },
-        "The import is atomic.",
-        json ? "" : ' An empty field is NULL, and "" is an empty string.',
-      ),
-    );
-    return { table, source, choices, rows };
+    const found = upload(url, bodyOf({ ...request, preview: true }), { method: "POST", progress() {}, signal });
+    const fits = await found.then(({ columns }) => columns.every(({ target }) => target)).catch(() => false);
+    signal.throwIfAborted();
+    if (table && isGuess && !fits) {
+      target.value = -1;
+      return prepare(0, signal);
+    }
+    return { request, found: await found };
   }
 
-  function planOf({ table, choices }) {
-    const columns = choices.map((choice) => choice.read());
-    const used = columns.filter(Boolean);
-    const sql = quoted(table?.name ?? name.value);
-    const definitions = used.map((column) => `${quoted(column.name)} ${column.type}`.trimEnd());
-    return {
-      columns,
-      create: table ? "" : `CREATE TABLE ${sql} (${definitions.join(", ")});\n`,
-      table: sql,
-      // OR IGNORE would also skip rows that violate NOT NULL or CHECK.
-      end: table && skip.checked ? " ON CONFLICT DO NOTHING;\n" : ";\n",
+  function showColumns({ existing, options }, found) {
+    const isJson = found.delimiter === null;
+    dialectFields.hidden = commaField.hidden = isJson;
+    delimiter.placeholder = `Detected: ${found.delimiter === "\t" ? "tab" : found.delimiter}`;
+    choices = found.columns.map((it, index) => (options.create ? newColumn(it, index) : existingColumn(it, existing)));
+    const facts = [count(found.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
+    const head = choices.map(({ element }) => h("th", {}, element));
+    const empty = isJson ? "" : ' An empty field is NULL, and "" is an empty string.';
+    preview.replaceChildren(
+      h("p", { class: "facts" }, ...facts.map((fact) => h("span", {}, fact))),
+      h("div", { class: "grid" }, h("table", {}, h("thead", {}, h("tr", {}, head)), rows)),
+      statements,
+      notes,
+      h("p", { class: "hint" }, "The import is atomic.", empty),
+    );
+  }
+
+  function showRows({ columns, first, create, insert, error, notes: guesses }) {
+    const cells = (row) => {
+      const values = parseExactly(row.values);
+      return columns.map(({ target }, at) => (target ? cell(values[row.columns.indexOf(at)] ?? null) : h("td", {})));
     };
+    rows.replaceChildren(...first.map((row) => h("tr", {}, cells(row))));
+    statements.replaceChildren(...coloured(`${create ? `${create};\n` : ""}${insert};`));
+    if (error) throw unreadable(`line ${error.line}: ${error.reason}`);
+    const skipped = columns.filter(({ target }) => !target).map(({ name }) => `${name} is skipped.`);
+    const texts = [...guesses.map(({ reason }) => sentence(reason)), ...skipped];
+    notes.replaceChildren(h("p", { class: "hint" }, texts.join(" ")));
   }
 
   async function update(event) {
     key = undefined;
-    const rereads = [target, delimiter, quote, header, nulls, decimalComma];
-    if (!event || rereads.includes(event.target)) prepared = prepare();
+    if (event) isGuess = false;
+    if ([target, delimiter, quote, header, nulls, decimalComma].includes(event?.target)) choices = undefined;
+    reading.abort();
+    reading = new AbortController();
+    prepared = prepare(event ? PREVIEW_DELAY_MS : 0, reading.signal);
     try {
-      const state = await prepared;
-      const { columns, create, table, end } = planOf(state);
-      const { first, value } = state.source;
-      const cells = (record) =>
-        columns.map((column, at) => (column ? cell(value(record, at, column) ?? null) : h("td", {})));
-      state.rows.replaceChildren(...first.map((record) => h("tr", {}, cells(record))));
-      try {
-        notes.replaceChildren(h("p", { class: "hint" }, notesOn(columns, state).join(" ")));
-      } catch (error) {
-        notes.replaceChildren(errorBox(error));
-      }
-      statements.replaceChildren(...coloured(`${create}${insertInto(table, columns.filter(Boolean))}(…)${end}`));
+      const { request, found } = await prepared;
+      if (!choices) showColumns(request, found);
+      showRows(found);
     } catch (error) {
-      if (error.name !== "AbortError") preview.replaceChildren(errorBox(error));
+      if (error.name === "AbortError") return;
+      const box = errorBox(error.code === "bad-request" ? unreadable(error.detail) : error);
+      (choices ? notes : preview).replaceChildren(box);
     }
   }
 
   async function submit({ signal, status }) {
-    const state = await prepared;
-    const plan = planOf(state);
-    checkColumns(plan.columns.filter(Boolean));
-    notesOn(plan.columns, state);
-    const { blob, ranges } = await script(plan, state.source, signal);
+    // The preview may have failed only because the server was unavailable.
+    const { request, found } = await prepared.catch(() => update().then(() => prepared));
     key ??= newKey();
     try {
       const options = { method: "POST", headers: { "Idempotency-Key": key }, signal, status };
-      const { results } = await putFile(path`v1/db/${db}/script`, new File([blob], file.name), options);
+      const { results } = await putFile(url, bodyOf(request), options);
       const imported = results.at(-1)?.rows_affected ?? 0;
-      const skipped = state.source.rows - imported;
+      const skipped = found.rows - imported;
       toast(`Imported ${count(imported, "row")}${skipped > 0 ? `, skipped ${count(skipped, "row")}` : ""}.`);
     } catch (error) {
       if (!error.isFinal) throw error;
       key = undefined;
-      const [first, last] = ranges[error.statement] ?? [];
-      const lines = first === last ? `Line ${first}: ` : `Lines ${first} to ${last}: `;
-      throw userError(error.title, `${first ? lines : ""}${error.detail}`, "Nothing was imported.");
+      throw userError(error.title, sentence(error.detail), "Nothing was imported.");
     }
-    return state.table?.name ?? name.value;
+    return request.table;
   }
 
   body.addEventListener("input", update);
@@ -219,159 +211,41 @@ async function importFile(db, tables, file, shown, intended) {
   );
 }
 
-const isTsv = (file) => /\.(tsv|tab)$/i.test(file.name);
-const insertInto = (table, columns) =>
-  `INSERT INTO ${table} (${columns.map(({ name }) => quoted(name)).join(", ")}) VALUES `;
+const sentence = (text) => `${text.replace(/^./, (first) => first.toUpperCase())}.`;
+const unreadable = (detail) =>
+  userError("Cannot import the file", sentence(detail), "If the file is correct, change the options above.");
 
-// Describes what the user might not expect. Throws if a column cannot be imported as chosen.
-function notesOn(columns, { source: { names, profiles } }) {
-  return columns.flatMap((column, index) => (column ? profiles[index].notes(column) : `${names[index]} is skipped.`));
-}
-
-// Returns the table if it has every column named in the first record.
-async function fitting(table, file, text, json) {
+// Decodes a file and returns its text and encoding. Spreadsheets also write UTF-16 and Windows-1252.
+async function decode(file) {
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  const encoding = { "255,254": "UTF-16LE", "254,255": "UTF-16BE" }[bytes.subarray(0, 2).join()] ?? "UTF-8";
   try {
-    const source = json ? openJson(file, text) : openCsv(file, text, {});
-    source.read().next();
-    const columns = await listColumns(table);
-    return source.listNames().every((name) => named(columns, name)) ? table : undefined;
+    return { text: new TextDecoder(encoding, { fatal: true }).decode(bytes), encoding };
   } catch {
-    // Either there is no table, or the preview will show the error.
-    return undefined;
+    // A file that is mostly UTF-8 would be garbled in any other encoding.
+    const text = new TextDecoder(encoding).decode(bytes);
+    const found = (letters) => text.match(letters)?.length ?? 0;
+    if (encoding !== "UTF-8" || found(/[\x80-\ufffc]/g) >= found(/\ufffd/g)) {
+      const line = text.slice(0, text.indexOf("\ufffd")).split("\n").length;
+      throw userError(`Line ${line} is not valid ${encoding}`, `Fix that line in ${file.name} and try again.`);
+    }
+    return { text: new TextDecoder("windows-1252").decode(bytes), encoding: "Windows-1252" };
   }
 }
 
-// Returns a source: `read` iterates over the rows, and `listNames` returns the columns seen so far.
-function openCsv(file, text, options) {
-  const dialect = detectDialect(text, options, isTsv(file));
-  const [start = { fields: [], quoted: [] }] = records(text, dialect);
-  const isNumber = (field, index) => field !== null && !start.quoted[index] && isNumeric(field.trim());
-  if (options.header === undefined && start.line && start.fields.every(isNumber)) {
-    throw userError("The first line contains only numbers", "Choose whether it is a header line.");
-  }
-  const hasHeader = options.header ?? true;
-  const read = () => {
-    const all = records(text, dialect);
-    if (hasHeader) all.next();
-    return all;
-  };
-  const names = columnNames({ ...start, fields: start.fields.slice(0, COLUMNS_MAX + 1) }, hasHeader);
-  return {
-    options: { ...options, dialect },
-    hasHeader,
-    quotedNames: hasHeader ? start.quoted : [],
-    read,
-    listNames: () => names,
-  };
-}
-
-function openJson(file, text) {
-  const columns = new Map();
-  const read = () => objects(text, columns);
-  const mayBeDocument = /^\s*\{/.test(text) && !/\.(ndjson|jsonl)$/i.test(file.name);
-  return { options: {}, hasHeader: true, quotedNames: [], mayBeDocument, read, listNames: () => [...columns.keys()] };
-}
-
-// Scans the whole file for column names and types, preview rows and the row count.
-async function scan(source, signal) {
-  const profiles = [];
-  const profile = (index) => (profiles[index] ??= new Profile(source.quotedNames[index], source.options));
-  const isBare = (record, index) => record.quoted?.[index] === false;
-  const first = [];
-  let rows = 0;
-  for (const record of source.read()) {
-    if (record.fields.length > COLUMNS_MAX) break;
-    record.fields.forEach((field, index) => profile(index).add(field, isBare(record, index), record.line));
-    if (rows < PREVIEW_ROWS) first.push(record);
-    if (++rows % SLICE_ROWS === 0) await pause(0, signal);
-  }
-  signal.throwIfAborted();
-  const names = source.listNames();
-  if (names.length === 0) throw userError("The file is empty", "There is nothing to import.");
-  if (names.length > COLUMNS_MAX)
-    throw userError("Too many columns", `A table can have at most ${COLUMNS_MAX} columns.`);
-  if (source.mayBeDocument && rows === 1 && first[0].fields.some((it) => typeof it === "string" && /^[[{]/.test(it))) {
-    throw userError(
-      "The file is one nested object",
-      "Extract the array of rows, or rename the file to end with .ndjson.",
-    );
-  }
-  const value = (record, index, column) => profiles[index].value(record.fields[index], isBare(record, index), column);
-  return { ...source, names, profiles, value, first, rows, types: names.map((_, index) => profile(index).type) };
-}
-
-// Controls for a column of a new table. `read` returns the column, or undefined if it is skipped.
-function newColumn({ names, types }, index) {
-  const name = h("input", { value: names[index], "aria-label": `Name of column ${index + 1}`, required: true });
-  const options = [`${types[index] || "Any"} (detected)`, ...TYPES, "Skip"].map((label) => h("option", {}, label));
-  const type = h("select", { "aria-label": `Type of ${names[index]}` }, options);
-  const read = () => {
-    const declared = TYPES.find((it) => it === type.value);
-    return type.value === "Skip"
-      ? undefined
-      : { name: name.value, type: declared ?? types[index], declared, isNew: true };
-  };
+// Controls for a column of a new table. `read` returns the target, or null if the column is skipped.
+function newColumn(column, index) {
+  const name = h("input", { value: column.name, "aria-label": `Name of column ${index + 1}`, required: true });
+  const options = [`${column.inferred || "Any"} (detected)`, ...TYPES, "Skip"].map((label) => h("option", {}, label));
+  const type = h("select", { "aria-label": `Type of ${column.name}` }, options);
+  const declared = () => (TYPES.includes(type.value) ? type.value : "");
+  const read = () => (type.value === "Skip" ? null : { name: name.value, declared: declared() });
   return { element: [name, type], read };
 }
 
 // Like newColumn(), for an existing table.
-function existingColumn({ names, hasHeader }, index, columns) {
-  const match = hasHeader ? named(columns, names[index]) : columns[index];
-  const options = columns.map((column, value) => h("option", { value, selected: column === match }, column.name));
-  const label = `Column for ${names[index]}`;
-  const select = h("select", { "aria-label": label }, h("option", { value: -1 }, "Skip"), options);
-  const target = ({ name, type }) => ({ name, declared: declaredType(type) });
-  const read = () => columns[select.value] && target(columns[select.value]);
-  return { element: [h("div", {}, names[index]), select], read };
-}
-
-function checkColumns(columns) {
-  if (columns.length === 0) throw userError("No columns selected", "Select at least one column to import.");
-  const names = columns.map(({ name }) => folded(name));
-  const twice = columns.find((_, index) => names.indexOf(names[index]) !== index);
-  if (twice) throw userError("Duplicate column", `Only one column in the file can map to ${twice.name}.`);
-}
-
-// Builds the import script, and the range of file lines that each statement covers.
-async function script({ columns, create, table, end }, source, signal) {
-  const rowsMax = source.rows > SINGLE_ROWS_MAX ? STATEMENT_ROWS_MAX : 1;
-  const used = [...columns.keys()].filter((index) => columns[index]);
-  // A row may reference a later one.
-  const start = ["BEGIN;\n", "PRAGMA defer_foreign_keys = ON;\n", create].filter(Boolean);
-  const ranges = start.map(() => []);
-  const parts = [];
-  let texts = start;
-  let rows = [];
-  let length = 0;
-  let first = 0;
-  let last = 0;
-  let done = 0;
-  // The columns of `rows`. Absent JSON members are omitted, so that they get their column's default.
-  let present = [];
-  const flush = () => {
-    if (rows.length === 0) return;
-    const insert = insertInto(
-      table,
-      present.map((index) => columns[index]),
-    );
-    texts.push(present.length > 0 ? insert + rows.join(",") + end : `INSERT INTO ${table} DEFAULT VALUES;\n`);
-    ranges.push([first, last]);
-    [rows, length] = [[], 0];
-  };
-  for (const record of source.read()) {
-    const own = used.filter((index) => record.fields[index] !== undefined);
-    if (own.length === 0 || own.length !== present.length || own.some((index, at) => index !== present[at])) flush();
-    present = own;
-    const row = `(${own.map((index) => literal(source.value(record, index, columns[index])))})`;
-    last = record.line;
-    if (rows.push(row) === 1) first = last;
-    length += row.length;
-    done += 1;
-    if (rows.length === rowsMax || length > STATEMENT_LENGTH_MAX || done === source.rows) flush();
-    if (done % SLICE_ROWS !== 0) continue;
-    parts.push(new Blob(texts));
-    texts = [];
-    await pause(0, signal);
-  }
-  return { blob: new Blob([...parts, ...texts, "COMMIT;\n"]), ranges };
+function existingColumn({ name, target }, existing) {
+  const options = existing.map((it, value) => h("option", { value, selected: it.name === target?.name }, it.name));
+  const select = h("select", { "aria-label": `Column for ${name}` }, h("option", { value: -1 }, "Skip"), options);
+  return { element: [h("div", {}, name), select], read: () => existing[select.value] ?? null };
 }

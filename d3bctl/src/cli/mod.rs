@@ -21,7 +21,7 @@ mod usage;
 pub use branches::{Branch, Rename, Rollback};
 pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, LevelName, given};
-pub use import::{ColumnType, Import, ImportFormat, Quote};
+pub use import::Import;
 pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use login::{LoginArguments, LoginCommand};
 pub use programs::{Link, Run, Unlink};

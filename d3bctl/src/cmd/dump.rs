@@ -11,8 +11,8 @@ use crate::cli::TableArguments;
 use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::session::Session;
-use crate::sql::keywords::quoted_if_needed;
 use crate::sql::results::{ResultReader, select};
+use d3b::sql::keywords::quoted_if_needed;
 
 /// Maximum attempts if the schema keeps changing.
 const ATTEMPTS_MAX: u32 = 5;

@@ -164,7 +164,7 @@ impl Original<'_> {
             let hint = "stop it first, because it would keep using the old file";
             return Err(Exit::Conflict.with_hint(format!("{user} has {} open", path.display()), hint));
         }
-        let file = InputFile::new(file, metadata.len());
+        let file = InputFile { file, length: metadata.len() };
         let magic = file.prefix(HEADER.len()).map_err(at(path))?;
         if !metadata.is_file() || !(magic.is_empty() || magic == HEADER) {
             return Err(rejected(format!("{} is not an SQLite 3 database", path.display())));

@@ -60,17 +60,13 @@ pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hash
 /// A file to upload.
 #[derive(Debug)]
 pub struct InputFile {
-    file: File,
+    /// A regular file.
+    pub file: File,
     /// In bytes.
     pub length: u64,
 }
 
 impl InputFile {
-    /// Wraps a regular file of `length` bytes.
-    pub fn new(file: File, length: u64) -> InputFile {
-        InputFile { file, length }
-    }
-
     /// Opens a file. Standard input (`-`) and pipes are first copied to a temporary file, so that the upload can be
     /// retried.
     ///

@@ -50,10 +50,10 @@ static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
         "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css" "database.css" "tables.css";
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
-            "accounts.js" "api.js" "branches.js" "chart.js" "cluster.js" "completion.js" "connect.js" "csv.js"
+            "accounts.js" "api.js" "branches.js" "chart.js" "cluster.js" "completion.js" "connect.js"
             "database.js" "databases.js" "ddl.js" "designer.js" "diagnostics.js" "diagram.js" "dom.js" "editor.js"
-            "edits.js" "export.js" "grid.js" "history.js" "import.js" "json.js" "layout.js" "listing.js" "log.js"
-            "main.js" "media.js" "members.js" "metrics.js" "profile.js" "query.js" "results.js" "row.js" "rows.js"
+            "edits.js" "export.js" "grid.js" "history.js" "import.js" "layout.js" "listing.js" "log.js"
+            "main.js" "media.js" "members.js" "metrics.js" "query.js" "results.js" "row.js" "rows.js"
             "schema.js" "session.js" "settings.js" "sheet.js" "sinks.js" "sql.js" "syntax.js" "tables.js" "timeline.js"
             "upload.js" "usage.js" "values.js";
     }

@@ -141,7 +141,7 @@ async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     Ok(ctx.read_response(&db, schema).await)
 }
 
-async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
+pub(super) async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
     let StoredRequest { key, slot, time, outcome } =
         ctx.handle().databases().request_outcome(db.clone(), key, ctx.read_options()).await?;
     let slot = ctx.history(&db).await.position(slot);

@@ -22,6 +22,7 @@ mod cluster;
 mod console;
 pub(crate) mod context;
 mod db;
+mod import;
 mod libsql;
 mod log;
 mod media;

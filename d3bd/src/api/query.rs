@@ -130,6 +130,15 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
         let blob = body.store(&ctx.headers, ctx.handle(), upload_max, false).await?;
         blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
     };
+    run_script(db, text, counters, ctx).await
+}
+
+pub(super) async fn run_script(
+    db: DatabaseName,
+    text: ScriptText,
+    counters: Counters,
+    ctx: &RequestContext,
+) -> Result<Response> {
     let digest = match &text {
         ScriptText::Inline(bytes) => Digest::of(bytes),
         ScriptText::Blob(blob) => blob.digest,

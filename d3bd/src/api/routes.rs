@@ -11,8 +11,8 @@ use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
 use super::router::{Endpoint, Router, path};
 use super::{
-    accounts, admin, backup, branches, changes, cluster, console, db, libsql, log, media, query, quotas, raw, settings,
-    shape, sinks, status, transactions,
+    accounts, admin, backup, branches, changes, cluster, console, db, import, libsql, log, media, query, quotas, raw,
+    settings, shape, sinks, status, transactions,
 };
 use crate::Result;
 use crate::auth::access::Permission;
@@ -40,6 +40,7 @@ fn declare(root: &mut Router) {
         settings::routes(api);
         quotas::database_routes(api);
         branches::routes(api);
+        import::routes(api);
         sinks::database_routes(api);
     });
     raw::routes(root);

@@ -12,6 +12,8 @@ const SHORT_TEXT_BYTES_MAX: usize = 1_000;
 pub const IMPORT_KEY: &str = "import-";
 /// Length of an import ID.
 pub const IMPORT_ID_BYTES: usize = 32;
+/// Length of the first part of an import ID, which is the same for all imports of one file into one table.
+pub const IMPORT_FILE_ID_BYTES: usize = 16;
 
 impl LogEntryInfo {
     /// Adds a statement, truncated if it is long.

@@ -1,6 +1,7 @@
 //! Everything that d3b knows about SQL text: its tokens, where statements end, and what kind each one is.
 
 mod info;
+pub mod keywords;
 pub(crate) mod lexer;
 pub mod message;
 pub mod pragma;
@@ -50,7 +51,7 @@ pub fn quoted_text(text: &str) -> String {
 
 /// Formats bytes as an SQL blob literal.
 pub fn quoted_blob(bytes: &[u8]) -> String {
-    format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!("x'{}'", data_encoding::HEXLOWER.encode(bytes))
 }
 
 /// Returns a statement's parameter names in order, starting with parameter 1. Anonymous parameters and unused numbers

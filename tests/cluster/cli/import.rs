@@ -1,7 +1,10 @@
-//! `d3bctl import`: file dialects, and repeated or interrupted imports.
+//! `d3bctl import` and the console's import route: file dialects, and repeated or interrupted imports.
 
+use d3b::Code;
 use d3b::api::LogPage;
 use d3b_tests::Cluster;
+use d3b_tests::http::{Http, TestResponse};
+use serde_json::{Value, json};
 
 use super::shell::{CommandOutput, ctl, one_replica};
 
@@ -47,6 +50,7 @@ fn detects_common_dialects() {
         ("quoted.tsv", "x\ty\n1\t\"a\nb\"\n", "", r#"{"x":1,"y":"a\nb"}"#),
         ("single.csv", "'x':'y'\n1:'a:''b'\n", "--quote single --delimiter :", r#"{"x":1,"y":"a:'b"}"#),
         ("typed.csv", "x,y\n007,1\n", "--type x=integer --type y=text", r#"{"x":7,"y":"1"}"#),
+        ("blobs.csv", "x\nAP8=\n?\n", "--type x=blob", r#"{"x":{"$blob":"AP8="}}{"x":"?"}"#),
         ("years.csv", "1990,1991\n1,2\n", "--header", r#"{"1990":1,"1991":2}"#),
         ("numbers.csv", "1,2\n", "--no-header", r#"{"c1":1,"c2":2}"#),
         (
@@ -93,6 +97,7 @@ fn rejects_ambiguous_and_malformed_files() {
         ("a.csv", "a,b\r1,2\r", "", "not with CR alone"),
         ("a.csv", "", "", "empty"),
         ("a.json", r#"{"data":[{"x":1}]}"#, "", "one nested object"),
+        ("a.json", "[{},\n{\"n\":99999999999999999999}]", "", "line 2: "),
         ("a.json", "[\n[1]]", "", "line 2: expected a JSON object"),
         ("a.json", "[{\"x\":1},\n{\"x\":2}", "", "line 2: unterminated array"),
         ("a.json", r#"[{"x":1}][{"x":2}]"#, "", "after the array"),
@@ -149,8 +154,9 @@ fn interrupted_import_resumes_only_if_its_rows_remain() {
 fn shell_resumes_an_import_that_created_the_table() {
     let cluster = one_replica();
     cluster.create("shop");
-    // The server rejects the last value, because it does not fit in 64 bits.
-    let text = "{\"n\":1}\n".repeat(9_000) + "{\"n\":99999999999999999999}\n";
+    // The last row exceeds the quota.
+    ctl(&cluster, 0, &["quota", "shop", "--size", "1MB"], "");
+    let text = "{\"n\":1}\n".repeat(9_000) + &json!({"n": "x".repeat(1_000_000)}).to_string();
     std::fs::write(cluster.directory().join("t.ndjson"), text).expect("failed to write file");
     for before in ["", "", "DROP TABLE t;\n"] {
         let input = format!("{before}.import t.ndjson t\n");
@@ -189,4 +195,77 @@ fn large_import_locates_errors_and_resumes_in_order() {
     assert_eq!(replica.value("shop", unordered), 0);
     let log: LogPage = replica.get("/v1/log").expect(200).json();
     assert!(log.entries.iter().any(|entry| entry.statements == Some(91)), "no batch of 90 inserts and a summary");
+}
+
+#[test]
+fn resuming_takes_one_lookup() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER UNIQUE)");
+    let trace = import(&cluster, 1, "t.csv", &two_batches(), "--verbose").errors;
+    // Each batch also checks that its own key is unused.
+    assert_eq!((trace.matches("/import?").count(), trace.matches("/requests/").count()), (1, 2), "{trace}");
+    cluster.replica(1).get("/v1/db/shop/import?file=").expect_error(Code::NotFound);
+
+    // A new database inherits the keys without their results.
+    ctl(&cluster, 0, &["delete", "--yes", "shop"], "");
+    cluster.create_with("shop", "t(n INTEGER)");
+    assert_eq!(import(&cluster, 0, "t.csv", &two_batches(), "").out, "9001 rows imported into t\n");
+}
+
+/// Sends a file as the console does.
+fn post(cluster: &Cluster, key: &str, request: &Value, text: &str) -> TestResponse {
+    let url = cluster.replica(1).url("/v1/db/shop/import");
+    Http::new().send("POST", &url, &[("idempotency-key", key)], format!("{request}\n{text}"))
+}
+
+#[test]
+fn console_and_cli_store_the_same_values() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let text = r#"[{"a b":"'); --\u0000\\u0041\r\n","r":0.1,"x":{"$blob":"AP8="}}, {},
+        {"r":{"$real":"-inf"},"x":-9223372036854775808}, {"r":5e-324,"x":1.7976931348623157e308}]"#;
+    let mut request = json!({"table": "t", "options": {"create": true}, "preview": true});
+    let preview: Value = post(&cluster, "k", &request, text).expect(200).json();
+    assert_eq!(preview["create"], r#"CREATE TABLE t("a b" TEXT, r REAL, x)"#);
+    import(&cluster, 0, "t.json", text, "--create");
+    let expected = table(&cluster);
+    cluster.replica(1).run("shop", "DROP TABLE t");
+    request["preview"] = false.into();
+    // The second request is a retry.
+    for _ in 0..2 {
+        post(&cluster, "k", &request, text).expect(200);
+        assert_eq!(table(&cluster), expected);
+    }
+}
+
+#[test]
+fn large_console_import_is_atomic() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER PRIMARY KEY, parent INTEGER REFERENCES t, s TEXT)");
+    let rows: String = (1..=20_050).map(|n| format!("{},skipped,20000,{n:x>60}\n", n.min(20_049))).collect();
+    let target = |name| json!({"name": name, "declared": ""});
+    let targets = json!([target("n"), null, target("parent"), target("s")]);
+    let mut request = json!({"table": "t", "targets": targets, "options": {"no_header": true}});
+    let error = post(&cluster, "first", &request, &rows).expect_error(Code::Constraint);
+    assert!(error.detail.starts_with("lines 20001 to 20050: UNIQUE"), "{error}");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
+    request["options"]["skip_existing"] = true.into();
+    post(&cluster, "second", &request, &rows).expect(200);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 20_049);
+}
+
+#[test]
+fn console_import_bounds_rows() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let request = json!({"table": "t", "options": {"create": true}});
+    for (text, expected) in [
+        (";".repeat(3_000), "more than 2000 columns"),
+        (format!("{{{}\"x\":1}}", "\"x\":1,".repeat(2_000)), "more than 2000 columns"),
+        (format!("{{\"{}\":1}}", "x".repeat((2 << 20) + 1)), "the column names exceed 2 MiB"),
+        ("x".repeat(16 << 20), "row is longer than 16 MiB"),
+    ] {
+        let error = post(&cluster, "k", &request, &text).expect_error(Code::BadRequest);
+        assert_eq!(error.detail, format!("line 1: {expected}"));
+    }
 }

@@ -1,17 +1,13 @@
-//! The `import` command: inserts the rows of a file into a table.
+//! The `import` command: sends the statements that [`d3b_import`] makes from a file.
 //!
-//! The first pass finds the columns, their types and any malformed lines before anything is changed. The second pass
-//! sends the rows. A file that fits in one batch is imported atomically. [`runs`] describes how a larger one is resumed.
+//! A file that fits in one batch is imported atomically. [`runs`] describes how a larger one is resumed.
 
-mod batch;
-mod csv;
-mod json;
-mod plan;
-mod rows;
 mod runs;
-mod source;
 
+use d3b::sql::{quoted_name, quoted_text};
 use d3b::{Hasher, IdempotencyKey, Value};
+use d3b_import::{Batch, Diagnostic, Grouping, ImportFile, Plan, Source, TableColumn};
+use serde::Serialize;
 
 use super::query::send_batch;
 use crate::cli::Import;
@@ -19,64 +15,99 @@ use crate::error::{CliError, ErrorLocation, Exit, Result, rejected};
 use crate::output::progress::Indicator;
 use crate::output::{self, Output, columns, fields};
 use crate::session::{Session, print_error};
-use crate::sql::keywords::quoted_if_needed;
 use crate::sql::location::suggest;
 use crate::sql::results::select;
 use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
-use batch::{Batch, Extras, Grouping};
-use plan::{Insert, Plan, TableColumn};
-use rows::ReadError;
-use runs::{Applied, END, Imported, Run, Step};
-use source::Source;
+use runs::{Checkpoint, Run};
 
-/// Files of up to this many rows get one statement per row, which is easier to read in the log.
-const SINGLE_ROWS_MAX: u64 = 20_000;
+const ROW_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Serialize)]
+struct Imported {
+    rows: u64,
+    /// How many of `rows` were imported by an earlier run.
+    earlier: u64,
+    /// Rows that `--skip-existing` skipped. Not included in `rows`.
+    skipped: u64,
+    slot: u64,
+}
 
 pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<()> {
-    let Import { db, table, file, .. } = import;
+    let Import { table, file: path, options, .. } = import;
     let unreadable = |error| unreadable(import, error);
-    let source = Source::detect(InputFile::open(file)?, import).map_err(unreadable)?;
-    let progress = Indicator::bytes(&session.settings, format!("reading {}", file.display()), Some(source.file.length));
+    let InputFile { file, length } = InputFile::open(path)?;
+    let file = ImportFile { file, start: 0, row_bytes_max: ROW_BYTES_MAX };
+    let source = Source::detect(file, path, options).map_err(unreadable)?;
+    let progress = |verb| Indicator::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
     let mut hasher = Hasher::new();
-    let rows = source.rows(&mut hasher, &progress).map_err(unreadable)?;
-    let mut plan = Plan::read(rows, import, source.may_be_document).map_err(unreadable)?;
-    drop(progress);
-    plan.override_types()?;
+    let mut plan =
+        Plan::read(&source, table, options, observer(&mut hasher, progress("reading"))).map_err(unreadable)?;
+    override_types(&mut plan, &import.types)?;
     let dry_run = session.settings.flags.dry_run;
     let existing = if dry_run { Vec::new() } else { table_columns(import, session)? };
-    if !import.create && !dry_run {
-        if existing.is_empty() {
-            let error = rejected(format!("database {db} has no table {table}; use --create to create it"));
-            return Err(suggest(error, table, Tables::fetch(session, db)?.names()));
-        }
-        plan.match_columns(&existing)?;
+    if !options.create && !dry_run {
+        match_columns(&mut plan, &existing, import, session)?;
     }
-    plan.settle(source.dialect.is_some_and(|dialect| dialect.delimiter == b';')).map_err(unreadable)?;
+    for Diagnostic { reason, hint, .. } in plan.settle(&source).map_err(unreadable)? {
+        print_error(&format!("note: {reason}{}", hint.map(|hint| format!("; {hint}")).unwrap_or_default()));
+    }
     if dry_run {
         return output.line(format!("{};\n-- {} rows", plan.create(), plan.rows).as_bytes());
     }
-    let sender = Sender { import, session, source: &source, plan: &plan };
-    let imported = sender.send_all(&format!("{} {}", hasher.finish(), plan.rows), !existing.is_empty())?;
-    let Imported { rows, earlier, skipped, .. } = imported;
+
+    let sender = Sender { import, session, plan: &plan };
+    let first = source.rows(|_| Ok(())).and_then(|rows| Batch::read(plan.inserts(rows), &plan)).map_err(unreadable)?;
+    let mut start = Checkpoint::default();
+    let end = if first.rows() != plan.rows {
+        let content = format!("{} {}", hasher.finish(), plan.rows);
+        let run = Run::choose(import, session, &content, if existing.is_empty() { 0 } else { sender.count()? })?;
+        start = run.start;
+        sender.send_run(&run, &source, &content, progress("importing"))?
+    } else if plan.rows > 0 || options.create {
+        sender.send(&first, start, Grouping::SingleRow, &session.key())?
+    } else {
+        start
+    };
+    let [earlier, rows] =
+        [start, end].map(|it| if options.skip_existing { it.inserted.min(it.position) } else { it.position });
+    let skipped = end.position - rows;
+    let imported = Imported { rows, earlier, skipped, slot: end.slot };
     let already = if earlier > 0 { format!(", {earlier} of them by an earlier run") } else { String::new() };
     let left_out = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
     let message = format!("{rows} rows imported into {table}{already}{left_out}");
     output.change(&output::json(&imported), &message, fields(&imported, columns![rows, earlier, skipped, slot]))
 }
 
-fn unreadable(import: &Import, error: ReadError) -> CliError {
-    let cause = format!("{} line {}: {}", import.file.display(), error.line, error.reason);
-    match error.hint {
-        Some(hint) => Exit::Rejected.with_hint(cause, hint),
-        None => rejected(cause),
+/// Hashes the bytes that are read, and reports progress.
+fn observer(hasher: &mut Hasher, progress: Indicator) -> impl FnMut(&[u8]) -> std::io::Result<()> {
+    move |bytes| {
+        hasher.update(bytes);
+        progress.set(hasher.length());
+        Ok(())
     }
+}
+
+fn unreadable(import: &Import, error: Diagnostic) -> CliError {
+    let cause = format!("{} line {}: {}", import.file.display(), error.line, error.reason);
+    CliError::Failed { code: Exit::Rejected as u8, cause, hint: error.hint.map(str::to_owned) }
+}
+
+fn override_types(plan: &mut Plan, types: &[TableColumn]) -> Result<()> {
+    for TableColumn { name, declared } in types {
+        let Some(column) = plan.columns.iter_mut().find(|column| column.name.eq_ignore_ascii_case(name)) else {
+            let error = rejected(format!("--type: the file has no column {name}"));
+            return Err(suggest(error, name, plan.columns.iter().map(|column| column.name.as_str())));
+        };
+        column.target = Some(TableColumn { name: column.name.clone(), declared: declared.clone() });
+    }
+    Ok(())
 }
 
 /// Returns the columns that accept values, or none if the table does not exist.
 fn table_columns(import: &Import, session: &Session) -> Result<Vec<TableColumn>> {
-    let table = import.table.replace('\'', "''");
-    let sql = format!("SELECT name, type FROM temp.pragma_table_xinfo('{table}') WHERE hidden = 0 ORDER BY cid");
+    let table = quoted_text(&import.table);
+    let sql = format!("SELECT name, type FROM temp.pragma_table_xinfo({table}) WHERE hidden = 0 ORDER BY cid");
     let column = |row: Vec<Value>| match <[Value; 2]>::try_from(row) {
         Ok([Value::Text(name), Value::Text(declared)]) => Some(TableColumn { name, declared }),
         _ => None,
@@ -84,118 +115,102 @@ fn table_columns(import: &Import, session: &Session) -> Result<Vec<TableColumn>>
     Ok(select(session, &import.db, &sql)?.into_iter().filter_map(column).collect())
 }
 
+/// Requires a target for every column, except for the row labels that R and pandas write.
+fn match_columns(plan: &mut Plan, existing: &[TableColumn], import: &Import, session: &Session) -> Result<()> {
+    let Import { db, table, .. } = import;
+    if existing.is_empty() {
+        let error = rejected(format!("database {db} has no table {table}; use --create to create it"));
+        return Err(suggest(error, table, Tables::fetch(session, db)?.names()));
+    }
+    plan.match_columns(existing);
+    for (index, column) in plan.columns.iter().enumerate().filter(|(_, column)| column.target.is_none()) {
+        let cause = format!("table {table} has no column {}", column.name);
+        if index > 0 || !column.is_unnamed {
+            return Err(suggest(rejected(cause), &column.name, existing.iter().map(|target| target.name.as_str())));
+        }
+        print_error(&format!("note: skipping the unnamed first column, because {cause}"));
+    }
+    Ok(())
+}
+
 struct Sender<'a> {
     import: &'a Import,
     session: &'a Session,
-    source: &'a Source,
-    plan: &'a Plan<'a>,
+    plan: &'a Plan,
 }
 
 impl Sender<'_> {
-    /// Runs the second pass. `content` identifies the file's rows.
-    fn send_all(&self, content: &str, table_exists: bool) -> Result<Imported> {
-        let Sender { import, session, source, plan } = *self;
-        let message = format!("importing {}", import.file.display());
-        let progress = Indicator::bytes(&session.settings, message, Some(source.file.length));
-        let create = import.create.then(|| plan.create());
+    /// Sends the remaining batches of a run. `content` identifies the rows that the first pass read.
+    fn send_run(&self, run: &Run, source: &Source, content: &str, progress: Indicator) -> Result<Checkpoint> {
+        let Sender { import, session, plan } = *self;
+        let unreadable = |error| unreadable(import, error);
+        let mut done = run.start;
         let mut hasher = Hasher::new();
-        let first = Batch::read(&mut self.inserts(&mut hasher, &progress)?, plan)?;
-        if first.rows() == plan.rows {
-            let mut imported = Imported::default();
-            if plan.rows > 0 || import.create {
-                let extras = Extras { prelude: create, rows_before: None };
-                let applied = self.send(&extras, &first, Grouping::SingleRow, &session.key())?;
-                imported.add(&applied, first.rows(), import);
-            }
-            return Ok(imported);
-        }
-        drop(first);
-
-        let count = if table_exists { self.count()? } else { 0 };
-        let (run, mut imported) = Run::choose(import, session, content, count)?;
-        let mut hasher = Hasher::new();
-        let mut inserts = self.inserts(&mut hasher, &progress)?.skip(imported.position() as usize);
+        let rows = source.rows(observer(&mut hasher, progress)).map_err(unreadable)?;
+        let mut inserts = plan.inserts(rows).skip(done.position as usize);
         let mut next = Batch::read(&mut inserts, plan);
-        while imported.position() < plan.rows {
-            let position = imported.position();
-            let batch = next?;
+        while done.position < plan.rows {
+            let batch = next.map_err(unreadable)?;
             let Some(line) = batch.line(0) else { break };
-            let extras = match position {
-                0 => Extras { prelude: create.clone(), rows_before: Some(count) },
-                _ => Extras { prelude: None, rows_before: Some(0) },
-            };
             // Only one batch is in flight, because no row may be imported after one that was rejected.
-            let applied;
-            (next, applied) = std::thread::scope(|scope| {
-                let sending = scope.spawn(|| self.send_step(&run, position, &extras, &batch));
+            let sent;
+            (next, sent) = std::thread::scope(|scope| {
+                let sending = scope.spawn(|| self.send_step(run, &batch, done, Grouping::of(plan)));
                 (Batch::read(&mut inserts, plan), sending.join().expect("the sending thread panicked"))
             });
-            if applied.is_err() && position > 0 {
+            if sent.is_err() && done.position > 0 {
                 print_error(&format!(
                     "rows before line {line} were imported; rerun the command to resume, or import only the \
                      remaining rows if you edit the file"
                 ));
             }
-            imported.add(&applied?, batch.rows(), import);
+            done = sent?;
         }
-        if inserts.count() > 0 || format!("{} {}", hasher.finish(), imported.position()) != content {
+        if inserts.count() > 0 || format!("{} {}", hasher.finish(), done.position) != content {
             let cause = format!("{} changed during the import", import.file.display());
             return Err(Exit::Conflict.with_hint(cause, "delete the imported rows and try again"));
         }
         // A separate write, so that a rerun does not repeat the import if the response to the last batch was lost.
-        if let Step::Pending(key) = run.step(END)? {
-            let end = Extras { prelude: Some(format!("SELECT {} AS rows_imported", imported.rows)), rows_before: None };
-            self.send(&end, &Batch::default(), Grouping::SingleRow, &key)?;
+        if let Some(key) = run.key(done.position, &import.db, session)? {
+            self.send(&Batch::default(), done, Grouping::SingleRow, &key)?;
         }
-        Ok(imported)
+        Ok(done)
     }
 
-    /// Sends the batch of `run` that starts at row `position`.
-    fn send_step(&self, run: &Run<'_>, position: u64, extras: &Extras, batch: &Batch) -> Result<Applied> {
-        let attempt = |grouping| match run.step(&position.to_string())? {
-            Step::Pending(key) => self.send(extras, batch, grouping, &key),
-            Step::Done(_) => Err(Exit::Conflict.error("another process is importing the same file into this table")),
-        };
-        if self.plan.rows > SINGLE_ROWS_MAX {
-            match attempt(Grouping::MultiRow) {
-                // The batch was rolled back. Repeat it to find the row.
-                Err(error) if error.statement().is_some() => {}
-                other => return other,
+    fn send_step(&self, run: &Run, batch: &Batch, done: Checkpoint, grouping: Grouping) -> Result<Checkpoint> {
+        let key = run.key(done.position, &self.import.db, self.session)?;
+        let key =
+            key.ok_or_else(|| Exit::Conflict.error("another process is importing the same file into this table"))?;
+        match self.send(batch, done, grouping, &key) {
+            // The batch was rolled back. Repeat it to find the row.
+            Err(error) if grouping == Grouping::MultiRow && error.statement().is_some() => {
+                self.send_step(run, batch, done, Grouping::SingleRow)
             }
+            sent => sent,
         }
-        attempt(Grouping::SingleRow)
-    }
-
-    /// Reads the file from the start.
-    fn inserts<'a>(
-        &'a self,
-        hasher: &'a mut Hasher,
-        progress: &'a Indicator,
-    ) -> Result<impl Iterator<Item = Result<Insert>>> {
-        let unreadable = move |error| unreadable(self.import, error);
-        let rows = self.source.rows(hasher, progress).map_err(unreadable)?;
-        Ok(rows.filter_map(move |row| row.and_then(|row| self.plan.insert(row)).map_err(unreadable).transpose()))
     }
 
     fn count(&self) -> Result<u64> {
-        let sql = format!("SELECT count(*) FROM {}", quoted_if_needed(&self.import.table));
+        let sql = format!("SELECT count(*) FROM {}", quoted_name(&self.import.table));
         match select(self.session, &self.import.db, &sql)?.concat().as_slice() {
             [Value::Integer(count)] => Ok(count.unsigned_abs()),
             other => Err(rejected(format!("unexpected result of {sql}: {other:?}"))),
         }
     }
 
-    /// Atomically runs the statements in `prelude` and inserts the rows.
-    fn send(&self, extras: &Extras, batch: &Batch, grouping: Grouping, key: &IdempotencyKey) -> Result<Applied> {
+    /// Atomically inserts the batch that follows `done`. The first one also creates the table.
+    fn send(&self, batch: &Batch, done: Checkpoint, grouping: Grouping, key: &IdempotencyKey) -> Result<Checkpoint> {
+        let create = (self.import.options.create && done.position == 0).then(|| self.plan.create());
+        let checkpoint = (batch.rows() < self.plan.rows).then(|| done.sql(batch.rows()));
         let locate = |error: CliError| {
             let statement = error.statement().filter(|_| grouping == Grouping::SingleRow);
-            match statement.and_then(|index| batch.line(index.checked_sub(usize::from(extras.prelude.is_some()))?)) {
+            match statement.and_then(|index| batch.line(index.checked_sub(usize::from(create.is_some()))?)) {
                 Some(line) => ErrorLocation::named(&format!("{} line {line}", self.import.file.display())).of(error),
                 None => error,
             }
         };
-        let body = batch.body(extras, grouping, self.plan);
+        let body = batch.body(create.as_deref(), checkpoint.as_deref(), grouping, self.plan);
         let response = send_batch(&self.import.db, &body, key, self.session).map_err(locate)?;
-        Ok(response.expect("a dry run ends before the second pass").json()?)
+        Ok(done.after(&response.expect("a dry run ends before the second pass").json()?, batch.rows()))
     }
 }

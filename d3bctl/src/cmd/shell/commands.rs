@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::BufReader;
 
 use d3b::api::access::SessionInfo;
+use d3b_import::{FileFormat, ImportOptions};
 
 use super::screen::Redirection;
 use super::words::{on_or_off, path, words};
 use super::{Shell, describe, names};
-use crate::cli::{self, ImportFormat, LogFilter, LogList};
+use crate::cli::{self, LogFilter, LogList};
 use crate::cmd::{accounts, database, dump, import, log};
 use crate::error::{Exit, Result, at, rejected};
 use crate::output::{Output, cell, text};
@@ -117,8 +118,9 @@ impl Shell {
                 let create = Tables::fetch(&self.session, &db)?.columns_of(table).is_none();
                 let table = table.to_string();
                 let file = path(file);
-                let format = (words[0] == "--csv").then_some(ImportFormat::Csv);
-                let import = cli::Import { db, table, file, format, create, ..cli::Import::default() };
+                let format = (words[0] == "--csv").then_some(FileFormat::Csv);
+                let options = ImportOptions { format, create, ..ImportOptions::default() };
+                let import = cli::Import { db, table, file, options, ..cli::Import::default() };
                 self.is_stale = true;
                 self.show(|session, output| import::run(&import, session, output))?;
             }

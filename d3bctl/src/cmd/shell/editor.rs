@@ -12,8 +12,8 @@ use rustyline::validate::Validator;
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 
 use super::names::{self, is_command};
-use crate::sql::keywords::{KEYWORDS, is_keyword, quoted_if_needed};
 use crate::sql::tables::Tables;
+use d3b::sql::keywords::{KEYWORDS, is_keyword, quoted_if_needed};
 
 /// Maximum number of history entries.
 const HISTORY_MAX: usize = 10_000;

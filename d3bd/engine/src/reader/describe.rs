@@ -298,6 +298,20 @@ impl Describer<'_> {
         })
     }
 
+    /// Returns the idempotency key of the latest successful write whose key starts with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a database cannot be read.
+    pub fn latest_key(&self, db: &DatabaseName, prefix: &str) -> Result<Option<String>, Rejection> {
+        self.find_request(db, |connection, _| {
+            // Keys are printable ASCII. The unary plus makes SQLite use their index.
+            let sql = "/*d3b*/SELECT key FROM sqlite_d3b_requests \
+                       WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' ORDER BY +slot DESC LIMIT 1";
+            Ok(connection.own(sql)?.query_row([prefix], |row| row.get(0)).optional()?)
+        })
+    }
+
     /// Returns the outcome code at a slot and the database's fingerprint after it, or `None` if the slot is not recent
     /// and has no stored idempotency key.
     ///

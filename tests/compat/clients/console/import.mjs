@@ -20,20 +20,21 @@ const ACCEPTED = [
   ["bare.tsv", 'x\ty\n1\t"a\n2\t"b" c\n'],
   ["single.csv", "'x':'y'\n1:'a:''b'\n", "--quote single --delimiter :", { Quotes: ["Single"], Delimiter: ":" }],
   ["typed.csv", "x,y\n007,1\n", "--type x=integer --type y=text", { "Type of x": ["INTEGER"], "Type of y": ["TEXT"] }],
+  ["blobs.csv", "x\nAP8=\nnot base64\n", "--type x=blob", { "Type of x": ["BLOB"] }],
   ["headless.csv", "1,2\n", "--no-header", { "Header line": ["No"] }],
   ["array.json", '[\n {"x": "}\\"\\\\", "n": 9007199254740993},\n {"y": {"z": [1]}, "n": true}, {}\n]\n'],
   ["lines.ndjson", '{"x":{"$blob":"AA=="},"y":"7","z":1.0}\n{"x":1,"y":7,"z":2}\n'],
 ];
 // A file's name and text, and the console's error.
 const REFUSED = [
-  ["a.csv", "x;y,z\n1;2,3\n", "The delimiter could be , or ;"],
+  ["a.csv", "x;y,z\n1;2,3\n", "the delimiter could be ',' or ';'"],
   ["a.csv", "x y\n1 2\n", "separated by spaces"],
   ["a.csv", "x;y\n1,5;2\n", "decimal commas"],
   ["a.csv", "'x','y'\n1,2\n", "in single quotes"],
   ["a.csv", "1,2\n3,4\n", "only numbers"],
   ["a.tsv", 'x\ty\n1\t"\n2\t"\n', "is a quote"],
   ["a.json", '{"data":[{"x":1}]}', "one nested object"],
-  ["a.json", '[{"x":1},\n{"x":2}', "Line 2: expected , or ]"],
+  ["a.json", '[{"x":1},\n{"x":2}', "Line 2: unterminated array"],
 ];
 
 export async function compareImports(browser, server, d3bctl) {

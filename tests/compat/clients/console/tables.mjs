@@ -175,7 +175,7 @@ async function importAndExport() {
     "toys.csv",
     '\ufeffname;zip;n;price\r\n"Kite; ""red""\nbig";01234;9007199254740993;1.5\r\n"";7;;2\r\n',
   );
-  await browser.see("CREATE TABLE toys (name TEXT, zip TEXT, n INTEGER, price REAL);");
+  await browser.see("CREATE TABLE toys(name TEXT, zip TEXT, n INTEGER, price REAL);");
   await browser.shows(".preview td:first-child", ['Kite; "red"⏎big', ""]);
   await browser.click("Import");
   await browser.see("Imported 2 rows.");
@@ -187,12 +187,12 @@ async function importAndExport() {
 
   await browser.drop("rates.tsv", 'name\trate\n"a\t.097\nb"\tNA\n');
   await browser.select("Quotes", "None");
-  await browser.see("CREATE TABLE rates (name TEXT, rate REAL);");
+  await browser.see("CREATE TABLE rates(name TEXT, rate REAL);");
   await browser.shows(".preview td:first-child", ['"a', 'b"']);
-  await browser.see("rate: NA will be NULL.");
+  await browser.see("Reading NA as NULL in column rate.");
   await browser.click("Cancel");
   await browser.drop("broken.csv", "a,b\n1,2\n3\n");
-  await browser.see("Line 3 has 1 field instead of 2.");
+  await browser.see("Line 3: expected 2 fields, found 1.");
   await browser.click("Cancel");
   for (const [mark, encoding] of [
     ["", "latin1"],
@@ -205,7 +205,7 @@ async function importAndExport() {
   await browser.drop("mixed.csv", Buffer.concat([Buffer.from("town\nKöln\n"), Buffer.from("Genève\n", "latin1")]));
   await browser.see("Line 3 is not valid UTF-8");
   await browser.drop("kinds.csv", "ID,name,data\n7,new,AP8=\n1,old,\n");
-  await browser.see("INSERT INTO kinds (id, name, data)");
+  await browser.see("INSERT INTO kinds(id, name, data)");
   await browser.click("Import");
   await browser.see("Line 3: UNIQUE constraint failed");
   assert.deepEqual(await column("SELECT name FROM kinds WHERE id = 7"), []);

@@ -197,6 +197,22 @@ impl DatabaseApi<'_> {
             .await
     }
 
+    /// Returns the idempotency key of the latest successful write whose key starts with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like any read.
+    pub async fn latest_key(
+        self,
+        db: DatabaseName,
+        prefix: String,
+        options: ReadOptions,
+    ) -> Result<Option<String>, ApiError> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| Ok(readers.describe().latest_key(db, &prefix)?))
+            .await
+    }
+
     /// Looks up the outcome of a request by its idempotency key.
     ///
     /// # Errors

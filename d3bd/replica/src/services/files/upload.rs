@@ -99,6 +99,17 @@ impl BlobUpload {
         Ok(())
     }
 
+    /// Returns the upload as a temporary file instead of storing it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `disk-full`, or `not-ready` on a local disk error.
+    pub async fn into_file(mut self) -> Result<std::fs::File, ApiError> {
+        self.flush().await?;
+        let writer = self.writer().await?;
+        blocking(move || writer.into_file()).await?.map_err(io_error)
+    }
+
     /// Makes the file durable and returns its digest and size. The blob store keeps the file for a grace period, and
     /// then for as long as a row or log entry references it.
     ///

@@ -428,6 +428,11 @@ impl BlobWriter {
         self.partial.write(bytes, &self.store)
     }
 
+    /// Opens what has been written, and unlinks it.
+    pub(crate) fn into_file(self) -> io::Result<std::fs::File> {
+        std::fs::File::open(self.partial.path())
+    }
+
     /// Makes the blob durable and installs it in the store.
     ///
     /// # Errors

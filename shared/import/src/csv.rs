@@ -2,14 +2,14 @@
 
 use std::io::{BufRead, Read as _};
 
-use super::rows::{Field, ROW_BYTES_MAX, ReadError, Row};
+use crate::rows::{COLUMNS_MAX, Diagnostic, Field, Row};
 
-pub(super) const DIALECT_HINT: &str = "if the line is correct, set --delimiter or --quote";
+pub(crate) const DIALECT_HINT: &str = "if the line is correct, set --delimiter or --quote";
 
 #[derive(Clone, Copy)]
-pub(super) struct Dialect {
-    pub(super) delimiter: u8,
-    pub(super) quote: Option<u8>,
+pub(crate) struct Dialect {
+    pub(crate) delimiter: u8,
+    pub(crate) quote: Option<u8>,
 }
 
 /// Parser state within a field.
@@ -22,23 +22,24 @@ enum State {
     Quote,
 }
 
-pub(super) struct CsvReader<R> {
+pub(crate) struct CsvReader<R> {
     input: R,
     dialect: Dialect,
+    row_bytes_max: usize,
     /// The number of lines read so far.
-    pub(super) line: u64,
+    pub(crate) line: u64,
     /// Reused buffers for the current line and field.
     buffer: Vec<u8>,
     field: Vec<u8>,
 }
 
 impl<R: BufRead> CsvReader<R> {
-    pub(super) fn new(input: R, dialect: Dialect) -> CsvReader<R> {
-        CsvReader { input, dialect, line: 0, buffer: Vec::new(), field: Vec::new() }
+    pub(crate) fn new(input: R, dialect: Dialect, row_bytes_max: usize) -> CsvReader<R> {
+        CsvReader { input, dialect, row_bytes_max, line: 0, buffer: Vec::new(), field: Vec::new() }
     }
 
     /// Reads the next row, or returns `None` at the end of input.
-    pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Row>, Diagnostic> {
         let Dialect { delimiter, quote } = self.dialect;
         let first = self.line + 1;
         let mut fields = Vec::new();
@@ -47,17 +48,17 @@ impl<R: BufRead> CsvReader<R> {
         self.field.clear();
         loop {
             self.buffer.clear();
-            match (&mut self.input).take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut self.buffer) {
+            match (&mut self.input).take(self.row_bytes_max as u64).read_until(b'\n', &mut self.buffer) {
                 Ok(0) if state == State::Quoted => {
-                    return Err(ReadError::new(first, "unterminated quoted field").hint(DIALECT_HINT));
+                    return Err(Diagnostic::new(first, "unterminated quoted field").hint(DIALECT_HINT));
                 }
                 Ok(0) => return Ok(None),
                 Ok(read) => size += read,
-                Err(error) => return Err(ReadError::new(self.line + 1, error)),
+                Err(error) => return Err(Diagnostic::new(self.line + 1, error)),
             }
             self.line += 1;
-            if size >= ROW_BYTES_MAX {
-                return Err(ReadError::too_long(first));
+            if size >= self.row_bytes_max {
+                return Err(Diagnostic::too_long(first, self.row_bytes_max));
             }
             let line = self.buffer.as_slice();
             if self.line == 1 && declared_delimiter(line).is_some() {
@@ -75,13 +76,15 @@ impl<R: BufRead> CsvReader<R> {
                     State::Quoted if is_quote => State::Quote,
                     State::Start | State::Bare | State::Quote if byte == delimiter => {
                         fields.push(finish(&mut self.field, state, self.line)?);
+                        // Bounds memory. With its last field, such a row is still too wide to be accepted.
+                        fields.truncate(COLUMNS_MAX);
                         State::Start
                     }
                     State::Start | State::Bare | State::Quote if byte == b'\r' && self.line == 1 => {
-                        return Err(ReadError::new(1, "lines must end with LF or CR LF, not with CR alone"));
+                        return Err(Diagnostic::new(1, "lines must end with LF or CR LF, not with CR alone"));
                     }
                     State::Quote if !is_quote => {
-                        let error = ReadError::new(self.line, "unexpected text after a closing quote");
+                        let error = Diagnostic::new(self.line, "unexpected text after a closing quote");
                         return Err(error.hint(DIALECT_HINT));
                     }
                     State::Quoted | State::Quote => {
@@ -113,8 +116,8 @@ fn copy_until<'a>(bytes: &'a [u8], field: &mut Vec<u8>, is_special: impl Fn(u8) 
 }
 
 /// Takes the completed field out of the buffer.
-fn finish(field: &mut Vec<u8>, state: State, line: u64) -> Result<Field, ReadError> {
-    let text = str::from_utf8(field).map_err(|_| ReadError::not_utf8(line))?.to_owned();
+fn finish(field: &mut Vec<u8>, state: State, line: u64) -> Result<Field, Diagnostic> {
+    let text = str::from_utf8(field).map_err(|_| Diagnostic::not_utf8(line))?.to_owned();
     field.clear();
     Ok(match state {
         State::Start => Field::Null,
@@ -124,7 +127,7 @@ fn finish(field: &mut Vec<u8>, state: State, line: u64) -> Result<Field, ReadErr
 }
 
 /// Returns the delimiter that a first line such as `sep=;` declares, as in files written for Excel.
-pub(super) fn declared_delimiter(start: &[u8]) -> Option<u8> {
+pub(crate) fn declared_delimiter(start: &[u8]) -> Option<u8> {
     match start.strip_prefix(b"sep=")? {
         [delimiter, b'\r' | b'\n', ..] if delimiter.is_ascii() => Some(*delimiter),
         _ => None,

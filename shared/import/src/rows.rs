@@ -1,104 +1,118 @@
 //! Rows, fields and type inference, for all file formats.
 
-/// Maximum size of a row in the file, in bytes.
-pub(super) const ROW_BYTES_MAX: usize = 64 << 20;
+use d3b::Value;
+use d3b::json::{JsonError, parse_value};
+use serde::Serialize;
+use serde_json::value::RawValue;
 
-/// A problem with the file's content.
-#[derive(Debug)]
-pub(super) struct ReadError {
-    pub(super) line: u64,
-    pub(super) reason: String,
-    pub(super) hint: Option<&'static str>,
+/// SQLite's column limit.
+pub(crate) const COLUMNS_MAX: usize = 2_000;
+
+/// An error in a file, or a note about a guess that changes its values.
+#[derive(Debug, Serialize)]
+pub struct Diagnostic {
+    /// Starts at 1, which also stands for the file as a whole.
+    pub line: u64,
+    pub reason: String,
+    /// Advice in terms of d3bctl's flags.
+    #[serde(skip)]
+    pub hint: Option<&'static str>,
 }
 
-impl ReadError {
-    pub(super) fn new(line: u64, reason: impl ToString) -> ReadError {
-        ReadError { line, reason: reason.to_string(), hint: None }
+impl Diagnostic {
+    pub(crate) fn new(line: u64, reason: impl ToString) -> Diagnostic {
+        Diagnostic { line, reason: reason.to_string(), hint: None }
     }
 
-    pub(super) fn too_long(line: u64) -> ReadError {
-        ReadError::new(line, format!("row is longer than {} MiB", ROW_BYTES_MAX >> 20))
+    pub(crate) fn too_long(line: u64, bytes_max: usize) -> Diagnostic {
+        Diagnostic::new(line, format!("row is longer than {} MiB", bytes_max >> 20))
     }
 
-    pub(super) fn not_utf8(line: u64) -> ReadError {
-        ReadError::new(line, "text is not valid UTF-8").hint("convert the file, for example with iconv -t UTF-8")
+    pub(crate) fn too_wide(line: u64) -> Diagnostic {
+        Diagnostic::new(line, format!("more than {COLUMNS_MAX} columns"))
     }
 
-    pub(super) fn hint(self, hint: &'static str) -> ReadError {
-        ReadError { hint: Some(hint), ..self }
+    pub(crate) fn not_utf8(line: u64) -> Diagnostic {
+        Diagnostic::new(line, "text is not valid UTF-8").hint("convert the file, for example with iconv -t UTF-8")
+    }
+
+    pub(crate) fn hint(self, hint: &'static str) -> Diagnostic {
+        Diagnostic { hint: Some(hint), ..self }
     }
 }
 
 /// A row and its starting line number.
-pub(super) struct Row {
-    pub(super) line: u64,
+pub struct Row {
+    pub(crate) line: u64,
     /// Field names, for formats where each row has its own.
-    pub(super) names: Option<Vec<String>>,
-    pub(super) fields: Vec<Field>,
+    pub(crate) names: Option<Vec<String>>,
+    pub(crate) fields: Vec<Field>,
 }
 
 impl Row {
-    pub(super) fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         self.names.is_none() && self.fields == [Field::Null]
     }
 }
 
 /// A field value.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Field {
+pub(crate) enum Field {
     Null,
     /// Unquoted CSV text, which may represent a number or NULL.
     Bare(String),
     /// Quoted CSV text, which may represent a number.
     Quoted(String),
-    Text(String),
-    Integer(i64),
-    /// Any other value, in d3b's JSON encoding.
-    Json(String),
+    /// A JSON value other than null.
+    Json(Value),
 }
 
 impl Field {
     /// Converts a JSON value. Arrays and objects become text, except for d3b's encodings of BLOBs and infinities.
-    pub(super) fn of_json(json: &str) -> Field {
+    pub(crate) fn of_json(raw: &RawValue) -> Result<Field, JsonError> {
+        let json = raw.get();
         let is_tag = |tag: &&str| json[1..].trim_start().starts_with(tag);
         match json.as_bytes().first() {
-            Some(b'n') => Field::Null,
-            Some(b'"') => serde_json::from_str(json).map_or_else(|_| Field::Json(json.to_owned()), Field::Text),
-            Some(b'{') if ["\"$blob\"", "\"$real\""].iter().any(is_tag) => Field::Json(json.to_owned()),
-            Some(b'{' | b'[') => Field::Text(json.to_owned()),
-            _ => Field::Json(json.to_owned()),
+            Some(b'n') => Ok(Field::Null),
+            // The encodings have one member, and parsing more would take many times their size in memory.
+            Some(b'{') if ["\"$blob\"", "\"$real\""].iter().any(is_tag) && !json.contains(',') => {
+                parse_value(raw).map(Field::Json)
+            }
+            Some(b'{' | b'[') => Ok(Field::Json(Value::Text(json.to_owned()))),
+            _ => parse_value(raw).map(Field::Json),
         }
     }
 
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(crate) fn text(&self) -> Option<&str> {
         match self {
-            Field::Bare(text) | Field::Quoted(text) | Field::Text(text) => Some(text),
-            Field::Null | Field::Integer(_) | Field::Json(_) => None,
+            Field::Bare(text) | Field::Quoted(text) | Field::Json(Value::Text(text)) => Some(text),
+            Field::Null | Field::Json(_) => None,
         }
     }
 }
 
 /// Returns true for an infinity as d3b, pandas and R write it.
-pub(super) fn is_infinity(text: &str) -> bool {
+pub(crate) fn is_infinity(text: &str) -> bool {
     matches!(text, "inf" | "-inf" | "Inf" | "-Inf")
 }
 
 /// Returns true if a numeric column stores the text as a number.
-pub(super) fn is_number(text: &str) -> bool {
+pub(crate) fn is_number(text: &str) -> bool {
     let text = text.trim_matches(' ');
     is_infinity(text) || text.parse().is_ok_and(f64::is_finite)
 }
 
 /// Parses an integer that is written as SQLite would print it: not `007`, `+5` or `-0`.
-pub(super) fn canonical_integer(text: &str) -> Option<i64> {
+pub(crate) fn canonical_integer(text: &str) -> Option<i64> {
     let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     if is_canonical { text.parse().ok() } else { None }
 }
 
 /// An inferred column type that stores all values losslessly.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Type {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Type {
     /// Only NULLs so far.
+    #[default]
     Unknown,
     Integer,
     /// Integers that a REAL cannot represent exactly.
@@ -107,40 +121,54 @@ pub(super) enum Type {
     Text,
     /// No declared type, so mixed values are stored unchanged.
     Any,
+    /// Only ever declared. CSV fields are then base64, as in exports.
+    Blob,
 }
 
 impl Type {
-    pub(super) fn sql(self) -> &'static str {
+    /// Classifies a declared type. Returns `None` for types such as DATE, which hold both numbers and text.
+    pub(crate) fn of_declared(declared: &str) -> Option<Type> {
+        let declared = declared.to_ascii_uppercase();
+        let kinds = [
+            (Type::Integer, ["INT"].as_slice()),
+            (Type::Real, &["REAL", "FLOA", "DOUB", "DECIMAL", "NUMERIC"]),
+            (Type::Text, &["CHAR", "CLOB", "TEXT"]),
+            (Type::Blob, &["BLOB"]),
+        ];
+        kinds.into_iter().find_map(|(kind, words)| words.iter().any(|word| declared.contains(word)).then_some(kind))
+    }
+
+    pub(crate) fn sql(self) -> &'static str {
         match self {
-            Type::Integer | Type::LargeInteger => " INTEGER",
-            Type::Real => " REAL",
-            Type::Unknown | Type::Text => " TEXT",
+            Type::Integer | Type::LargeInteger => "INTEGER",
+            Type::Real => "REAL",
+            Type::Unknown | Type::Text => "TEXT",
             Type::Any => "",
+            Type::Blob => "BLOB",
         }
     }
 
     /// Widens the type to include `field`.
-    pub(super) fn and(self, field: &Field) -> Type {
+    pub(crate) fn and(self, field: &Field) -> Type {
         let other = match field {
             Field::Null => return self,
             Field::Bare(text) => return self.and_text(text.trim_matches(' ')),
             Field::Quoted(text) => return self.and_text(text),
-            Field::Text(_) => Type::Text,
-            Field::Integer(integer) => Type::of_integer(*integer),
-            Field::Json(json) if json.starts_with('{') => Type::Any,
-            Field::Json(json) if json.contains(['.', 'e', 'E']) && !json.ends_with('e') => Type::Real,
-            Field::Json(json) => json.parse().map_or(Type::Integer, Type::of_integer),
+            Field::Json(Value::Text(_)) => Type::Text,
+            Field::Json(Value::Integer(integer)) => Type::of_integer(*integer),
+            Field::Json(Value::Real(_)) => Type::Real,
+            Field::Json(_) => Type::Any,
         };
         // A JSON string stays text even if it looks like a number.
         let mixed = (self == Type::Text) != (other == Type::Text) && self != Type::Unknown;
         if mixed { Type::Any } else { self.join(other, Type::Any) }
     }
 
-    pub(super) fn and_text(self, text: &str) -> Type {
+    pub(crate) fn and_text(self, text: &str) -> Type {
         if self >= Type::Text { self } else { self.join(Type::of_text(text), Type::Text) }
     }
 
-    pub(super) fn is_number(self) -> bool {
+    pub(crate) fn is_number(self) -> bool {
         matches!(self, Type::Integer | Type::LargeInteger | Type::Real)
     }
 
@@ -223,7 +251,9 @@ mod tests {
         }
         csv(".097\n-.5\n 2\n-Inf", Type::Real);
         csv("\n", Type::Unknown);
-        let json = |values, expected| check(values, expected, Field::of_json);
+        let json = |values, expected| {
+            check(values, expected, |text| Field::of_json(serde_json::from_str(text).unwrap()).unwrap())
+        };
         json("1\nnull\ntrue\nfalse", Type::Integer);
         json("1\n1.5", Type::Real);
         json("\"7\"\n[1]", Type::Text);

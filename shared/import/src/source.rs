@@ -1,16 +1,13 @@
 //! The input file, and the detection of its format and dialect. An ambiguous file is an error that names the option.
 
-use std::io::{self, BufRead, BufReader, Read};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
+use std::path::Path;
 
-use d3b::Hasher;
-
-use super::csv::{CsvReader, Dialect, declared_delimiter};
-use super::json::JsonReader;
-use super::rows::{ReadError, Row, is_number};
-use crate::cli::{Import, ImportFormat, Quote};
-use crate::output::progress::Indicator;
-use crate::session::print_error;
-use crate::transfer::InputFile;
+use crate::csv::{CsvReader, Dialect, declared_delimiter};
+use crate::json::JsonReader;
+use crate::options::{FileFormat, ImportOptions, Quote};
+use crate::rows::{Diagnostic, Row, is_number};
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -18,12 +15,24 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const SAMPLE_BYTES: usize = 64 << 10;
 const SAMPLE_ROWS: u64 = 100;
 
-pub(super) struct Source {
-    pub(super) file: InputFile,
+/// A regular file with UTF-8 text.
+pub struct ImportFile {
+    pub file: File,
+    /// The byte offset at which the text starts.
+    pub start: u64,
+    /// Longer rows are an error. Reading takes a few times this many bytes of memory.
+    pub row_bytes_max: usize,
+}
+
+/// A file whose format is known.
+pub struct Source {
+    file: ImportFile,
     /// `None` for JSON.
-    pub(super) dialect: Option<Dialect>,
+    dialect: Option<Dialect>,
     /// The file is one or more objects outside an array, although nothing says that it is NDJSON.
-    pub(super) may_be_document: bool,
+    pub(crate) may_be_document: bool,
+    /// Quotes are read as ordinary characters, because the file would otherwise be malformed.
+    pub(crate) ignores_quotes: bool,
 }
 
 /// The result of reading the file in a candidate dialect.
@@ -37,59 +46,70 @@ struct Survey {
 }
 
 impl Source {
-    pub(super) fn detect(file: InputFile, import: &Import) -> Result<Source, ReadError> {
-        let mut source = Source { file, dialect: None, may_be_document: false };
+    /// Detects the format from the extension of `name` and from the content, unless `options` specify it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable or ambiguous, or if an option does not apply to its format.
+    pub fn detect(file: ImportFile, name: &Path, options: &ImportOptions) -> Result<Source, Diagnostic> {
+        let mut source = Source { file, dialect: None, may_be_document: false, ignores_quotes: false };
         let mut sample = Vec::new();
-        source.open()?.take(SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(|error| ReadError::new(1, error))?;
+        source.open()?.take(SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(|error| Diagnostic::new(1, error))?;
         if sample.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
-            return Err(ReadError::not_utf8(1));
+            return Err(Diagnostic::not_utf8(1));
         }
         let sample = String::from_utf8_lossy(&sample);
-        let has_csv_options = import.delimiter.is_some()
-            || import.quote.is_some()
-            || !import.null.is_empty()
-            || import.decimal_comma
-            || import.no_header;
+        let has_csv_options = options.delimiter.is_some()
+            || options.quote.is_some()
+            || !options.null.is_empty()
+            || options.decimal_comma
+            || options.no_header;
         let start: String = sample.chars().filter(|letter| !letter.is_whitespace()).take(2).collect();
-        let extension = import.file.extension().map(|extension| extension.to_string_lossy().to_ascii_lowercase());
-        let format = import.format.unwrap_or(match extension.as_deref() {
-            Some("tsv" | "tab") => ImportFormat::Tsv,
-            Some("ndjson" | "jsonl") => ImportFormat::Ndjson,
-            Some("json") => ImportFormat::Json,
-            _ if matches!(start.as_str(), "[{" | "[[" | "[]" | "[\"" | "{\"") => ImportFormat::Json,
-            _ => ImportFormat::Csv,
+        let extension = name.extension().map(|extension| extension.to_string_lossy().to_ascii_lowercase());
+        let format = options.format.unwrap_or(match extension.as_deref() {
+            Some("tsv" | "tab") => FileFormat::Tsv,
+            Some("ndjson" | "jsonl") => FileFormat::Ndjson,
+            Some("json") => FileFormat::Json,
+            _ if matches!(start.as_str(), "[{" | "[[" | "[]" | "[\"" | "{\"") => FileFormat::Json,
+            _ => FileFormat::Csv,
         });
-        if matches!(format, ImportFormat::Json | ImportFormat::Ndjson) {
+        if matches!(format, FileFormat::Json | FileFormat::Ndjson) {
             if has_csv_options {
                 let reason = "--delimiter, --quote, --null, --decimal-comma and --no-header do not apply to JSON";
-                return Err(ReadError::new(1, reason).hint("omit the option, or pass --format csv"));
+                return Err(Diagnostic::new(1, reason).hint("omit the option, or pass --format csv"));
             }
-            source.may_be_document = format == ImportFormat::Json && start.starts_with('{');
+            source.may_be_document = format == FileFormat::Json && start.starts_with('{');
             return Ok(source);
         }
         let first = sample.lines().next().unwrap_or_default();
-        let quote = match import.quote {
+        let quote = match options.quote {
             None if first.len() > 1 && first.starts_with('\'') && first.ends_with('\'') => {
-                let error = ReadError::new(1, "the fields appear to be in single quotes");
+                let error = Diagnostic::new(1, "the fields appear to be in single quotes");
                 return Err(error.hint("pass --quote single, or --quote double to keep the single quotes"));
             }
             None | Some(Quote::Double) => Some(b'"'),
             Some(Quote::Single) => Some(b'\''),
             Some(Quote::None) => None,
         };
-        let usual = Dialect { delimiter: if format == ImportFormat::Tsv { b'\t' } else { b',' }, quote };
-        let mut dialect = match import.delimiter.or(declared_delimiter(sample.as_bytes())) {
+        let usual = Dialect { delimiter: if format == FileFormat::Tsv { b'\t' } else { b',' }, quote };
+        let mut dialect = match options.delimiter.or(declared_delimiter(sample.as_bytes())) {
             Some(delimiter) => Dialect { delimiter, quote },
-            None if import.format == Some(ImportFormat::Tsv) => usual,
+            None if options.format == Some(FileFormat::Tsv) => usual,
             None => source.detect_delimiter(usual, &sample)?,
         };
-        if dialect.delimiter == b'\t' && import.quote.is_none() && !first.starts_with('"') {
+        if dialect.delimiter == b'\t' && options.quote.is_none() && !first.starts_with('"') {
             dialect = source.detect_quoting(dialect)?;
+            source.ignores_quotes = dialect.quote.is_none();
         }
         Ok(Source { dialect: Some(dialect), ..source })
     }
 
-    fn detect_delimiter(&self, usual: Dialect, sample: &str) -> Result<Dialect, ReadError> {
+    /// Returns the field delimiter, or `None` for JSON.
+    pub fn delimiter(&self) -> Option<char> {
+        self.dialect.map(|dialect| dialect.delimiter.into())
+    }
+
+    fn detect_delimiter(&self, usual: Dialect, sample: &str) -> Result<Dialect, Diagnostic> {
         let mut candidates = Vec::new();
         for delimiter in DELIMITERS {
             let dialect = Dialect { delimiter, ..usual };
@@ -104,7 +124,7 @@ impl Source {
         let mut regular = candidates.iter().filter(|(_, survey)| survey.is_regular);
         if let (Some((one, _)), Some((other, _))) = (regular.next(), regular.next()) {
             let [one, other] = [one, other].map(|dialect| char::from(dialect.delimiter));
-            let error = ReadError::new(1, format!("the delimiter could be {one:?} or {other:?}"));
+            let error = Diagnostic::new(1, format!("the delimiter could be {one:?} or {other:?}"));
             return Err(error.hint("choose one with --delimiter"));
         }
         if let Some((dialect, _)) = candidates.iter().max_by_key(|(_, survey)| (survey.is_regular, survey.width)) {
@@ -114,29 +134,28 @@ impl Source {
             sample.trim().lines().take(20).map(|line| line.split_whitespace().collect()).collect();
         let is_table = lines.len() > 1 && lines.iter().all(|words| words.len() > 1 && words.len() == lines[0].len());
         if is_table && lines[1].iter().any(|word| is_number(word)) {
-            let error = ReadError::new(1, "the fields appear to be separated by spaces");
+            let error = Diagnostic::new(1, "the fields appear to be separated by spaces");
             return Err(error.hint("pass --delimiter ' ', or --delimiter , to import a single column"));
         }
         Ok(usual)
     }
 
     /// Many TSV files have no quoting. In those, treating a leading `"` as a quote would merge rows.
-    fn detect_quoting(&self, quoted: Dialect) -> Result<Dialect, ReadError> {
+    fn detect_quoting(&self, quoted: Dialect) -> Result<Dialect, Diagnostic> {
         let unquoted = Dialect { quote: None, ..quoted };
         let survey = self.survey(quoted, u64::MAX)?;
         if survey.is_regular && !survey.has_multiline_rows || !self.survey(unquoted, u64::MAX)?.is_regular {
             return Ok(quoted);
         }
         if survey.is_regular {
-            let error = ReadError::new(1, "the file has different rows depending on whether \" is a quote");
+            let error = Diagnostic::new(1, "the file has different rows depending on whether \" is a quote");
             return Err(error.hint("pass --quote none if every line is a row, or else --quote double"));
         }
-        print_error("note: the file is not valid as quoted TSV, so quotes are read as ordinary characters");
         Ok(unquoted)
     }
 
-    fn survey(&self, dialect: Dialect, rows_max: u64) -> Result<Survey, ReadError> {
-        let mut reader = CsvReader::new(self.open()?, dialect);
+    fn survey(&self, dialect: Dialect, rows_max: u64) -> Result<Survey, Diagnostic> {
+        let mut reader = CsvReader::new(self.open()?, dialect, self.file.row_bytes_max);
         let mut survey = Survey::default();
         for _ in 0..rows_max {
             match reader.next() {
@@ -153,25 +172,29 @@ impl Source {
     }
 
     /// Rewinds the file and skips its byte order mark. Only one reader can be in use at a time.
-    fn open(&self) -> Result<impl BufRead, ReadError> {
-        let failed = |error: io::Error| ReadError::new(1, error);
-        let mut input = BufReader::new(self.file.rewound().map_err(failed)?);
+    fn open(&self) -> Result<impl BufRead, Diagnostic> {
+        let failed = |error: io::Error| Diagnostic::new(1, error);
+        let mut input = BufReader::new(&self.file.file);
+        input.seek(SeekFrom::Start(self.file.start)).map_err(failed)?;
         if input.fill_buf().map_err(failed)?.starts_with(BYTE_ORDER_MARK) {
             input.consume(BYTE_ORDER_MARK.len());
         }
         Ok(input)
     }
 
-    /// Reads the rows from the start, and passes the file's bytes to `hasher`.
-    pub(super) fn rows<'a>(
-        &'a self,
-        hasher: &'a mut Hasher,
-        progress: &'a Indicator,
-    ) -> Result<impl Iterator<Item = Result<Row, ReadError>>, ReadError> {
-        let input = BufReader::new(Observed { input: self.open()?, hasher, progress });
+    /// Reads the rows from the start. `observe` receives the file's bytes, and can stop the reading with an error.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable. The iterator also fails for a malformed row, and must not be used after that.
+    pub fn rows(
+        &self,
+        observe: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> Result<impl Iterator<Item = Result<Row, Diagnostic>>, Diagnostic> {
+        let input = BufReader::new(Observed { input: self.open()?, observe });
         let mut reader = match self.dialect {
-            Some(dialect) => Reader::Csv(CsvReader::new(input, dialect)),
-            None => Reader::Json(JsonReader::new(input)),
+            Some(dialect) => Reader::Csv(CsvReader::new(input, dialect, self.file.row_bytes_max)),
+            None => Reader::Json(JsonReader::new(input, self.file.row_bytes_max)),
         };
         Ok(std::iter::from_fn(move || match &mut reader {
             Reader::Csv(reader) => reader.next().transpose(),
@@ -185,18 +208,14 @@ enum Reader<R> {
     Json(JsonReader<R>),
 }
 
-/// Hashes what it reads, and reports progress.
-struct Observed<'a, R> {
+struct Observed<R, F> {
     input: R,
-    hasher: &'a mut Hasher,
-    progress: &'a Indicator,
+    observe: F,
 }
 
-impl<R: Read> Read for Observed<'_, R> {
+impl<R: Read, F: FnMut(&[u8]) -> io::Result<()>> Read for Observed<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.input.read(buffer)?;
-        self.hasher.update(&buffer[..read]);
-        self.progress.set(self.hasher.length());
-        Ok(read)
+        (self.observe)(&buffer[..read]).map(|()| read)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use d3b::sql::{TokenKind, tokens};
+use super::{TokenKind, tokens};
 
 const WORDS: &str = "\
     ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN BETWEEN BY CASCADE \
@@ -28,7 +28,7 @@ pub fn is_keyword(word: &str) -> bool {
 pub fn quoted_if_needed(name: &str) -> String {
     let mut parts = tokens(name);
     let plain = parts.next().is_some_and(|token| token.kind == TokenKind::Word) && parts.next().is_none();
-    if plain && !is_keyword(name) { name.to_owned() } else { d3b::sql::quoted_name(name) }
+    if plain && !is_keyword(name) { name.to_owned() } else { super::quoted_name(name) }
 }
 
 #[cfg(test)]
