@@ -5,67 +5,49 @@
 #![warn(missing_docs)]
 
 #[cfg(feature = "client")]
-pub mod backoff;
-#[cfg(feature = "client")]
 pub mod client;
-#[cfg(feature = "client")]
-pub mod marker;
 #[cfg(feature = "mutants")]
 pub mod mutants;
-#[cfg(feature = "client")]
-pub mod tls;
 
-pub mod access;
 pub mod api;
-pub mod command;
-pub mod csv;
-pub mod entry;
-pub mod fair_share;
-pub mod fs;
-pub mod functions;
-pub mod json;
-pub mod lineage;
 pub mod operation;
-pub mod position;
-pub mod restore;
 pub mod script;
 pub mod session;
-pub mod shape;
-pub mod sink;
 pub mod sql;
-pub mod sync;
-pub mod time;
 
-mod digest;
 mod error;
-mod hex;
 mod ids;
-mod rejection;
-mod rows;
-mod splitmix;
-mod test_override;
-mod text;
+mod util;
+mod values;
 
-pub use access::{AccessChange, Author, Identity, Rights, Role};
-pub use command::{Command, Origin, Serial, Ticket};
-pub use digest::{Digest, Hasher, first_fingerprint};
+pub use api::shape;
+#[cfg(feature = "client")]
+pub use client::{backoff, marker, tls};
+pub use ids::position;
+pub use operation::{access, command, entry, lineage, restore, sink};
+pub use util::{fair_share, fs, sync, time};
+pub use values::{csv, functions, json};
+
+pub use error::rejection::{Effect, Reason, Rejection};
 pub use error::{ApiError, ApiErrorBody, Code, InvalidId, Retry};
-pub use fair_share::Client;
+pub use ids::digest::{Digest, Hasher, first_fingerprint};
 pub use ids::{
     AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot, SqliteVersion,
 };
+pub use operation::access::{AccessChange, Author, Identity, Rights, Role};
+pub use operation::command::{Command, Origin, Serial, Ticket};
 pub use operation::{
     Arguments, Batch, BlobReference, CatalogueChange, CatalogueOperation, Counters, DatabaseOperation, Expectation,
     InsertMode, KeyedOperation, MediaChange, Operation, OperationResult, Outcome, ResultDigest, ResultParts, RowidRule,
     Statement, StatementResult, Transaction, TransactionStep,
 };
-pub use rejection::{Effect, Reason, Rejection};
-pub use rows::{RowSink, SinkClosed, Value, ValueRef};
-pub use splitmix::splitmix64;
-pub use sync::lock;
-pub use test_override::test_override;
-pub use text::{percent_encoded, shortened, truncate_bytes};
-pub use time::parse_duration;
+pub use util::fair_share::Client;
+pub use util::splitmix::splitmix64;
+pub use util::sync::lock;
+pub use util::test_override::test_override;
+pub use util::text::{percent_encoded, shortened, truncate_bytes};
+pub use util::time::parse_duration;
+pub use values::rows::{RowSink, SinkClosed, Value, ValueRef};
 
 /// Marks a mutation point: evaluates to `true` if a test has enabled the named [`mutants::Mutant`].
 ///

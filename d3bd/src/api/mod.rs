@@ -13,33 +13,17 @@
 //!
 //! Authorization, query validation, metric labels and the OpenAPI document all derive from that declaration.
 
-mod accounts;
-mod admin;
-mod backup;
-mod branches;
-pub(crate) mod changes;
 mod cluster;
 mod console;
 pub(crate) mod context;
-mod db;
-mod import;
-mod libsql;
-mod log;
-mod media;
+pub(crate) mod database;
 mod multipart;
 mod openapi;
 pub(crate) mod parameters;
-mod query;
-mod quotas;
 mod range;
 mod raw;
 pub(crate) mod results;
 pub(crate) mod route;
 pub(crate) mod router;
 pub(crate) mod routes;
-mod settings;
-mod shape;
-mod sinks;
 pub(crate) mod statement;
-mod status;
-mod transactions;

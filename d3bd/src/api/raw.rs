@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use warp::reply::Response;
 
 use super::context::{RequestContext, request_digest};
-use super::media;
+use super::database::media;
 use super::multipart;
 use super::openapi::{AnyObject, Binary};
 use super::results::{MakeWriteOptions, Run, write_response};
@@ -95,7 +95,7 @@ async fn with_media(
         MediaRequest::Get(file_id) if table.is_catalogue() => {
             let db = find_database(ctx, &file_id).await?;
             ctx.caller.check(Role::Reader, &db)?;
-            super::db::send_copy(ctx, db).await
+            super::database::db::send_copy(ctx, db).await
         }
         MediaRequest::Get(file_id) => {
             let media = ctx.handle().media().open(table, file_id).await?;

@@ -6,14 +6,15 @@ use d3b::DatabaseName;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
+use super::cluster::{accounts, admin, backup, log, members, status};
 use super::context::{RequestContext, respond};
+use super::database::{
+    branches, changes, db, import, libsql, media, query, quotas, settings, shape, sinks, transactions,
+};
 use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
 use super::router::{Endpoint, Router, path};
-use super::{
-    accounts, admin, backup, branches, changes, cluster, console, db, import, libsql, log, media, query, quotas, raw,
-    settings, shape, sinks, status, transactions,
-};
+use super::{console, raw};
 use crate::Result;
 use crate::auth::access::Permission;
 
@@ -46,7 +47,7 @@ fn declare(root: &mut Router) {
     raw::routes(root);
     root.nest(path!("v1"), |api| {
         db::list_routes(api);
-        cluster::routes(api);
+        members::routes(api);
         log::routes(api);
         accounts::routes(api);
         sinks::routes(api);

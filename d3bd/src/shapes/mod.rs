@@ -20,8 +20,8 @@ use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
 use crate::Result;
-use crate::api::changes;
 use crate::api::context::{RequestContext, respond, set_header, with_status};
+use crate::api::database::changes;
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
 use crate::server::error::bad_request;
 use crate::server::streams;

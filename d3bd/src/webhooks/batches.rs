@@ -8,7 +8,7 @@ use d3b::sink::{SinkFormat, StoredSink};
 use d3b_replica::{ChangedEntry, Changes, SinkPage};
 
 use super::debezium;
-use crate::api::changes::{EntryEncoder, FeedItem, items};
+use crate::api::database::changes::{EntryEncoder, FeedItem, items};
 
 /// Maximum body size, unless the body is a single line. Many receivers reject more than 100 kB.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 10;

@@ -6,7 +6,7 @@ use d3b_replica::{ChangedEntry, ChangedTable};
 use data_encoding::BASE64;
 use serde_json::json;
 
-use crate::api::changes::{EntryEncoder, FeedItem};
+use crate::api::database::changes::{EntryEncoder, FeedItem};
 
 /// Debezium encodes BLOBs as base64 strings.
 pub(super) const STYLE: Style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Legacy };

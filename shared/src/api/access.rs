@@ -3,9 +3,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Account, KeyAlgorithm, Rights, Role, Token};
-use crate::shape::ShapeGrant;
-use crate::time::rfc3339;
+use crate::api::shape::ShapeGrant;
+use crate::operation::access::{Account, KeyAlgorithm, Rights, Role, Token};
+use crate::util::time::rfc3339;
 use crate::{AccountName, DatabaseName};
 
 /// The body of `POST /v1/accounts`.

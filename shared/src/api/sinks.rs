@@ -1,4 +1,4 @@
-//! Request and response bodies for sinks. The body that creates a sink is [`SinkTarget`](crate::sink::SinkTarget).
+//! Request and response bodies for sinks. The body that creates a sink is [`SinkTarget`](crate::operation::sink::SinkTarget).
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::ByteSize;
-use crate::sink::SinkFormat;
+use crate::operation::sink::SinkFormat;
 
 /// Response to `GET /v1/sinks`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

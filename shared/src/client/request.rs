@@ -10,7 +10,7 @@ use ureq::http;
 
 use super::endpoint::Endpoint;
 use crate::IdempotencyKey;
-use crate::text::percent_encoded;
+use crate::util::text::percent_encoded;
 
 pub use ureq::http::Method;
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::usage::QuotaSetting;
-use crate::lineage::RestoreOrigin;
-use crate::sink::SinkChange;
+use crate::operation::lineage::RestoreOrigin;
+use crate::operation::sink::SinkChange;
 use crate::{AccessChange, BlobReference, DatabaseName, FileId, Operation, Statement};
 
 /// An operation that the catalogue executes.
@@ -15,13 +15,13 @@ pub enum CatalogueOperation {
     Databases(CatalogueChange),
     /// Restores a backup into an empty cluster. Fails with `exists` if the cluster has a database.
     Restore {
-        /// A [`RestoreManifest`](crate::restore::RestoreManifest): the list of the files in the backup.
+        /// A [`RestoreManifest`](crate::operation::restore::RestoreManifest): the list of the files in the backup.
         manifest: BlobReference,
     },
     /// A change to the accounts.
     #[from]
     Access(AccessChange),
-    /// A change to the sinks. Requires execution version [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION).
+    /// A change to the sinks. Requires execution version [`SINKS_EXECUTION`](crate::operation::sink::SINKS_EXECUTION).
     #[from]
     Sink(SinkChange),
     /// Sets the storage quota for the entries after this one.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::script::ScriptText;
 use crate::{BlobReference, DatabaseName, FileId, Operation, Statement, Transaction};
 
-/// An operation that one database executes. [`Kind`](crate::command::Kind) lists the same variants.
+/// An operation that one database executes. [`Kind`](crate::operation::command::Kind) lists the same variants.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum DatabaseOperation {
     /// SQL, with at most one media change.

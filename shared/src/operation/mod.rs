@@ -2,13 +2,19 @@
 //!
 //! The HTTP layer builds operations, and [`crate::command`] encodes them for the log.
 
+pub mod access;
 mod catalogue;
+pub mod command;
 mod database;
+pub mod entry;
+pub mod lineage;
+pub mod restore;
+pub mod sink;
 mod statement;
 
 use serde::{Deserialize, Serialize};
 
-use crate::lineage::RestoreOrigin;
+use crate::operation::lineage::RestoreOrigin;
 use crate::sql::{StatementInfo, Vacuum};
 use crate::{DatabaseId, DatabaseName, Digest, IdempotencyKey, Rejection};
 

@@ -156,7 +156,7 @@ pub struct TransactionStep {
     /// The digest of what the client received.
     pub result_digest: ResultDigest,
     /// The client's functions, with the results that the statement used.
-    pub functions: Option<Box<crate::functions::StepFunctions>>,
+    pub functions: Option<Box<crate::values::functions::StepFunctions>>,
 }
 
 /// An interactive transaction submitted for commit.

@@ -1,0 +1,182 @@
+//! `/v1/log`: read access to the replicated log.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use d3b::api::{LogEntryInfo, LogPage};
+use d3b::{ApiError, DatabaseName, Slot};
+use d3b_replica::{EntryForm, LogQuery, PageAnchor};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use warp::reply::Response;
+
+use crate::Result;
+use crate::api::context::{RequestContext, Shared, json, json_line, set_header};
+use crate::api::parameters::{Flag, Timestamp, page_size};
+use crate::api::route::NDJSON;
+use crate::api::router::{Router, path};
+use crate::auth::access::Caller;
+use crate::auth::access::Permission::Account;
+use crate::server::error::bad_request;
+use crate::shapes::follow::{self, Lines};
+
+/// Default page size.
+const LIMIT_DEFAULT: u32 = 100;
+/// Maximum page size.
+const LIMIT_MAX: u32 = 1_000;
+
+pub(crate) fn routes(api: &mut Router) {
+    api.get(path!("log"), Account, list, "List log entries").returns::<LogPage>();
+    api.get(path!("log" / "follow"), Account, follow, "Stream log entries as they are applied")
+        .returns_as::<String>(NDJSON);
+    api.get(path!("log" / { slot: String }), Account, entry, "Get a log entry").returns::<LogEntryInfo>();
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct FilterQuery {
+    /// Only entries for this database
+    db: Option<String>,
+    /// Only entries written by this account
+    account: Option<String>,
+    /// Only entries whose SQL, arguments or description contain this string
+    text: Option<String>,
+    /// Include statement arguments
+    #[serde(default)]
+    args: Flag,
+    /// Do not truncate statements or arguments
+    #[serde(default)]
+    full: Flag,
+}
+
+/// Selects the entries to return.
+#[derive(Debug, Clone)]
+struct Filter {
+    db: Option<DatabaseName>,
+    account: Option<String>,
+    form: EntryForm,
+}
+
+impl Filter {
+    fn new(query: FilterQuery) -> Result<Filter> {
+        Ok(Filter {
+            db: query.db.map(DatabaseName::new).transpose()?,
+            account: query.account,
+            form: EntryForm {
+                is_full: query.full.0,
+                with_arguments: query.args.0,
+                text: query.text.map(|text| text.to_lowercase()),
+            },
+        })
+    }
+
+    fn query(&self, range: PageAnchor, limit: u32) -> LogQuery {
+        LogQuery { range, limit: limit as usize, since_ms: 0, form: self.form.clone(), groups: false }
+    }
+
+    /// Returns a predicate that redacts an entry for `caller` and reports whether it matches.
+    fn selection(self, caller: Caller) -> impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static {
+        move |entry| {
+            // Redacted content must not influence the match, or a search would leak it.
+            let may_search = self.form.text.is_none() || caller.may_see(entry);
+            caller.redact(entry);
+            may_search
+                && self.db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
+                && self.account.as_ref().is_none_or(|account| entry.account.as_ref() == Some(account))
+        }
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// First slot
+    from: Option<u64>,
+    /// End before this slot
+    before: Option<u64>,
+    /// Maximum number of entries
+    limit: Option<u32>,
+    /// Only entries since this time, such as 2026-11-24T08:15:00Z or 12h (ago)
+    since: Option<Timestamp>,
+    /// Collapse the entries of an import or other bulk load into one
+    #[serde(default)]
+    group: Flag,
+    #[serde(flatten)]
+    filter: FilterQuery,
+}
+
+async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let limit = page_size(query.limit, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
+    let since_ms = query.since.map_or(0, |since| since.0);
+    let filter = Filter::new(query.filter)?;
+    let range = match (query.from, query.before) {
+        (None, None) => PageAnchor::Newest,
+        (Some(from), None) => PageAnchor::From(Slot(from)),
+        (None, Some(before)) => PageAnchor::Before(Slot(before)),
+        (Some(_), Some(_)) => return Err(bad_request("from and before are mutually exclusive")),
+    };
+    let groups = query.group.0;
+    if groups && (filter.form.is_full || filter.form.text.is_some()) {
+        return Err(bad_request("group cannot be combined with full or text"));
+    }
+    let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
+    Ok(json(&ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
+}
+
+async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response> {
+    let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
+    let mut entry = ctx.handle().log().entry(slot).await?;
+    ctx.caller.redact(&mut entry);
+    Ok(json(&entry))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct FollowQuery {
+    /// First slot
+    from: Option<u64>,
+    #[serde(flatten)]
+    filter: FilterQuery,
+}
+
+async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let filter = Filter::new(query.filter)?;
+    let next = query.from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
+    // Read once before streaming starts, so that a compacted first slot results in an error status.
+    let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
+    ctx.handle().log().page(first, |_| true).await?;
+    let shared = Arc::clone(&ctx.shared);
+    let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
+    set_header(&mut response, "content-type", NDJSON);
+    Ok(response)
+}
+
+/// A subscriber's position in the log.
+struct LogSubscription {
+    shared: Arc<Shared>,
+    filter: Filter,
+    next: u64,
+}
+
+impl Lines for LogSubscription {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes> {
+        let mut lines = Vec::new();
+        while lines.is_empty() && self.next <= applied.0 {
+            let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
+            let page = self.shared.handle.log().page(query, self.filter.clone().selection(caller.clone())).await?;
+            lines.extend(page.entries.iter().flat_map(json_line));
+            let Some(next) = page.next.filter(|next| *next > self.next) else { break };
+            self.next = next;
+        }
+        Ok(lines.into())
+    }
+
+    fn heartbeat(&self) -> Bytes {
+        json_line(&serde_json::json!({ "next": self.next })).into()
+    }
+
+    fn last(&self, error: Option<&ApiError>) -> Bytes {
+        json_line(&match error {
+            Some(error) => serde_json::json!({ "error": error.to_json() }),
+            None => serde_json::json!({ "end": true, "next": self.next }),
+        })
+        .into()
+    }
+}

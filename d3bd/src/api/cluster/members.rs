@@ -1,0 +1,101 @@
+//! `/v1/cluster` and `/v1/requests`: cluster status, membership, leadership and in-flight requests.
+
+use d3b::api::history::ClusterHistory;
+use d3b::api::{AddReplica, Cancelled, ClusterInfo, MembersChanged, RequestList, TransferRequest};
+use d3b::{ApiError, Code, DatabaseName, ReplicaId, Role};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use warp::reply::Response;
+
+use crate::Result;
+use crate::api::context::{RequestContext, json};
+use crate::api::database::sinks;
+use crate::api::parameters::Timestamp;
+use crate::api::router::{Router, path};
+use crate::auth::access::Permission::{Account, AccountOrTenant, Admin};
+
+/// Maximum number of databases listed with integrity check warnings.
+const WARNINGS_MAX: usize = 100;
+
+pub(crate) fn routes(api: &mut Router) {
+    api.get(path!("cluster"), Account, cluster, "Describe the cluster").returns::<ClusterInfo>();
+    api.get(path!("cluster" / "history"), Account, history, "Get the last hour of replica metrics")
+        .returns::<ClusterHistory>();
+    api.post(path!("cluster" / "replicas"), Admin, add, "Add a replica")
+        .timeout()
+        .takes::<AddReplica>()
+        .returns::<MembersChanged>();
+    api.delete(path!("cluster" / "replicas" / { id: String }), Admin, remove, "Remove a replica")
+        .timeout()
+        .returns::<MembersChanged>();
+    api.post(path!("cluster" / "transfer"), Admin, transfer, "Transfer leadership")
+        .timeout()
+        .takes::<TransferRequest>()
+        .returns::<MembersChanged>();
+    api.get(path!("requests"), AccountOrTenant, requests, "List in-flight requests on this replica")
+        .returns::<RequestList>();
+    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "Cancel an in-flight request")
+        .returns::<Cancelled>();
+}
+
+pub(crate) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
+    let cluster = ctx.handle().cluster();
+    ClusterInfo { sinks: sinks::summary(&ctx.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
+}
+
+async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
+    let mut cluster = cluster_with_sinks(ctx);
+    let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| ctx.caller.rights().include(Role::Reader, &db));
+    let complaints = std::mem::take(&mut cluster.complaints);
+    cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
+    // Error details may name the operator's bucket and account.
+    if !ctx.caller.is_admin() {
+        cluster.media_problem = cluster.media_problem.map(|_| "details are visible to admins only".to_owned());
+        if let Some(backup) = &mut cluster.backup {
+            "the store".clone_into(&mut backup.url);
+            backup.problem = backup
+                .problem
+                .take()
+                .map(|_| "a backup step is failing; details are visible to admins only".to_owned());
+        }
+    }
+    Ok(json(&cluster))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct HistoryQuery {
+    /// Only samples since this time, such as 2026-11-24T08:15:00Z or 5m (ago)
+    since: Option<Timestamp>,
+}
+
+/// Any account may read the history: it names no databases and reveals no more than `/metrics`.
+async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let since_ms = query.since.map_or(0, |since| since.0);
+    Ok(json(&ctx.handle().admin().history(since_ms)))
+}
+
+async fn requests(ctx: &mut RequestContext) -> Result<Response> {
+    let requests = ctx.handle().admin().requests(|identity| ctx.caller.may_see_requests_of(identity));
+    Ok(json(&requests))
+}
+
+async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
+    ctx.handle().admin().cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
+    Ok(json(&Cancelled { cancelled: id }))
+}
+
+async fn add(ctx: &mut RequestContext) -> Result<Response> {
+    let request: AddReplica = ctx.read_json().await?;
+    Ok(json(&ctx.handle().members().add_replica(request, ctx.deadline()).await?))
+}
+
+async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response> {
+    let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
+    let id = id.parse().map(ReplicaId).map_err(invalid)?;
+    Ok(json(&ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
+}
+
+async fn transfer(ctx: &mut RequestContext) -> Result<Response> {
+    let TransferRequest { to } = ctx.read_json().await?;
+    Ok(json(&ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
+}

@@ -1,0 +1,333 @@
+//! `/v1/db/{db}/changes`: change data capture.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::api::SlotResponse;
+use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
+use d3b::position::{History, Position};
+use d3b::sink::SinkSource;
+use d3b::{ApiError, Code, DatabaseName, Slot, Value};
+use d3b_replica::{ChangedEntry, ChangesPage, Handle, Level, PermitPool, PositionApi, ReadOptions, WriteOptions};
+use hyper::Method;
+use hyper::header::HeaderName;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+use warp::reply::Response;
+
+use crate::Result;
+use crate::api::context::{RequestContext, json as json_response, set_header, with_history, with_position};
+use crate::api::parameters::{IntegerFormat, client_position, integers};
+use crate::api::route::{EVENT_STREAM, NDJSON};
+use crate::api::router::{DatabaseRouter, READ, WRITE, path};
+use crate::auth::access::Caller;
+use crate::encode::size_bound;
+use crate::server::error::bad_request;
+use crate::server::memory::{self, Memory};
+use crate::shapes::follow::{self, Lines};
+
+/// Timeout for reading one page of changes.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Approximate size of a response chunk. Every line repeats the column names, so an entry's lines can be far larger
+/// than the entry itself.
+const CHUNK_BYTES: usize = 1 << 20;
+
+pub(crate) fn routes(api: &mut DatabaseRouter) {
+    api.get(path!("changes"), READ, follow, "Stream row changes")
+        .returns_as::<String>(NDJSON)
+        .returns_as::<String>(EVENT_STREAM);
+    api.put(path!("changes"), WRITE, set_capture, "Enable change data capture").timeout().returns::<SlotResponse>();
+    api.delete(path!("changes"), WRITE, set_capture, "Disable change data capture and discard captured changes")
+        .timeout()
+        .returns::<SlotResponse>();
+}
+
+async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
+    let keep = ctx.method == Method::PUT;
+    let options = write_options(&db, keep, ctx)?;
+    if !keep && has_sinks(&db, ctx).await? {
+        return Err(ApiError::new(
+            Code::Precondition,
+            format!("cannot disable change data capture: database {db} has sinks"),
+        )
+        .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
+    }
+    let slot = ctx.handle().databases().keep_changes(db.clone(), keep, options).await?;
+    let history = ctx.history(&db).await;
+    Ok(with_position(json_response(&SlotResponse { slot: history.position(slot).0 }), history, slot))
+}
+
+/// Returns the write options for enabling (`keep`) or disabling change data capture.
+pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext) -> Result<WriteOptions> {
+    ctx.write_options(db, &[b"changes", db.as_str().as_bytes(), &[keep.into()]])
+}
+
+async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool> {
+    let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
+    Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct FollowQuery {
+    /// First position; defaults to the next one
+    from: Option<u64>,
+    /// With from: the D3b-History header of the response that the position came from
+    history: Option<String>,
+    /// Last position; by default, stream until the client disconnects
+    to: Option<u64>,
+    /// Only changes to this table
+    table: Option<String>,
+    /// JSON type of an integer
+    ints: Option<IntegerFormat>,
+}
+
+async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let FollowQuery { from, history, to, table, ints } = query;
+    let integers = integers(ints);
+    let as_events = ctx.accepted().any(|media_type| media_type == EVENT_STREAM);
+    // A reconnecting browser sends the ID of the last event it received.
+    let from = match ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
+        None if from.is_none() && history.is_some() => return Err(bad_request("history requires from")),
+        None => from.map(|from| client_position(from, history.as_deref())).transpose()?,
+        Some(id) => {
+            let (from, history) = id.split_once('@').map_or((id, None), |(from, history)| (from, Some(history)));
+            let invalid = |_| bad_request(format!("invalid Last-Event-ID header {id:?}: expected POSITION@HISTORY"));
+            Some(client_position(from.parse().map_err(invalid)?, history)?)
+        }
+    };
+    let handle = ctx.handle().clone();
+    let deadline = Instant::now() + READ_TIMEOUT;
+    let positions = PositionApi { handle: &handle, db: &db };
+    let (history, next) = match from {
+        Some(from) => positions.locate(from, 1, deadline).await?,
+        None => {
+            let next = handle.newest_slot().next();
+            let recent = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
+            handle.wait_until_fresh(recent, Some(&db)).await?;
+            (positions.history().await?, next)
+        }
+    };
+    let to = to.map(|to| history.offset.slot(Position(to)));
+    // Read once before streaming starts, so that unavailable changes result in an error status.
+    handle.databases().changes(db.clone(), next, deadline).await?;
+    // A renamed database retains earlier changes, but the client may have been following another one under this name.
+    if let Some(from) = from.filter(|from| from.history.is_none() && next <= history.start) {
+        return Err(positions.foreign(from, history));
+    }
+    // The database may have been created since the lookup.
+    let history = if history.id.is_some() { history } else { positions.history().await? };
+    let memory = ctx.shared.result_memory.clone();
+    let feed = Feed { handle, memory, db, history, table, integers, next, to, as_events, unsent: None };
+    let mut response = follow::response(ctx, READ, feed)?;
+    set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
+    set_header(&mut response, "cache-control", "no-store");
+    Ok(with_history(response, history))
+}
+
+/// A subscriber's position in the change stream.
+struct Feed {
+    handle: Handle,
+    memory: PermitPool,
+    db: DatabaseName,
+    history: History,
+    /// If set, changes to other tables are skipped.
+    table: Option<String>,
+    integers: Integers,
+    /// All changes before this slot have been sent.
+    next: Slot,
+    /// The last slot to send.
+    to: Option<Slot>,
+    /// Whether to frame lines as server-sent events.
+    as_events: bool,
+    unsent: Option<Unsent>,
+}
+
+/// A partially sent page.
+struct Unsent {
+    page: ChangesPage,
+    /// Index of the entry that the next line belongs to.
+    entry: usize,
+    /// Number of that entry's lines already sent.
+    line: usize,
+}
+
+impl Lines for Feed {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes> {
+        let mut lines = Vec::new();
+        let mut memory = Memory::new(&self.memory, caller.client());
+        while lines.is_empty() && self.next <= applied && !self.is_complete() {
+            let mut unsent = match self.unsent.take() {
+                Some(unsent) => unsent,
+                None => {
+                    let deadline = Instant::now() + READ_TIMEOUT;
+                    let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
+                    self.check_history().await?;
+                    // A deferred entry is reported as applied, but may still take a long time to execute.
+                    if page.next <= self.next {
+                        break;
+                    }
+                    Unsent { page, entry: 0, line: 0 }
+                }
+            };
+            match self.write_chunk(&mut lines, &mut unsent, &mut memory)? {
+                Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
+                None => self.next = unsent.page.next,
+            }
+        }
+        Ok(memory::held(lines, memory))
+    }
+
+    fn is_complete(&self) -> bool {
+        self.to.is_some_and(|to| self.next > to)
+    }
+
+    fn heartbeat(&self) -> Bytes {
+        if self.as_events {
+            // Browsers do not dispatch an event without data, but they do record its ID.
+            return format!("{}\n", self.event_id(self.next)).into();
+        }
+        format!("{{\"next\":{}}}\n", self.history.position(self.next)).into()
+    }
+
+    fn last(&self, error: Option<&ApiError>) -> Bytes {
+        let next = self.history.position(self.next).0;
+        let line = match error {
+            Some(error) => json!({ "error": error.to_json(), "next": next }),
+            None => json!({ "end": true, "next": next }),
+        };
+        if self.as_events {
+            // The browser reconnects after the stream ends, and then receives the cause as an error status.
+            return format!("event: end\ndata: {line}\n\n").into();
+        }
+        format!("{line}\n").into()
+    }
+}
+
+impl Feed {
+    /// Fails if the database has been replaced or renamed since the stream started.
+    async fn check_history(&self) -> Result<()> {
+        if (PositionApi { handle: &self.handle, db: &self.db }).history().await? == self.history {
+            return Ok(());
+        }
+        Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced or renamed", self.db))
+            .with_hint("reread the tables, then start a new stream"))
+    }
+
+    /// Returns the `id` line of an event. The browser sends its value when it reconnects.
+    fn event_id(&self, slot: Slot) -> String {
+        let history = self.history.id.map(|id| format!("@{id}")).unwrap_or_default();
+        format!("id: {}{history}\n", self.history.position(slot))
+    }
+
+    /// Writes about [`CHUNK_BYTES`] of lines. Returns the next line's slot, or `None` at the end of the page.
+    fn write_chunk(&self, out: &mut Vec<u8>, unsent: &mut Unsent, memory: &mut Memory) -> Result<Option<Slot>> {
+        let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
+        while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
+            let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
+            for item in items(entry, self.table.as_deref()).skip(unsent.line) {
+                if out.len() >= CHUNK_BYTES {
+                    return Ok(Some(entry.slot));
+                }
+                if let FeedItem::Row(at) = item {
+                    let row = &entry.changes.rows[at];
+                    let values = row.old.iter().chain(&row.new).flatten();
+                    memory.grow(out.len() + values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
+                }
+                if self.as_events {
+                    out.extend_from_slice(format!("{}data: ", self.event_id(entry.slot)).as_bytes());
+                }
+                encoder.write(out, item);
+                out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
+                memory.grow(out.len())?;
+                unsent.line += 1;
+            }
+            unsent.entry += 1;
+            unsent.line = 0;
+        }
+        Ok(None)
+    }
+}
+
+/// One line of the change stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FeedItem {
+    /// An event other than a row change, identified by its `op`.
+    Notice(&'static str),
+    /// The changed row at this index in the entry.
+    Row(usize),
+    /// A `left-out` notice for the incomplete table at this index in the entry.
+    Incomplete(usize),
+}
+
+/// Returns an entry's lines. If `table` is set, lines about other tables are skipped.
+///
+/// The notices for single tables come last, so that a subscriber applies no older rows to a table that it has reloaded.
+pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
+    let changes = &entry.changes;
+    let is_left_out = changes.left_out && table.is_none_or(|table| changes.invalidates(table));
+    let notices = [("schema", changes.schema), ("left-out", is_left_out)];
+    let notices = notices.into_iter().filter_map(|(op, applies)| applies.then_some(FeedItem::Notice(op)));
+    let is_wanted = move |name: &str| table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(name));
+    let rows = (0..changes.rows.len()).filter(move |at| is_wanted(&changes.tables[changes.rows[*at].table].name));
+    let incomplete =
+        (0..changes.incomplete.len()).filter(move |at| !changes.left_out && is_wanted(&changes.incomplete[*at]));
+    notices.chain(rows.map(FeedItem::Row)).chain(incomplete.map(FeedItem::Incomplete))
+}
+
+/// Encodes an entry's changes as JSON.
+pub(crate) struct EntryEncoder<'e> {
+    entry: &'e ChangedEntry,
+    style: Style,
+    /// The fields common to all of the entry's objects, without the closing brace.
+    head: String,
+    /// Each table's JSON-encoded name and column keys.
+    tables: Vec<(String, ObjectKeys)>,
+}
+
+impl EntryEncoder<'_> {
+    pub(crate) fn new(entry: &ChangedEntry, style: Style) -> EntryEncoder<'_> {
+        let time = d3b::time::rfc3339(entry.time_ms);
+        let mut head = json!({ "slot": entry.position.0, "time": time, "account": entry.account }).to_string();
+        head.pop();
+        let tables = entry.changes.tables.iter().map(|table| {
+            let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
+            (json!(table.name).to_string(), ObjectKeys::new(&names))
+        });
+        EntryEncoder { entry, style, head, tables: tables.collect() }
+    }
+
+    /// Writes one line's JSON object.
+    pub(crate) fn write(&self, out: &mut Vec<u8>, item: FeedItem) {
+        out.extend_from_slice(self.head.as_bytes());
+        let row = match item {
+            FeedItem::Notice(op) => return out.extend_from_slice(format!(",\"op\":\"{op}\"}}").as_bytes()),
+            FeedItem::Incomplete(at) => {
+                let table = json!(self.entry.changes.incomplete[at]);
+                return out.extend_from_slice(format!(",\"table\":{table},\"op\":\"left-out\"}}").as_bytes());
+            }
+            FeedItem::Row(at) => &self.entry.changes.rows[at],
+        };
+        let op = match (&row.old, &row.new) {
+            (None, _) => "insert",
+            (Some(_), None) => "delete",
+            (Some(_), Some(_)) => "update",
+        };
+        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.tables[row.table].0).as_bytes());
+        for (member, values) in [("old", &row.old), ("new", &row.new)] {
+            let Some(values) = values else { continue };
+            out.extend_from_slice(format!(",\"{member}\":").as_bytes());
+            self.write_values(out, row.table, values);
+        }
+        out.push(b'}');
+    }
+
+    /// Writes a row as a JSON object. `table` indexes the entry's tables.
+    fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
+        let stored =
+            values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
+        let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
+        self.tables[table].1.write_object(out, &stored, self.style);
+    }
+}

@@ -1,0 +1,334 @@
+//! `/v1/db/{db}/media`: files stored alongside a database.
+
+use d3b::api::{MediaInfo, MediaList, SlotResponse};
+use d3b::position::{History, Position};
+use d3b::{
+    ApiError, Batch, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement,
+};
+use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
+use hyper::{Method, StatusCode};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use warp::reply::{Reply, Response};
+
+use crate::Result;
+use crate::api::context::{RequestContext, essence, json, respond, set_header, set_untrusted, with_slot, with_status};
+use crate::api::multipart;
+use crate::api::openapi::{Binary, MediaStored};
+use crate::api::parameters::{Flag, page_size};
+use crate::api::range::{self, Selected};
+use crate::api::results::with_write_headers;
+use crate::api::route::OCTET_STREAM;
+use crate::api::router::{DatabaseRouter, READ, WRITE, path};
+use crate::api::statement;
+use crate::api::statement::SqlValue;
+use crate::encode::{self, Form};
+use crate::server::body::media_type;
+use crate::server::error::{self, bad_request};
+use crate::server::streams;
+use d3b_replica::{MediaFile, WriteResponse};
+
+/// Default page size of the file list.
+const PAGE_DEFAULT: u32 = 1_000;
+/// Maximum page size of the file list.
+const PAGE_MAX: u32 = 10_000;
+
+pub(crate) fn routes(api: &mut DatabaseRouter) {
+    api.get(path!("media" / { file_id: FileId }), READ, get, "Download a media file")
+        .read_options()
+        .returns_as::<Binary>(OCTET_STREAM);
+    api.put(path!("media" / { file_id: FileId }), WRITE, put, "Upload a media file")
+        .timeout()
+        .takes_as::<Binary>(OCTET_STREAM)
+        .returns::<MediaInfo>()
+        .status(201);
+    api.delete(path!("media" / { file_id: FileId }), WRITE, delete, "Delete a media file")
+        .timeout()
+        .returns::<SlotResponse>();
+    api.get(path!("media"), READ, list, "List media files").read_options().returns::<MediaList>();
+    api.post(path!("media"), WRITE, post, "Upload a media file and execute a statement atomically")
+        .timeout()
+        .format()
+        .takes_as::<MediaForm>("multipart/form-data")
+        .returns::<MediaStored>()
+        .status(201);
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// Start after this file ID
+    after: Option<String>,
+    /// Maximum number of files
+    limit: Option<u32>,
+}
+
+async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
+    let list = ctx.handle().media().list(db.clone(), query.after, limit, ctx.read_options()).await?;
+    Ok(ctx.read_response(&db, list).await)
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct GetQuery {
+    /// Redirect (307) to a presigned object store URL, if one is available
+    #[serde(default)]
+    redirect: Flag,
+}
+
+/// Without `level`, the file is served from local state.
+async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let media = match ctx.options.level {
+        Some(_) => ctx.handle().media().info(db, file_id, ctx.read_options()).await?,
+        None => ctx.handle().media().open(db, file_id).await?,
+    };
+    serve(ctx, &media, query.redirect.0).await
+}
+
+/// Responds with a file's content, honoring `Range`, conditional headers and `HEAD`.
+pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: bool) -> Result<Response> {
+    let tag = entity_tag(&media.digest);
+    let size = media.info.size;
+    if ctx.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
+        return Err(ApiError::new(Code::Precondition, format!("If-Match does not match the file's entity tag {tag}")));
+    }
+    if let Some(tags) = ctx.header(&IF_NONE_MATCH)?
+        && range::matches(tags, &tag)
+    {
+        let mut response = StatusCode::NOT_MODIFIED.into_response();
+        set_header(&mut response, "etag", &tag);
+        return Ok(with_slot(response, Slot(media.info.slot)));
+    }
+    let unchanged = ctx.header(&IF_RANGE)?.is_none_or(|if_range| if_range.trim() == tag);
+    let range = ctx.header(&RANGE)?.filter(|_| unchanged && ctx.method != Method::HEAD);
+    let (status, offset, length) = match range::select(range, size) {
+        Selected::Whole => (StatusCode::OK, 0, size),
+        Selected::Part { offset, length } => (StatusCode::PARTIAL_CONTENT, offset, length),
+        Selected::Unsatisfiable => {
+            let error = ApiError::new(Code::Range, format!("range not satisfiable: the file size is {size} bytes"));
+            let mut response = error::response(error);
+            set_header(&mut response, "content-range", &format!("bytes */{size}"));
+            return Ok(response);
+        }
+    };
+    // The object store uses different entity tags, so it cannot evaluate conditional requests.
+    if redirect && ctx.method == Method::GET && ctx.header(&IF_MATCH)?.or(ctx.header(&IF_RANGE)?).is_none() {
+        let disposition = if is_inline(&media.info.r#type) { "inline" } else { "attachment" };
+        let headers =
+            vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];
+        if let Some(url) = ctx.handle().media().signed_url(media, headers).await {
+            let mut response = StatusCode::TEMPORARY_REDIRECT.into_response();
+            set_header(&mut response, "location", &url);
+            set_header(&mut response, "cache-control", "no-store");
+            return Ok(with_slot(response, Slot(media.info.slot)));
+        }
+    }
+    let mut response = if ctx.method == Method::HEAD || length == 0 {
+        status.into_response()
+    } else {
+        streams::response(ctx.handle().media().bytes(media, offset, length).await?)
+    };
+    *response.status_mut() = status;
+    if status == StatusCode::PARTIAL_CONTENT {
+        set_header(&mut response, "content-range", &format!("bytes {offset}-{}/{size}", offset + length - 1));
+    }
+    set_header(&mut response, "content-length", &length.to_string());
+    set_header(&mut response, "accept-ranges", "bytes");
+    set_header(&mut response, "content-type", &media.info.r#type);
+    set_untrusted(&mut response);
+    if !is_inline(&media.info.r#type) {
+        set_header(&mut response, "content-disposition", "attachment");
+    }
+    set_header(&mut response, "etag", &tag);
+    set_digest(&mut response, &media.digest);
+    Ok(with_slot(response, Slot(media.info.slot)))
+}
+
+/// Whether a browser may display this media type inline. Any other type could contain scripts and is served as an
+/// attachment.
+fn is_inline(media_type: &str) -> bool {
+    match essence(media_type).split_once('/') {
+        Some(("image", kind)) => !kind.contains("svg") && !kind.contains("xml"),
+        Some(("audio" | "video", kind)) => !kind.contains("xml"),
+        Some(("text", "plain") | ("application", "json")) => true,
+        Some(_) | None => false,
+    }
+}
+
+async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response> {
+    ctx.reject_preconditions()?;
+    if multipart::is_form(ctx) {
+        return Err(ApiError::new(
+            Code::UnsupportedMediaType,
+            "the request body must be the file content, not a multipart form",
+        )
+        .with_hint(format!("send the form to POST /v1/db/{}/media", db.in_path())));
+    }
+    let media_type = media_type(&ctx.headers)?;
+    let existed = existed(ctx, &db, &file_id).await?;
+    let body = ctx.take_body();
+    let blob = body.store(&ctx.headers, ctx.handle(), ctx.shared.upload_max, true).await?;
+    let blob = blob.expect("empty bodies are stored when keep_empty is set");
+    let options = ctx.write_options(
+        &db,
+        &[b"media", db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0],
+    )?;
+    let stored = StoredFile { db, file_id, blob, media_type };
+    let write = ctx.handle().write(stored.operation(Vec::new()), options).await?;
+    let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
+    let history = ctx.history(&stored.db).await;
+    Ok(with_status(stored.respond(json(&stored.info(history.position(write.slot))), &write, history), status))
+}
+
+/// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
+/// uploading.
+async fn existed(ctx: &RequestContext, db: &DatabaseName, file_id: &FileId) -> Result<bool> {
+    match ctx.handle().media().open(db.clone(), file_id.clone()).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.code == Code::DatabaseNotFound => {
+            // The database may have just been created through another replica.
+            ctx.handle().databases().info(db.clone(), ctx.read_options()).await.map(|_| false)
+        }
+        Err(error) if error.code == Code::MediaNotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// A media file ID and the statement to execute with the upload.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct MediaStatement<'a> {
+    #[schemars(with = "String", length(min = 1))]
+    file_id: FileId,
+    sql: Option<String>,
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<SqlValue>>")]
+    args: Option<&'a RawValue>,
+}
+
+/// A media file upload with an optional statement.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
+struct MediaForm {
+    json: MediaStatement<'static>,
+    file: Binary,
+}
+
+async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
+    if !multipart::is_form(ctx) {
+        return Err(ApiError::new(Code::UnsupportedMediaType, "Content-Type must be multipart/form-data").with_hint(
+            "send the parts \"json\" and \"file\"; to upload a file without SQL, use PUT .../media/FILE_ID",
+        ));
+    }
+    let received = multipart::receive(ctx, read_post).await?;
+    let (file_id, statements) = received.json;
+    let text = &received.text[..];
+    let digest = &received.blob.digest.0;
+    let options =
+        ctx.write_options(&db, &[b"media", db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest])?;
+    let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
+    let write = ctx.handle().write(stored.operation(statements), options).await?;
+    let history = ctx.history(&stored.db).await;
+    let body = stored.info_with_results(&write, history, ctx.json_form());
+    Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
+}
+
+fn read_post(text: &str) -> Result<(FileId, Vec<Statement>)> {
+    let body: MediaStatement<'_> = statement::read(text)?;
+    let statements = match body.sql {
+        Some(sql) => vec![statement::statement(sql, body.args)?],
+        None if body.args.is_some() => return Err(bad_request("args requires sql")),
+        None => Vec::new(),
+    };
+    Ok((body.file_id, statements))
+}
+
+async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response> {
+    ctx.reject_preconditions()?;
+    let options = ctx.write_options(&db, &[b"media delete", db.as_str().as_bytes(), file_id.as_str().as_bytes()])?;
+    let mut body = serde_json::json!({ "file_id": file_id.as_str() });
+    let media = Some(MediaChange::Delete { file_id });
+    let operation = Batch { statements: Vec::new(), media, ..Batch::default() }.on(db.clone());
+    let write = ctx.handle().write(operation, options).await?;
+    let history = ctx.history(&db).await;
+    body["slot"] = history.position(write.slot).0.into();
+    Ok(with_write_headers(json(&body), &write, history))
+}
+
+struct StoredFile {
+    db: DatabaseName,
+    file_id: FileId,
+    blob: BlobReference,
+    media_type: String,
+}
+
+impl StoredFile {
+    fn operation(&self, statements: Vec<Statement>) -> Operation {
+        let media =
+            MediaChange::Upload { file_id: self.file_id.clone(), blob: self.blob, media_type: self.media_type.clone() };
+        Batch { statements, media: Some(media), ..Batch::default() }.on(self.db.clone())
+    }
+
+    fn info(&self, position: Position) -> MediaInfo {
+        MediaInfo {
+            file_id: self.file_id.as_str().to_owned(),
+            size: self.blob.size,
+            sha256: self.blob.digest.to_string(),
+            r#type: self.media_type.clone(),
+            slot: position.0,
+        }
+    }
+
+    /// Encodes the file's metadata together with the statement results.
+    fn info_with_results(&self, write: &WriteResponse, history: History, form: Form) -> Vec<u8> {
+        let mut body =
+            serde_json::to_vec(&self.info(history.position(write.slot))).expect("MediaInfo serializes to JSON");
+        body.pop();
+        body.push(b',');
+        encode::write_results(&mut body, &write.result, form);
+        body.extend_from_slice(b"}\n");
+        body
+    }
+
+    fn respond(&self, mut response: Response, write: &WriteResponse, history: History) -> Response {
+        let path = d3b::percent_encoded(self.file_id.as_str());
+        set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
+        set_header(&mut response, "etag", &entity_tag(&self.blob.digest));
+        set_digest(&mut response, &self.blob.digest);
+        with_write_headers(response, write, history)
+    }
+}
+
+fn entity_tag(digest: &Digest) -> String {
+    format!("\"sha256-{digest}\"")
+}
+
+fn set_digest(response: &mut Response, digest: &Digest) {
+    set_header(response, "repr-digest", &digest.to_repr_digest());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scriptable_types_are_not_inline() {
+        for inline in ["image/jpeg", "IMAGE/PNG", "video/mp4", "audio/ogg; codecs=opus", "text/plain;charset=utf-8"] {
+            assert!(is_inline(inline), "{inline}");
+        }
+        for attachment in
+            ["text/html", "Text/HTML; charset=utf-8", "image/svg+xml", "application/xhtml+xml", "text/xml", ""]
+        {
+            assert!(!is_inline(attachment), "{attachment}");
+        }
+    }
+
+    #[test]
+    fn parses_json_part() {
+        let (file_id, statements) = read_post(r#"{"file_id":"a/b","sql":"INSERT","args":[1]}"#).unwrap();
+        assert_eq!((file_id.as_str(), statements.len()), ("a/b", 1));
+        assert!(read_post(r#"{"file_id":"a"}"#).unwrap().1.is_empty());
+        assert!(read_post(r#"{"file_id":"a","args":[1]}"#).unwrap_err().detail.contains("args requires sql"));
+        assert!(read_post(r#"{"file_id":"a\nb"}"#).unwrap_err().detail.contains("control"));
+    }
+}

@@ -1,0 +1,158 @@
+//! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
+
+use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
+use d3b::{Batch, Counters, DatabaseName, DatabaseOperation, Digest, OperationResult};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use warp::reply::Response;
+
+use crate::api::context::{RequestContext, request_digest, respond, with_position};
+use crate::api::database::transactions;
+use crate::api::openapi::{BatchResults, QueryResult, ScriptResults};
+use crate::api::parameters::Flag;
+use crate::api::results::{MakeWriteOptions, Run, with_write_headers};
+use crate::api::route::NDJSON;
+use crate::api::router::{DatabaseRouter, READ, WRITE, path};
+use crate::api::statement;
+use crate::server::body::{check_length, utf8};
+use crate::server::error::bad_request;
+use crate::{Result, encode};
+
+pub(crate) fn routes(api: &mut DatabaseRouter) {
+    // Readers may use POST too. A statement that turns out to write is rejected when its write options are built.
+    api.post(path!("query"), READ, post, "Execute a statement")
+        .read_options()
+        .format()
+        .takes::<statement::QueryBody<'_>>()
+        .returns::<QueryResult>()
+        .returns_as::<String>("text/csv")
+        .returns_as::<String>(NDJSON);
+    api.get(path!("query"), READ, get, "Execute a read-only statement")
+        .read_options()
+        .format()
+        .returns::<QueryResult>()
+        .returns_as::<String>("text/csv")
+        .returns_as::<String>(NDJSON);
+    api.post(path!("batch"), WRITE, batch, "Execute statements atomically")
+        .read_options()
+        .format()
+        .takes::<statement::BatchBody<'_>>()
+        .returns::<BatchResults>();
+    api.post(path!("script"), WRITE, script, "Execute an SQL script of any size atomically")
+        .timeout()
+        .format()
+        .takes_as::<String>("text/plain")
+        .returns::<ScriptResults>();
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct GetQuery {
+    /// The SQL statement
+    sql: String,
+    /// Its arguments, as JSON
+    args: Option<String>,
+}
+
+async fn get(db: DatabaseName, query: GetQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let statement = statement::read_query_string(query.sql, query.args.as_deref())?;
+    Run { db, statement, options: ctx.options, write: None, form: ctx.form() }.run(ctx).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct PostQuery {
+    /// The ID of an open transaction
+    transaction: Option<String>,
+}
+
+async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let form = ctx.form();
+    let body = ctx.sql_body().await?;
+    let statement = statement::read_query(&utf8(&body)?)?;
+    if let Some(id) = query.transaction {
+        return Box::pin(transactions::query(db, &id, statement, form, ctx)).await;
+    }
+    let name = db.clone();
+    let request = move || request_digest(&[b"query", name.as_str().as_bytes(), &body]);
+    let write: MakeWriteOptions = Box::new(ctx.make_write_options(&db, request)?);
+    Run { db, statement, options: ctx.options, write: Some(write), form }.run(ctx).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct BatchQuery {
+    /// Run read-only statements on one replica, bypassing the log
+    #[serde(default)]
+    read_only: Flag,
+}
+
+async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let body = ctx.sql_body().await?;
+    let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
+    if query.read_only.0 {
+        if statements.iter().any(|statement| statement.expect.is_some()) {
+            return Err(bad_request("expect is not supported in a read_only batch"));
+        }
+        let (results, slot) = ctx.handle().databases().read_batch(db.clone(), statements, ctx.read_options()).await?;
+        let history = ctx.history(&db).await;
+        let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), history.position(slot));
+        return Ok(with_position(respond("application/json", out), history, slot));
+    }
+    if ctx.options.level.is_some() {
+        return Err(bad_request("level requires read_only=true in a batch"));
+    }
+    let name = db.clone();
+    let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
+    let operation = Batch { statements, deferred_foreign_keys, ..Batch::default() }.on(db.clone());
+    let response = ctx.handle().write(operation, options).await?;
+    let history = ctx.history(&db).await;
+    let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
+    Ok(with_write_headers(respond("application/json", out), &response, history))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ScriptQuery {
+    /// Initial value of last_insert_rowid()
+    last_insert_rowid: Option<i64>,
+    /// Initial value of changes()
+    changes: Option<i64>,
+}
+
+async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let counters = Counters {
+        last_insert_rowid: query.last_insert_rowid.unwrap_or(0),
+        changes: query.changes.unwrap_or(0),
+        total_changes: 0,
+    };
+    let body = ctx.take_body();
+    let upload_max = ctx.shared.upload_max;
+    let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
+        ScriptText::Inline(body.collect(&ctx.head.headers, INLINE_BYTES_MAX, &mut ctx.body_memory).await?.into())
+    } else {
+        let blob = body.store(&ctx.headers, ctx.handle(), upload_max, false).await?;
+        blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
+    };
+    run_script(db, text, counters, ctx).await
+}
+
+pub(super) async fn run_script(
+    db: DatabaseName,
+    text: ScriptText,
+    counters: Counters,
+    ctx: &RequestContext,
+) -> Result<Response> {
+    let digest = match &text {
+        ScriptText::Inline(bytes) => Digest::of(bytes),
+        ScriptText::Blob(blob) => blob.digest,
+    };
+    let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
+    options.counters = counters;
+    options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
+    let response = ctx.handle().write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
+    let history = ctx.history(&db).await;
+    let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
+    let mut out = vec![b'{'];
+    encode::write_results(&mut out, &response.result, ctx.json_form());
+    out.extend_from_slice(
+        format!(",\"changes\":{changes},\"slot\":{}}}\n", history.position(response.slot)).as_bytes(),
+    );
+    Ok(with_write_headers(respond("application/json", out), &response, history))
+}

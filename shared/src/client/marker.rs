@@ -1,0 +1,205 @@
+//! Marker files: small text files that stand at a database's former path and name its cluster.
+//!
+//! `d3bctl link` writes a marker, and the SQLite-compatible library reads it. Plain SQLite rejects a marker with "file
+//! is not a database", so a program that bypasses the library cannot write to a local file by accident.
+//!
+//! A marker is untrusted input: it can arrive in an archive or an upload, like any database file. It therefore neither
+//! holds credentials nor decides where they are sent; see [`Marker::client`].
+
+use std::fs::{self, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use crate::client::tls::{ClientTls, IdentityFiles, TlsError};
+use crate::client::{Endpoint, HttpClient};
+use crate::util::fs::{copy_access, if_exists, parent_directory, sync_directory};
+use crate::{DatabaseName, InvalidId};
+
+const FIRST_LINE: &str = "# d3b marker, version 1\n";
+const COMMENT: &str = "\
+# This database is stored in a d3b cluster. Start programs that use it with `d3bctl run -- COMMAND`.
+# To turn it back into an ordinary SQLite file, run `d3bctl unlink` on this file.
+";
+/// Maximum marker size, in bytes.
+const SIZE_MAX: u64 = 16 << 10;
+/// SQLite's smallest page size. The size of a database file is a multiple of it, and the size of a marker never is.
+const PAGE_MIN: u64 = 512;
+
+/// The content of a marker file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Marker {
+    /// The database's name in the cluster.
+    pub database: DatabaseName,
+    /// Replica URLs, in failover order.
+    pub endpoints: Vec<String>,
+    /// Absolute path of the CA certificate for `https` endpoints. `None` means the public CAs.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// An error reading, writing or using a marker.
+#[derive(Debug, thiserror::Error)]
+pub enum MarkerError {
+    /// The marker or the token file cannot be read or written.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The file starts like a marker, but the rest is invalid.
+    #[error("{} is not a valid d3b marker: {reason}", path.display())]
+    Malformed {
+        /// The marker.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The marker has no endpoints.
+    #[error("the d3b marker lists no endpoints")]
+    NoEndpoints,
+    /// The environment has credentials, but not for the marker's cluster.
+    #[error(
+        "refusing to send credentials to {0}, which D3B_ENDPOINTS does not list; if this is your cluster, set \
+         D3B_ENDPOINTS={0}"
+    )]
+    UntrustedEndpoints(String),
+    /// An endpoint or the token is invalid.
+    #[error(transparent)]
+    Invalid(#[from] InvalidId),
+    /// A certificate or key cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+impl Marker {
+    /// Reads the marker at `path`, following symbolic links. Returns `None` if there is no such file or it is not a
+    /// marker.
+    ///
+    /// Never opens an SQLite database, because closing any descriptor of a file releases the process's POSIX locks on it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file with a marker's size is unreadable, or if it starts like a marker but is malformed.
+    pub fn read(path: &Path) -> Result<Option<Marker>, MarkerError> {
+        let has_marker_size = |size: u64| size <= SIZE_MAX && !size.is_multiple_of(PAGE_MIN);
+        if !fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && has_marker_size(metadata.len())) {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        let read = fs::File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes));
+        if_exists(read).map_err(at(path))?;
+        if !bytes.starts_with(FIRST_LINE.as_bytes()) {
+            return Ok(None);
+        }
+        toml::from_slice(&bytes)
+            .map(Some)
+            .map_err(|error| MarkerError::Malformed { path: path.to_owned(), reason: error.message().to_owned() })
+    }
+
+    /// Writes the marker atomically and durably. If `path` exists, the marker replaces the file that it resolves to, and
+    /// inherits that file's permissions and owner.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the marker is too large or cannot be written, or if the owner cannot be preserved.
+    pub fn write(&self, path: &Path) -> Result<(), MarkerError> {
+        let malformed = |reason: String| MarkerError::Malformed { path: path.to_owned(), reason };
+        let fields = toml::to_string(self).map_err(|error| malformed(error.to_string()))?;
+        let mut text = format!("{FIRST_LINE}{COMMENT}{fields}");
+        if (text.len() as u64).is_multiple_of(PAGE_MIN) {
+            text.push('\n');
+        }
+        if text.len() as u64 > SIZE_MAX {
+            return Err(malformed(format!("it exceeds {SIZE_MAX} bytes")));
+        }
+        replace(path, text.as_bytes()).map_err(at(path))
+    }
+
+    /// Returns a client for the marker's cluster, configured by the environment variables that d3bctl reads.
+    ///
+    /// * Without credentials, it uses the marker's endpoints. `D3B_CA` overrides the marker's CA.
+    /// * With credentials (`D3B_ACCOUNT` and `D3B_PASSWORD`, `D3B_TOKEN_FILE`, `D3B_TOKEN` or `D3B_CERT`), it uses only
+    ///   `D3B_ENDPOINTS` and `D3B_CA`, so that a planted marker cannot redirect them. `D3B_ENDPOINTS` must share an
+    ///   endpoint with the marker.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an endpoint is invalid, a file is unreadable, or the credentials are for another cluster.
+    pub fn client(&self) -> Result<HttpClient, MarkerError> {
+        let own = parse_endpoints(self.endpoints.iter().map(String::as_str))?;
+        if own.is_empty() {
+            return Err(MarkerError::NoEndpoints);
+        }
+        let authorization = authorization()?;
+        let certificate = path_variable("D3B_CERT");
+        let ca = path_variable("D3B_CA");
+        let (endpoints, ca) = if authorization.is_none() && certificate.is_none() {
+            (own, ca.or_else(|| self.ca_file.clone()))
+        } else {
+            let trusted = parse_endpoints(variable("D3B_ENDPOINTS").unwrap_or_default().split(','))?;
+            if !own.iter().any(|endpoint| trusted.contains(endpoint)) {
+                return Err(MarkerError::UntrustedEndpoints(self.endpoints.join(",")));
+            }
+            (trusted, ca)
+        };
+        let key = path_variable("D3B_KEY");
+        let identity = certificate
+            .as_deref()
+            .map(|certificate| IdentityFiles { certificate, key: key.as_deref().unwrap_or(certificate) });
+        let tls = ClientTls::read(ca.as_deref(), identity)?;
+        let client = HttpClient::new(endpoints, &tls, concat!("d3b-sqlite3/", env!("CARGO_PKG_VERSION")));
+        match authorization {
+            Some(authorization) => Ok(client.with_authorization(&authorization)?),
+            None => Ok(client),
+        }
+    }
+}
+
+fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    let path = if_exists(fs::canonicalize(path))?.unwrap_or_else(|| path.to_owned());
+    let directory = parent_directory(&path);
+    // SQLite's default mode for a new database. The umask applies.
+    let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
+    if let Some(old) = if_exists(fs::metadata(&path))? {
+        copy_access(&old, file.as_file())?;
+    }
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    file.persist(&path)?;
+    sync_directory(directory)
+}
+
+/// Returns the `Authorization` header value that the environment provides, with d3bctl's order of precedence.
+fn authorization() -> Result<Option<String>, MarkerError> {
+    if let (Some(account), Some(password)) = (variable("D3B_ACCOUNT"), variable("D3B_PASSWORD")) {
+        return Ok(Some(format!("Basic {}", STANDARD.encode(format!("{account}:{password}")))));
+    }
+    let token = match path_variable("D3B_TOKEN_FILE") {
+        Some(file) => Some(fs::read_to_string(&file).map_err(at(&file))?),
+        None => variable("D3B_TOKEN"),
+    };
+    Ok(token.map(|token| format!("Bearer {}", token.trim())))
+}
+
+fn parse_endpoints<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<Endpoint>, InvalidId> {
+    list.filter(|text| !text.trim().is_empty()).map(str::parse).collect()
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> MarkerError + '_ {
+    move |source| MarkerError::File { path: path.to_owned(), source }
+}

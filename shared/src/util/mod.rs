@@ -1,0 +1,9 @@
+//! Small helpers that know nothing about replication.
+
+pub mod fair_share;
+pub mod fs;
+pub(crate) mod splitmix;
+pub mod sync;
+pub(crate) mod test_override;
+pub(crate) mod text;
+pub mod time;

@@ -1,0 +1,6 @@
+//! SQL values, and their encodings in JSON and CSV.
+
+pub mod csv;
+pub mod functions;
+pub mod json;
+pub(crate) mod rows;
