@@ -29,7 +29,7 @@ use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::{Admission, OWN};
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, vfs, wal_index};
+use d3b_sqlite::{commit_check, connection, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -135,7 +135,7 @@ pub(crate) struct Database {
     /// Raised on every commit; `None` for a private copy.
     watermarks: Option<Arc<Watermarks>>,
     /// Set together with `watermarks`.
-    file: Option<wal_index::FileIdentity>,
+    file: Option<wal::FileIdentity>,
     /// Number of media files, or `None` if the next commit must count them. [`u64::MAX`] means too many to count.
     media_count: Cell<Option<u64>>,
     /// Whether this struct has started a transaction that it has not committed or rolled back.
@@ -322,7 +322,7 @@ impl Database {
         let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
         let page: u64 = self.own("/*d3b*/PRAGMA page_size")?.query_row([], |row| row.get(0))?;
         let Some(path) = self.connection.path() else { return Ok(()) };
-        wal_index::trim(&wal_index::log_path(Path::new(path)), frames, page)
+        wal::trim(&wal::log_path(Path::new(path)), frames, page)
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
     }
 
@@ -409,7 +409,7 @@ impl Database {
         self.in_transaction = false;
         self.committed = self.state;
         if let Some(watermarks) = &self.watermarks {
-            let size = self.file.and_then(wal_index::checkpointed_bytes).filter(|size| *size > 0);
+            let size = self.file.and_then(wal::checkpointed_bytes).filter(|size| *size > 0);
             let media = self.media_count.get().filter(|count| *count < u64::MAX);
             let bytes = self.size.rows.saturating_add(self.size.schema).max(0).unsigned_abs();
             let media_bytes = self.size.media.max(0).unsigned_abs();

@@ -12,7 +12,7 @@ use std::sync::mpsc::{Sender, channel};
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::wal::log_path;
 use d3b_sqlite::{checksum, connection, indexes};
 use rusqlite::{Connection, params};
 

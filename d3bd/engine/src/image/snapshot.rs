@@ -19,7 +19,7 @@ use std::sync::Arc;
 use d3b::{DatabaseId, DatabaseName, Slot, mutant};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::wal::log_path;
 use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};

@@ -31,7 +31,7 @@ use d3b::entry::Applied;
 use d3b::sql::Sql;
 use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult, lock};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::wal::log_path;
 
 use crate::catalogue::not_found;
 use crate::database;

@@ -23,7 +23,7 @@ const STORE_VERSION: &str = "INSERT INTO t SELECT * FROM pragma_schema_version";
 fn vacuum_shrinks_files_and_preserves_rowids() {
     let mut lab = with_free_pages();
     let path = crate::database::path(&lab.databases(), lab.id("shop"));
-    let bytes = || [&path, &d3b_sqlite::wal_index::log_path(&path)].map(|it| it.metadata().unwrap().len());
+    let bytes = || [&path, &d3b_sqlite::wal::log_path(&path)].map(|it| it.metadata().unwrap().len());
     assert!(bytes().iter().sum::<u64>() > 1_000_000);
     play(&mut lab, "VACUUM;\n SELECT rowid FROM t => 500 1000\n SELECT * FROM f('word') => word");
     assert!(bytes().iter().sum::<u64>() < 100_000, "{:?}", bytes());

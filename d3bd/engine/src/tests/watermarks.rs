@@ -1,7 +1,7 @@
 //! Database files that lose committed entries: a truncated or deleted WAL, or an old copy of the file.
 
 use d3b::Counters;
-use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::wal::log_path;
 
 use super::*;
 use crate::scrub::{ScrubPace, Scrubbed};

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::context;
-use crate::wal_index::{checkpointed_bytes, log_path};
+use crate::wal::{checkpointed_bytes, log_path};
 
 /// Initial and maximum backoff while free space has not grown.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -77,9 +77,8 @@ impl Sizes {
             let Some(file) = path.metadata().ok().filter(|_| path.extension().is_some_and(|it| it == "sqlite3")) else {
                 continue;
             };
-            let checkpointed = checkpointed_bytes((file.dev(), file.ino()));
-            let checkpointed =
-                checkpointed.unwrap_or_else(|| file.len() + log_path(&path).metadata().map_or(0, |log| log.len()));
+            let bound = file.len() + log_path(&path).metadata().map_or(0, |log| log.len());
+            let checkpointed = checkpointed_bytes((file.dev(), file.ino())).map_or(bound, |known| known.min(bound));
             sizes.largest = sizes.largest.max(file.len()).max(checkpointed);
             sizes.growth += checkpointed.saturating_sub(file.len());
         }

@@ -1,9 +1,9 @@
 //! Database files on disk.
 //!
 //! [`vfs`] is SQLite's interface to them. [`checksum`] verifies every page that it reads, [`disk_space`] keeps a reserve
-//! of free space, and [`wal_index`] makes reopening a database cheaper.
+//! of free space, and [`wal`] measures and trims write-ahead logs.
 
 pub mod checksum;
 pub mod disk_space;
 pub mod vfs;
-pub mod wal_index;
+pub mod wal;

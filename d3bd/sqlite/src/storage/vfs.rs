@@ -15,7 +15,7 @@
 //! **Checksums.** Every page that is read from a database file or its WAL is verified, see [`crate::checksum`].
 //!
 //! **Locks.** Databases are opened exclusively, through SQLite's `unix-excl` VFS. Locks and the WAL index
-//! ([`crate::wal_index`]) then live in process memory, and other processes find the database locked. If another process
+//! then live in process memory, and other processes find the database locked. If another process
 //! opened it first, the default shared VFS is used instead. All connections to a database use the same VFS, because
 //! POSIX locks are per process, so one kind of connection would replace the other's lock.
 
@@ -34,7 +34,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::error::sqlite_failure;
-use crate::wal_index::{self, Connected, FileIdentity};
+use crate::wal::FileIdentity;
 use crate::{context, disk_space, has_low_limits, limits};
 
 /// The name of the VFS.
@@ -148,7 +148,12 @@ struct Methods {
 
 /// Per-file state, stored after the underlying VFS's part of the file struct.
 struct FileState {
-    connected: Connected,
+    /// `None` unless the file is a mutable database.
+    database: Option<FileIdentity>,
+    /// SQLite keeps it valid until the file is closed.
+    name: ffi::sqlite3_filename,
+    /// Whether writes to the file must leave the disk space reserve free.
+    respects_reserve: bool,
     role: Role,
 }
 
@@ -229,10 +234,7 @@ unsafe extern "C" fn open(
             (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
             let respects_reserve =
                 flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
-            state(file).write(FileState {
-                connected: Connected::new(database, name, respects_reserve),
-                role: Role::Unverified,
-            });
+            state(file).write(FileState { database, name, respects_reserve, role: Role::Unverified });
             match find_role(name, flags, database) {
                 Ok(role) => (*state(file)).role = role,
                 Err(code) => {
@@ -370,7 +372,7 @@ fn used() -> MutexGuard<'static, HashMap<FileIdentity, OpenDatabase>> {
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the file was opened by `open`.
-    let (close, database) = unsafe { (original(file).xClose, (*connected(file)).database) };
+    let (close, database) = unsafe { (original(file).xClose, (*state(file)).database) };
     // SAFETY: as above. SQLite never drops the state.
     unsafe { (*state(file)).role = Role::Unverified };
     // SAFETY: as above.
@@ -400,10 +402,6 @@ fn state(file: *mut ffi::sqlite3_file) -> *mut FileState {
     file.wrapping_byte_add(*at).cast()
 }
 
-fn connected(file: *mut ffi::sqlite3_file) -> *mut Connected {
-    state(file).wrapping_byte_add(std::mem::offset_of!(FileState, connected)).cast()
-}
-
 /// # Safety
 /// The file must have been opened by [`open`], and stay open for `'f`.
 unsafe fn role<'f>(file: *mut ffi::sqlite3_file) -> &'f Role {
@@ -430,34 +428,12 @@ unsafe extern "C" fn index_map(
 ) -> c_int {
     // SAFETY: the file was opened by `open`, and SQLite passes a valid pointer.
     unsafe {
-        let mapped = if region == 0 {
-            (*connected(file)).map(extend != 0, &|extend| map(file, 0, bytes, extend))
-        } else {
-            map(file, region, bytes, extend != 0)
-        };
-        mapped.map_or_else(
-            |code| code,
-            |memory| {
-                if let (0, Role::Database(verifier)) = (region, role(file)) {
-                    verifier.set_index(memory.cast());
-                }
-                *out = memory;
-                ffi::SQLITE_OK
-            },
-        )
+        let code = original(file).xShmMap.map_or(ffi::SQLITE_IOERR_SHMMAP, |map| map(file, region, bytes, extend, out));
+        if let (ffi::SQLITE_OK, 0, Role::Database(verifier)) = (code, region, role(file)) {
+            verifier.set_index((*out).cast());
+        }
+        code
     }
-}
-
-/// # Safety
-/// The file must have been opened by [`open`].
-unsafe fn map(file: *mut ffi::sqlite3_file, region: c_int, bytes: c_int, extend: bool) -> Result<*mut c_void, c_int> {
-    let mut memory = std::ptr::null_mut();
-    // SAFETY: guaranteed by the caller.
-    let code = unsafe {
-        let map = original(file).xShmMap;
-        map.map_or(ffi::SQLITE_IOERR_SHMMAP, |map| map(file, region, bytes, c_int::from(extend), &raw mut memory))
-    };
-    if code == ffi::SQLITE_OK { Ok(memory) } else { Err(code) }
 }
 
 unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_int) -> c_int {
@@ -466,8 +442,7 @@ unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_in
         if let Role::Database(verifier) = role(file) {
             verifier.set_index(std::ptr::null_mut());
         }
-        let unmap = || original(file).xShmUnmap.map_or(ffi::SQLITE_OK, |unmap| unmap(file, deletes_log));
-        (*connected(file)).unmap(deletes_log != 0, &|extend| map(file, 0, wal_index::REGION_BYTES, extend), unmap)
+        original(file).xShmUnmap.map_or(ffi::SQLITE_OK, |unmap| unmap(file, deletes_log))
     }
 }
 
@@ -483,7 +458,7 @@ unsafe fn may_use_reserve(name: ffi::sqlite3_filename) -> bool {
 }
 
 /// Whether a database may write another `length` bytes without using the reserve ([`disk_space::reserve_bytes`]).
-fn stays_above_reserve(file: &Connected, length: u64) -> bool {
+fn stays_above_reserve(file: &FileState, length: u64) -> bool {
     let reserve = disk_space::reserve_bytes().max(u64::from(has_low_limits()));
     let unchecked = UNCHECKED_BYTES.fetch_add(length, Ordering::Relaxed) + length;
     if !file.respects_reserve || reserve == 0 || unchecked < SPACE_CHECK_INTERVAL_BYTES && !has_low_limits() {
@@ -491,7 +466,7 @@ fn stays_above_reserve(file: &Connected, length: u64) -> bool {
     }
     UNCHECKED_BYTES.store(0, Ordering::Relaxed);
     // SAFETY: the file is open, and every file that respects the reserve has a name.
-    disk_space::free(unsafe { file.path() }) >= reserve
+    disk_space::free(unsafe { path(file.name) }) >= reserve
 }
 
 /// Records whether a write's result code indicates a full disk.
@@ -536,7 +511,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the file was opened by `open`.
-    if !stays_above_reserve(unsafe { &*connected(file) }, length.unsigned_abs().into()) {
+    if !stays_above_reserve(unsafe { &*state(file) }, length.unsigned_abs().into()) {
         return note_full(ffi::SQLITE_FULL);
     }
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.

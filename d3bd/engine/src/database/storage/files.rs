@@ -9,7 +9,7 @@ use d3b::fs::{if_exists, sync_directory};
 use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::wal::log_path;
 use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::ErrorCode;
 

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use d3b::lock;
 
-use crate::wal_index::FileIdentity;
+use crate::wal::FileIdentity;
 
 /// Reports beyond this limit are dropped. The next read of the page repeats them.
 const REPORTS_MAX: usize = 1_024;

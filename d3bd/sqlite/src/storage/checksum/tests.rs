@@ -8,7 +8,7 @@ use rusqlite::config::DbConfig;
 
 use super::*;
 use crate::error::is_checksum_mismatch;
-use crate::wal_index::log_path;
+use crate::wal::log_path;
 use crate::{testing, vfs};
 
 fn open(path: &Path) -> rusqlite::Result<Connection> {

@@ -16,7 +16,13 @@ use rusqlite::ffi;
 use super::reports::{self, Corruption};
 use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt};
 use super::{MISMATCH_PREFIX, WAL_LOSS_PREFIX};
-use crate::wal_index::{FRAME_HEADER, FRAMES, FileIdentity, LOG_HEADER, SALTS};
+use crate::wal::{self, FRAME_HEADER, FileIdentity, LOG_HEADER};
+
+/// Word offsets in the [WAL index header](https://www.sqlite.org/walformat.html#the_wal_header): the WAL's frame count,
+/// the database's page count, and the WAL's salts.
+const FRAMES: usize = 4;
+const PAGES: usize = 5;
+const SALTS: usize = 8;
 
 /// SQLite reads the database header before it takes a lock or opens the WAL, so that read may be torn. It is only a
 /// hint: SQLite rereads the same values from page 1.
@@ -141,10 +147,14 @@ impl Verifier {
 
     /// The last commit in the WAL, according to its index.
     fn committed(&self) -> Option<WalPosition> {
+        Some(WalPosition { salt: [self.word(SALTS)?, self.word(SALTS + 1)?], frames: self.word(FRAMES)? })
+    }
+
+    /// Reads a word of the WAL index header, if the index is mapped.
+    fn word(&self, at: usize) -> Option<u32> {
         let index = Some(self.index.get()).filter(|index| !index.is_null())?;
         // SAFETY: see `set_index`. SQLite writes whole words.
-        let word = |at: usize| unsafe { AtomicU32::from_ptr(index.add(at)) }.load(Ordering::Acquire);
-        Some(WalPosition { salt: [word(SALTS), word(SALTS + 1)], frames: word(FRAMES) })
+        Some(unsafe { AtomicU32::from_ptr(index.add(at)) }.load(Ordering::Acquire))
     }
 
     /// SQLite's recovery treats a corrupt frame as the end of the WAL. That would lose durable commits, or apply old
@@ -331,6 +341,9 @@ impl Verifier {
     /// Call before the WAL write lock is taken or released. A commit that has synced the WAL only appears in the index
     /// at that point.
     pub fn write_lock_changes(&self, is_released: bool) {
+        if is_released && let (Some((_, file)), Some(pages)) = (&self.shared.reported, self.word(PAGES)) {
+            wal::set_checkpointed_bytes(*file, u64::from(pages) * self.shared.sums.page_bytes() as u64);
+        }
         if self.is_wal_synced.replace(false)
             && is_released
             && let Some(committed) = self.committed()
