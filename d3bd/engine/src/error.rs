@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use d3b::fs::is_disk_full;
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
-use d3b_sqlite::error::{describe, is_corruption, is_full, sqlite_error};
+use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use rusqlite::{ErrorCode, ffi};
 
 /// The replica must stop, because its catalogue has failed or its log cannot be applied. A failure of any other database only
@@ -61,20 +61,57 @@ impl Fatal {
     }
 }
 
-/// Why a database cannot be used on this replica.
+/// Why a database cannot be used or copied on this replica.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DatabaseError {
+pub enum DatabaseError {
     /// Its file is corrupt, missing, or belongs to another database. Other databases are not affected.
     #[error("{0}")]
-    Corrupt(String),
+    Corrupt(Corruption),
     /// A local SQLite failure.
     #[error("{0}")]
     Failed(rusqlite::Error),
+    /// A copy could not be written, or its [`Pace`](crate::Pace) callback abandoned it.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl DatabaseError {
+    pub(crate) fn corrupt(reason: impl Into<String>) -> DatabaseError {
+        DatabaseError::Corrupt(reason.into().into())
+    }
+}
+
+/// What is wrong with a database's file.
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display, serde::Serialize, serde::Deserialize)]
+#[display("{reason}")]
+pub struct Corruption {
+    pub(crate) kind: CorruptionKind,
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) enum CorruptionKind {
+    /// The file has [lost committed entries](crate::database::storage::watermarks).
+    Regressed,
+    /// The VFS found a bad page or frame. If it is in the WAL, the main file has an older, valid state.
+    Checksum,
+    /// Replaying the local log cannot repair it, or would reproduce it.
+    Other,
+}
+
+impl From<String> for Corruption {
+    fn from(reason: String) -> Corruption {
+        Corruption { kind: CorruptionKind::Other, reason }
+    }
 }
 
 impl From<rusqlite::Error> for DatabaseError {
     fn from(error: rusqlite::Error) -> DatabaseError {
-        if is_corruption(&error) { DatabaseError::Corrupt(describe(&error)) } else { DatabaseError::Failed(error) }
+        if !is_corruption(&error) {
+            return DatabaseError::Failed(error);
+        }
+        let kind = if is_checksum_mismatch(&error) { CorruptionKind::Checksum } else { CorruptionKind::Other };
+        DatabaseError::Corrupt(Corruption { kind, reason: describe(&error) })
     }
 }
 
@@ -85,8 +122,8 @@ pub(crate) enum InstallError {
     #[error("{}", .0.detail)]
     Rejected(Rejection),
     /// A local SQLite failure.
-    #[error("{0}")]
-    Sqlite(rusqlite::Error),
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
     /// A local file system failure.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
@@ -94,7 +131,7 @@ pub(crate) enum InstallError {
     #[error("blob {} is corrupt", .0.digest)]
     Corrupt(BlobReference),
     /// Retrying cannot help: this replica needs a copy from a peer.
-    #[error("{0}")]
+    #[error("the previous database with this name is unreadable: {0}")]
     Unusable(String),
 }
 
@@ -171,8 +208,13 @@ impl ApplyError {
             }
             ApplyError::Database(DatabaseError::Corrupt(_))
             | ApplyError::Install(InstallError::Rejected(_) | InstallError::Unusable(_)) => FailureKind::Corruption,
-            ApplyError::Install(InstallError::Io(_, error)) if is_disk_full(error) => FailureKind::DiskFull,
-            ApplyError::Install(InstallError::Io(..) | InstallError::Corrupt(_)) => FailureKind::Environment,
+            ApplyError::Database(DatabaseError::Io(error)) | ApplyError::Install(InstallError::Io(_, error))
+                if is_disk_full(error) =>
+            {
+                FailureKind::DiskFull
+            }
+            ApplyError::Database(DatabaseError::Io(_))
+            | ApplyError::Install(InstallError::Io(..) | InstallError::Corrupt(_)) => FailureKind::Environment,
             ApplyError::Internal(_) => FailureKind::Unexpected,
         }
     }
@@ -195,7 +237,7 @@ pub(crate) fn sqlite_failed(source: rusqlite::Error, slot: Slot, database: Datab
 pub(crate) fn database_failed(error: DatabaseError, slot: Slot, database: DatabaseId) -> Fatal {
     match error {
         DatabaseError::Failed(error) => sqlite_failed(error, slot, database),
-        DatabaseError::Corrupt(reason) => Fatal::State { slot, database, reason },
+        other => Fatal::State { slot, database, reason: other.to_string() },
     }
 }
 

@@ -39,7 +39,6 @@ pub use d3b_sqlite::time_slice::ThreadPriority;
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
 pub use database::changes::changed_rows::{ChangedRow, ChangedTable, Changes};
 pub use database::fingerprint::Fingerprint;
-pub use database::media::media_of_file;
 pub use database::size::{MEDIA_ROW_BYTES, size_of_file};
 pub use database::storage::files::{
     Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption, is_corruption_reported,
@@ -48,11 +47,11 @@ pub use engine::Engine;
 pub use engine::local_repair::LocalRepair;
 pub use engine::replay::{Replay, ReplayError};
 pub use entry::ApplyResult;
-pub use error::Fatal;
+pub use error::{Corruption, DatabaseError, Fatal};
 pub use image::check::{CheckError, CheckedUpload, check_upload};
 pub use image::install::{check_restorable, delete_file};
-pub use image::snapshot;
-pub use image::snapshot::{SnapshotError, SnapshotSource};
+pub use image::snapshot::SnapshotSource;
+pub use image::{DatabaseImage, Pace, snapshot};
 pub use reader::Readers;
 pub use reader::scrub::{self, release};
 pub use schedule::job::Job;

@@ -21,7 +21,7 @@ use d3b_engine::checksum;
 use d3b_engine::overlay::{RowidSource, StepStamp};
 use d3b_engine::reader::{CancelToken, Demand};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
-use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
+use d3b_engine::{ApplyResult, Blobs, DatabaseError, Engine, Fatal, Options, Readers, SnapshotSource};
 use tempfile::TempDir;
 
 use super::SimMutant;
@@ -146,7 +146,7 @@ impl Machine for Real {
     fn copy_database(&self, database: DatabaseId, after: Slot) -> Result<TempDir, String> {
         let directory = temporary_directory();
         let copied = self.readers().copy_database(database, after, &directory.path().join("copy"), &mut |_| Ok(()));
-        copied.map(|()| directory).map_err(|error| error.to_string())
+        copied.map_err(|error| error.to_string())?.map(|_| directory).ok_or_else(|| "not ready".to_owned())
     }
 
     fn end_repair(
@@ -207,12 +207,12 @@ impl Machine for Real {
         let directory = temporary_directory();
         let target = |id: DatabaseId| directory.path().join(format!("{id}.sqlite3"));
         let mut pace = |_: u64| Ok(());
-        let copied = source.copy_catalogue(&target(DatabaseId::catalogue()), &mut pace).and_then(|(_, listed)| {
-            listed.iter().try_for_each(|one| source.copy(one, &target(one.id()), |_| false, &mut pace).map(|_| ()))
+        let copied = source.images().and_then(|mut images| {
+            images.try_for_each(|(one, image)| source.copy(&one, image?, &target(one.id), &mut pace).map(drop))
         });
         match copied {
             Ok(()) => Ok(Some(directory)),
-            Err(SnapshotError::Corrupt { .. }) => Ok(None),
+            Err(DatabaseError::Corrupt(_)) => Ok(None),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -22,11 +22,10 @@ use rusqlite::Connection;
 use crate::Blobs;
 use crate::database::keys::inheritance::{self, KeyExport, UnappliedWrite};
 use crate::database::storage::watermarks::Watermarks;
-use crate::database::{FILE_MISSING, changes, media};
+use crate::database::{changes, media};
 use crate::entry::Entry;
-use crate::error::{DatabaseError, InstallError};
-use crate::image::install::{self, Plan};
-use crate::image::snapshot::{self, SnapshotError};
+use crate::error::InstallError;
+use crate::image::{DatabaseImage, install};
 
 pub(crate) struct FileTask {
     pub name: DatabaseName,
@@ -116,10 +115,10 @@ impl FileTask {
         let mut export = match (std::mem::replace(&mut self.stage, TaskStage::Started), source) {
             (TaskStage::Exporting(export), _) => export,
             _ if discards_keys => Box::new(KeyExport::discarded(entry)),
-            (_, InheritanceSource::Lost(reason)) => return Err(unusable_source(reason)),
+            (_, InheritanceSource::Lost(reason)) => return Err(InstallError::Unusable(reason.clone())),
             (_, InheritanceSource::DroppedKeys) => Box::new(KeyExport::new(None, unapplied, entry)?),
             (_, InheritanceSource::Database(id)) => {
-                Box::new(KeyExport::new(Some(open(watermarks, *id)?), unapplied, entry)?)
+                Box::new(KeyExport::new(Some(open(watermarks, *id)?.into_connection()?), unapplied, entry)?)
             }
         };
         // A job that was interrupted has left its batch behind.
@@ -142,31 +141,28 @@ impl FileTask {
         if install::is_installed(directory, id)? {
             return Ok(TaskProgress::Finished);
         }
-        if let InheritanceSource::Lost(reason) = &self.inheritance.source {
-            return Err(unusable_source(reason));
-        }
-        let from = match self.inheritance.source {
-            InheritanceSource::Database(source) => open(watermarks, source)?,
-            _ => open(watermarks, DatabaseId::catalogue())?,
+        let from = match &self.inheritance.source {
+            InheritanceSource::Database(source) => open(watermarks, *source)?,
+            InheritanceSource::DroppedKeys => open(watermarks, DatabaseId::catalogue())?,
+            InheritanceSource::Lost(reason) => return Err(InstallError::Unusable(reason.clone())),
         };
+        if self.is_voided && self.inheritance.source != InheritanceSource::DroppedKeys {
+            return install::install_unchanged(directory, id, entry.slot, from).map(|()| TaskProgress::Finished);
+        }
+        let from = from.into_connection()?;
         let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
         let origin = operation.restore_origin();
         let has_own_keys = origin == Some(&RestoreOrigin::Backup);
         if !is_replacement && !has_own_keys && inheritance::is_missing_dropped_keys(&from, &self.name, entry)? {
-            return Err(unusable_source(
-                "its idempotency keys were lost; if no peer repairs this, drop the database again",
-            ));
-        }
-        if self.is_voided && is_replacement {
-            install::install_unchanged(directory, id, entry.slot, |to| self.copy_source(&from, id, to))?;
-            return Ok(TaskProgress::Finished);
+            let reason = "its idempotency keys were lost; if no peer repairs this, drop the database again";
+            return Err(InstallError::Unusable(reason.to_owned()));
         }
         let inherit = |to: &Connection| self.inherit(&from, entry, to);
-        let plan = Plan { directory, id, created: entry.slot, image: None, inherit: &inherit };
+        let install = |upload| install::install_upload(directory, id, entry.slot, upload, &inherit);
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
         let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
             let context = OperationContext { uses_reserve: true, ..OperationContext::default() };
-            return context.run(|| plan.install()).0.map(|()| TaskProgress::Finished);
+            return context.run(|| install(None)).0.map(|()| TaskProgress::Finished);
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
         if origin.is_some() {
@@ -179,18 +175,9 @@ impl FileTask {
             };
             install::install_copy(directory, id, entry.slot, blob, &path, &replace_keys)?;
         } else {
-            Plan { image: Some((blob, &path)), ..plan }.install()?;
+            install(Some((blob, &path)))?;
         }
         Ok(TaskProgress::Finished)
-    }
-
-    fn copy_source(&self, from: &Connection, id: DatabaseId, to: &Path) -> Result<(), InstallError> {
-        from.execute_batch("BEGIN")?;
-        snapshot::copy_connection(from, id, &self.name, to, &mut |_| Ok(())).map_err(|error| match error {
-            SnapshotError::Sqlite { source, .. } => InstallError::Sqlite(source),
-            SnapshotError::Io { path, source } => InstallError::Io(path, source),
-            other => unusable_source(&other.to_string()),
-        })
     }
 
     /// `from` is a connection to the database being inherited from.
@@ -210,19 +197,6 @@ impl FileTask {
     }
 }
 
-fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<Connection, InstallError> {
-    // The audit may not have fenced it yet.
-    if matches!(watermarks.path(id).try_exists(), Ok(false)) {
-        return Err(unusable_source(FILE_MISSING));
-    }
-    match watermarks.open_reader(id) {
-        Ok((connection, ..)) => Ok(connection),
-        Err(DatabaseError::Failed(error)) => Err(InstallError::Sqlite(error)),
-        Err(DatabaseError::Corrupt(reason)) => Err(unusable_source(&reason)),
-    }
-}
-
-/// Without the keys, this replica could execute a retried request that its peers recognize as a duplicate.
-fn unusable_source(reason: &str) -> InstallError {
-    InstallError::Unusable(format!("the previous database with this name is unreadable: {reason}"))
+fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<DatabaseImage, InstallError> {
+    DatabaseImage::open(watermarks, id).map_err(|error| InstallError::of_predecessor(error, &watermarks.path(id)))
 }

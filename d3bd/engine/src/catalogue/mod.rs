@@ -39,6 +39,7 @@ use crate::database::sql::statement;
 use crate::database::storage::watermarks::ADD_WITH_MEDIA;
 use crate::database::{Database, create_reserved};
 use crate::entry::Entry;
+use crate::error::Corruption;
 
 /// The catalogue's tables, in addition to the internal tables that every database has.
 ///
@@ -114,7 +115,7 @@ const TABLES: &str = "
     CREATE TABLE sqlite_d3b_fenced(
         id TEXT PRIMARY KEY,
         slot INTEGER NOT NULL,
-        detail TEXT NOT NULL
+        corruption BLOB NOT NULL
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_watermarks(
         id TEXT PRIMARY KEY,
@@ -641,10 +642,10 @@ pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revo
 pub(crate) const SET_SERIALS: &str = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_serials(id, executed) VALUES(1, ?)";
 
 /// Returns the databases that this replica has fenced, each with the reason.
-pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, String)>> {
+pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, Corruption)>> {
     catalogue
-        .own("/*d3b*/SELECT id, detail FROM sqlite_d3b_fenced")?
-        .query_map([], |row| Ok((id_of(row, 0)?, row.get(1)?)))?
+        .own("/*d3b*/SELECT id, corruption FROM sqlite_d3b_fenced")?
+        .query_map([], |row| Ok((id_of(row, 0)?, sinks::decode(row, 1)?)))?
         .collect()
 }
 
@@ -656,13 +657,17 @@ pub(crate) fn fenced_at(catalogue: &Database, id: DatabaseId) -> rusqlite::Resul
 }
 
 /// Stores the set of fenced databases, in the open transaction. `slot` is the durable mark before the transaction.
-pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<DatabaseId, String>) -> rusqlite::Result<()> {
+pub(crate) fn set_fenced(
+    catalogue: &Database,
+    slot: Slot,
+    all: &BTreeMap<DatabaseId, Corruption>,
+) -> rusqlite::Result<()> {
     for (id, _) in fenced(catalogue)?.iter().filter(|(id, reason)| all.get(id) != Some(reason)) {
         catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()])?;
     }
     let mut insert =
-        catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
-    all.iter().try_for_each(|(id, detail)| insert.execute(params![id.to_string(), slot.0, detail]).map(|_| ()))
+        catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, corruption) VALUES(?, ?, ?)")?;
+    all.iter().try_for_each(|(id, it)| insert.execute(params![id.to_string(), slot.0, access::encode(it)]).map(|_| ()))
 }
 
 /// The entries that this replica has promised never to apply, with their databases.

@@ -1,9 +1,6 @@
 //! Metadata rows for a database's media files. The contents are blobs, which are stored outside the engine.
 
-use std::path::Path;
-
 use d3b::{Batch, BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
-use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::guard::Mode;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
@@ -84,16 +81,6 @@ pub(crate) fn describe(batch: &Batch) -> String {
         Some(MediaChange::Delete { file_id }) => format!("delete {}", file_id.as_str()),
         None => String::new(),
     }
-}
-
-/// Calls `show` with the blob of every media file in a database file. The file must be complete and must not be written
-/// concurrently.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read.
-pub fn media_of_file(path: &Path, show: &mut dyn FnMut(BlobReference)) -> rusqlite::Result<()> {
-    visit(&open_immutable(path)?, show)
 }
 
 /// Calls `visit` with the blob of every media file.

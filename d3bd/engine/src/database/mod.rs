@@ -236,7 +236,7 @@ pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<Stat
         Some((FORMAT, database, _)) => format!("its file belongs to database {database}"),
         Some((format, ..)) => format!("its file has format {format}, but this build supports format {FORMAT}"),
     };
-    Err(DatabaseError::Corrupt(reason))
+    Err(DatabaseError::corrupt(reason))
 }
 
 impl Database {
@@ -248,7 +248,7 @@ impl Database {
     /// be read.
     pub fn open(path: &Path, id: DatabaseId) -> Result<Database, DatabaseError> {
         if !path.exists() {
-            return Err(DatabaseError::Corrupt(FILE_MISSING.to_owned()));
+            return Err(DatabaseError::corrupt(FILE_MISSING));
         }
         let (connection, guard) = connection::open_writer(path)?;
         Database::with(connection, guard, id)

@@ -13,9 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{DatabaseId, DatabaseName, Slot};
-use d3b_sqlite::error::is_corruption;
-use d3b_sqlite::guard::Mode;
+use d3b::{DatabaseId, Slot};
 use d3b_sqlite::{checksum, connection};
 use rusqlite::Connection;
 
@@ -25,8 +23,9 @@ use crate::catalogue::{self, lineage};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::watermarks::Watermark;
 use crate::database::{self, State};
-use crate::image::install;
-use crate::image::snapshot::{self, Pace, SnapshotError, SnapshotSource};
+use crate::error::DatabaseError;
+use crate::image::snapshot::{Listed, SnapshotSource};
+use crate::image::{DatabaseImage, Pace, install};
 use crate::schedule::ReplayScope;
 use crate::{Blobs, Options};
 
@@ -46,7 +45,6 @@ static REPLAYS: AtomicU64 = AtomicU64::new(0);
 #[debug("LocalRepair {{ database: {id:?}, last: {last:?}, .. }}")]
 pub struct LocalRepair {
     id: DatabaseId,
-    name: DatabaseName,
     original: PathBuf,
     scratch: PathBuf,
     last: Slot,
@@ -72,15 +70,15 @@ impl LocalRepair {
             return Ok(None);
         }
         // A renamed database inherits keys that an unfinished task may still be saving.
-        let name = catalogue::live_name(&router.catalogue, id)?.filter(|name| !router.handovers.concern(name));
-        let Some(name) = name else { return Ok(None) };
+        if catalogue::live_name(&router.catalogue, id)?.is_none_or(|name| router.handovers.concern(&name)) {
+            return Ok(None);
+        }
         // Without a watermark, no checkpoint has covered a write to the database.
         let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = engine.readers.watermarks.get(id)?.unwrap_or(unwritten);
         let after = watermark.slot.max(catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(engine.durable));
         Ok(Some(LocalRepair {
             id,
-            name,
             original: database::path(&engine.directory, id),
             scratch: engine.directory.join(SCRATCH).join(REPLAYS.fetch_add(1, Ordering::Relaxed).to_string()),
             last: engine.queued,
@@ -118,11 +116,20 @@ impl LocalRepair {
             return Err(ReplayError::Compacted(self.unverified_after));
         }
         fs::create_dir_all(&self.scratch)?;
-        let state = self.copy_database(log_base, pace)?;
+        let with_wal = connection::open_reader(&self.original).map(|(connection, _)| connection);
+        let state = match self.copy(with_wal, log_base, pace) {
+            // If the corruption is in the WAL, the main file still has the state of its last checkpoint.
+            Err(ReplayError::Database(DatabaseError::Corrupt(_))) => {
+                checksum::discard(&database::path(&self.scratch, self.id));
+                self.copy(connection::open_immutable(&self.original), log_base, pace)?
+            }
+            copied => copied?,
+        };
         let first = state.slot.next().max(log_base);
-        source.accept_corrupt();
-        source.rewind(first.previous());
-        source.copy_catalogue(&database::path(&self.scratch, DatabaseId::catalogue()), pace)?;
+        source.accepts_corrupt = true;
+        source.slot = source.slot.min(first.previous());
+        let catalogue = Listed::catalogue();
+        source.copy(&catalogue, source.image(&catalogue)?, &database::path(&self.scratch, catalogue.id), pace)?;
         let replay = Replay::open(&self.scratch, ReplayScope::Database(self.id), self.options)?;
         // The copied catalogue has the watermark that the file has fallen below.
         replay.engine.readers.watermarks.reset(self.id, state);
@@ -130,34 +137,19 @@ impl LocalRepair {
         Ok(first)
     }
 
-    fn copy_database(&mut self, log_base: Slot, pace: Pace<'_>) -> Result<State, ReplayError> {
-        let with_wal =
-            connection::open_reader(&self.original).map_err(ReplayError::from).and_then(|(source, guard)| {
-                guard.set(Mode::Internal);
-                self.copy(&source, log_base, pace)
-            });
-        with_wal.or_else(|error| {
-            let is_corrupt = match &error {
-                ReplayError::Sqlite(error) => is_corruption(error),
-                other => matches!(other, ReplayError::Corrupt(_) | ReplayError::Copy(SnapshotError::Corrupt { .. })),
-            };
-            if !is_corrupt {
-                return Err(error);
-            }
-            // If the corruption is in the WAL, the main file still has the state of its last checkpoint.
-            checksum::discard(&database::path(&self.scratch, self.id));
-            self.copy(&connection::open_immutable(&self.original)?, log_base, pace)
-        })
-    }
-
-    fn copy(&mut self, source: &Connection, log_base: Slot, pace: Pace<'_>) -> Result<State, ReplayError> {
-        source.execute_batch("BEGIN")?;
-        let state @ State { slot, .. } = database::read_state(source, self.id)?;
+    fn copy(
+        &mut self,
+        source: rusqlite::Result<Connection>,
+        log_base: Slot,
+        pace: Pace<'_>,
+    ) -> Result<State, ReplayError> {
+        let image = DatabaseImage::of(source?, self.id)?;
+        let state @ State { slot, .. } = image.state;
         self.is_verified = slot > self.watermark.slot || self.watermark.is_at(state);
         if !self.is_verified && log_base > self.watermark.slot {
             return Err(ReplayError::Compacted(slot));
         }
-        snapshot::copy_connection(source, self.id, &self.name, &database::path(&self.scratch, self.id), pace)?;
+        image.copy(&database::path(&self.scratch, self.id), pace)?;
         Ok(state)
     }
 
@@ -179,7 +171,7 @@ impl LocalRepair {
         self.is_verified |=
             reached.is_some_and(|it| (it.slot, it.fingerprint) == (expected.slot, expected.fingerprint));
         replay.apply(later, |_| None, blobs)?;
-        replay.engine.corrupt().get(&self.id).map_or(Ok(()), |reason| Err(ReplayError::Corrupt(reason.clone())))
+        replay.engine.corrupt().get(&self.id).map_or(Ok(()), |it| Err(DatabaseError::Corrupt(it.clone()).into()))
     }
 
     /// Makes the copy durable and returns its path, which is valid until the repair is dropped.
@@ -193,8 +185,7 @@ impl LocalRepair {
         }
         self.replay = None;
         let copy = database::path(&self.scratch, self.id);
-        let (connection, guard) = connection::open_writer(&copy)?;
-        guard.set(Mode::Internal);
+        let (connection, _) = connection::open_writer(&copy)?;
         if connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
             return Err(io::Error::other("the WAL of the copy is still in use").into());
         }
@@ -230,8 +221,7 @@ pub(super) fn recover(directory: &Path) -> io::Result<()> {
             let original = directory.join(file.file_name()).with_extension("sqlite3");
             if file.path().extension().is_some_and(|extension| extension == FINISHED) && !original.exists() {
                 if checksum::path(&file.path()).exists() {
-                    install::remove(&original)?;
-                    checksum::rename(&file.path(), &original)?;
+                    install::replace(&original, &file.path())?;
                 } else {
                     // Its checksums are already in place.
                     fs::rename(file.path(), &original)?;

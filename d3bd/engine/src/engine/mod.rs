@@ -30,10 +30,12 @@ use rusqlite::ffi;
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::files::{self, Checkpoint};
-use crate::database::storage::watermarks::{self, Watermark};
+use crate::database::storage::watermarks::Watermark;
 use crate::database::{self, Database, FILE_MISSING, media};
 use crate::entry::ApplyResult;
-use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed};
+use crate::error::{
+    Corruption, CorruptionKind, DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed,
+};
 use crate::image::install;
 use crate::image::snapshot::SnapshotSource;
 use crate::reader::Readers;
@@ -539,7 +541,7 @@ impl Engine {
     #[must_use]
     pub fn snapshot_at_mark(&self) -> SnapshotSource {
         let serials = self.router.serials.encode();
-        SnapshotSource::new(&self.directory, self.durable, serials, self.readers(), Arc::clone(&self.pin))
+        SnapshotSource::new(self.durable, serials, self.readers(), Arc::clone(&self.pin))
     }
 
     /// Like [`Engine::snapshot_at_mark`], but first runs a checkpoint on the calling thread.
@@ -555,7 +557,7 @@ impl Engine {
 
     /// The databases that this replica has fenced as corrupt, each with the reason.
     #[must_use]
-    pub fn corrupt(&self) -> &BTreeMap<DatabaseId, String> {
+    pub fn corrupt(&self) -> &BTreeMap<DatabaseId, Corruption> {
         &self.scheduler.fenced
     }
 
@@ -598,13 +600,14 @@ impl Engine {
     /// Returns the in-service databases in which a checksum mismatch was detected since the last call, each with a
     /// description. A report about the catalogue is kept for [`crate::is_corruption_reported`].
     #[must_use]
-    pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
+    pub fn take_corrupt(&self) -> Vec<(DatabaseId, Corruption)> {
         let served = |found: checksum::Corruption| {
             let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
             if id == DatabaseId::catalogue() {
                 checksum::report_again(found.clone());
             }
-            (!self.corrupt().contains_key(&id)).then_some((id, found.reason))
+            (!self.corrupt().contains_key(&id))
+                .then_some((id, Corruption { kind: CorruptionKind::Checksum, reason: found.reason }))
         };
         checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
     }
@@ -615,11 +618,11 @@ impl Engine {
     ///
     /// Fails if the database is the catalogue, without which the replica cannot serve anything, or if the catalogue
     /// cannot be written.
-    pub fn set_corrupt(&mut self, id: DatabaseId, reason: String) -> Result<(), Fatal> {
+    pub fn set_corrupt(&mut self, id: DatabaseId, corruption: impl Into<Corruption>) -> Result<(), Fatal> {
         if id == DatabaseId::catalogue() {
-            return Err(Fatal::State { slot: self.queued, database: id, reason });
+            return Err(Fatal::State { slot: self.queued, database: id, reason: corruption.into().reason });
         }
-        self.scheduler.fence(id, reason);
+        self.scheduler.fence(id, corruption.into());
         self.store_mark(self.durable).map(|_| ())
     }
 
@@ -641,7 +644,7 @@ impl Engine {
                 self.set_corrupt(id, reason)?;
             }
         }
-        Ok(self.corrupt().iter().filter(|(_, reason)| watermarks::is_replayable(reason)).map(|(id, _)| *id).collect())
+        Ok(self.corrupt().iter().filter(|(_, it)| it.kind != CorruptionKind::Other).map(|(id, _)| *id).collect())
     }
 
     /// Like [`Engine::begin_repair`], but rebuilds a database from [`Engine::fence_regressed`] from this replica's own
@@ -703,11 +706,7 @@ impl Engine {
         let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
-            let path = database::path(&self.directory, id);
-            let installed = install::remove(&path)
-                .and_then(|()| checksum::rename(copy, &path))
-                .and_then(|()| sync_directory(&self.directory));
-            if let Err(error) = installed {
+            if let Err(error) = install::replace(&database::path(&self.directory, id), copy) {
                 self.set_corrupt(id, format!("its repaired file could not be installed: {error}"))?;
                 self.scheduler.end_repair(id);
                 return Ok(None);

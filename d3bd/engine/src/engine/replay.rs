@@ -8,7 +8,6 @@
 //! earlier entries of its database, so the last comparison for each database decides.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 
 use d3b::entry::{Applied, ChosenEntry, RecordedState};
@@ -16,7 +15,6 @@ use d3b::{BlobReference, DatabaseId, Slot};
 
 use super::Engine;
 use crate::error::{DatabaseError, Fatal};
-use crate::image::snapshot::SnapshotError;
 use crate::schedule::ReplayScope;
 use crate::{Blobs, Options};
 
@@ -33,24 +31,15 @@ pub enum ReplayError {
     MissingFile(Slot, BlobReference),
     #[error("not enough disk space to replay the log")]
     DiskFull,
-    #[error("the database is corrupt: {0}")]
-    Corrupt(String),
-    #[error(transparent)]
-    Copy(#[from] SnapshotError),
     #[error(transparent)]
     Apply(#[from] Fatal),
     #[error(transparent)]
-    Sqlite(#[from] rusqlite::Error),
-    #[error(transparent)]
-    Io(#[from] io::Error),
+    Database(DatabaseError),
 }
 
-impl From<DatabaseError> for ReplayError {
-    fn from(error: DatabaseError) -> ReplayError {
-        match error {
-            DatabaseError::Corrupt(reason) => ReplayError::Corrupt(reason),
-            DatabaseError::Failed(error) => ReplayError::Sqlite(error),
-        }
+impl<E: Into<DatabaseError>> From<E> for ReplayError {
+    fn from(error: E) -> ReplayError {
+        ReplayError::Database(error.into())
     }
 }
 

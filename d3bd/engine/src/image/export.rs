@@ -4,61 +4,33 @@ use std::io;
 use std::path::Path;
 
 use d3b::sql::quoted_name;
-use d3b::{Code, Rejection};
 use d3b_sqlite::checksum::VerifiedFile;
-use d3b_sqlite::error::OperationError;
-use d3b_sqlite::{functions, indexes, vfs};
+use d3b_sqlite::{functions, indexes};
 use rusqlite::Connection;
-use rusqlite::backup::{Backup, StepResult};
 
-use crate::reader::pool::cancel_token::CancelToken;
-use crate::reader::pool::timed_out;
+use super::DatabaseImage;
+use crate::error::DatabaseError;
+use crate::reader::{CancelToken, STEPS_PER_CALL};
 
-/// Number of pages copied between cancellation checks.
-const PAGES_PER_STEP: i32 = 1_024;
-
-/// Copies a consistent snapshot of a database and removes d3b's internal tables from the copy. Returns the names of the
-/// suspended indexes.
-pub(crate) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Result<Vec<String>, OperationError> {
-    vfs::register();
-    // Inside a transaction the source cannot change, so SQLite never restarts the backup.
-    source.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
-    let copied = copy_pages(source, to, token);
-    source.execute_batch("COMMIT")?;
-    let mut copy = copied?;
-    let handler = token.clone();
-    let finish = || {
-        copy.progress_handler(4_000, Some(move || handler.is_cancelled()))?;
+impl DatabaseImage {
+    /// Writes a copy without d3b's internal tables, and returns the names of the suspended indexes. The structure is not checked,
+    /// so that users can salvage a corrupt database.
+    pub(crate) fn export(self, to: &Path, token: CancelToken) -> Result<Vec<String>, DatabaseError> {
+        let mut pace = |_| if token.is_cancelled() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) };
+        let mut copy = self.copy_pages(to, &mut pace)?;
+        copy.progress_handler(STEPS_PER_CALL, Some(move || token.is_cancelled()))?;
         functions::register(&copy)?;
         strip(&copy)?;
         let suspended = indexes::suspend(&copy)?;
-        copy.close().map(|()| suspended).map_err(|(_, error)| error)
-    };
-    let suspended = finish().map_err(|error| if token.is_cancelled() { timed_out() } else { write_failed(&error) })?;
-    erase_free_pages(to).map_err(|error| file_write_failed(&error))?;
-    Ok(suspended)
-}
-
-fn copy_pages(source: &Connection, to: &Path, token: &CancelToken) -> Result<Connection, OperationError> {
-    let flags = rusqlite::OpenFlags::default();
-    let mut target = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS).map_err(|error| write_failed(&error))?;
-    let backup = Backup::new(source, &mut target)?;
-    loop {
-        match backup.step(PAGES_PER_STEP).map_err(|error| write_failed(&error))? {
-            StepResult::Done => break,
-            _ if token.is_cancelled() => return Err(timed_out().into()),
-            _ => {}
-        }
+        copy.close().map_err(|(_, error)| error)?;
+        erase_free_pages(to)?;
+        Ok(suspended)
     }
-    drop(backup);
-    Ok(target)
 }
 
 /// Drops d3b's internal tables and overwrites their pages, which contain other clients' idempotency keys and results.
 fn strip(copy: &Connection) -> rusqlite::Result<()> {
-    copy.execute_batch(
-        "PRAGMA journal_mode=DELETE; PRAGMA synchronous=OFF; PRAGMA secure_delete=ON; PRAGMA foreign_keys=OFF; BEGIN",
-    )?;
+    copy.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA secure_delete=ON; PRAGMA foreign_keys=OFF; BEGIN")?;
     // The only reserved tables that SQLite allows to be dropped are those whose names start with `sqlite_stat`.
     let version: i64 = copy.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
     copy.execute_batch(&format!(
@@ -116,15 +88,4 @@ fn erase_free_pages(path: &Path) -> io::Result<()> {
         left = left.saturating_sub(1 + leaves);
     }
     file.flush()
-}
-
-fn file_write_failed(error: &io::Error) -> Rejection {
-    let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Internal };
-    Rejection::new(code, format!("cannot write the database export: {error}"))
-}
-
-fn write_failed(error: &rusqlite::Error) -> Rejection {
-    let full = error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull);
-    let code = if full { Code::DiskFull } else { Code::Internal };
-    Rejection::new(code, format!("cannot write the database export: {error}"))
 }

@@ -11,20 +11,16 @@ use std::sync::mpsc::{Sender, channel};
 
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{BlobReference, DatabaseId, Slot};
-use d3b_sqlite::guard::Mode;
-use d3b_sqlite::wal::log_path;
 use d3b_sqlite::{checksum, connection, indexes};
 use rusqlite::{Connection, params};
 
+use super::{DatabaseImage, SYNC_BYTES, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests;
 use crate::database::{self, changes, size};
-use crate::error::InstallError;
+use crate::error::{DatabaseError, InstallError};
 use crate::image::check::{CheckError, check_admitted, check_copy};
-
-/// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
-const SYNC_BYTES: u64 = 8 << 20;
 
 /// Files of at least this size, in bytes, are deleted on a background thread. Deletion takes about one second per
 /// gigabyte.
@@ -46,6 +42,16 @@ static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
 });
 
 impl InstallError {
+    /// Converts an error from reading the previous database with the same name. Without its keys, this replica could execute a
+    /// retried request that its peers recognize as a duplicate.
+    pub fn of_predecessor(error: DatabaseError, path: &Path) -> InstallError {
+        match error {
+            DatabaseError::Corrupt(corruption) => InstallError::Unusable(corruption.reason),
+            DatabaseError::Failed(error) => InstallError::Sqlite(error),
+            DatabaseError::Io(error) => InstallError::Io(path.to_owned(), error),
+        }
+    }
+
     /// Converts an error from checking the file `image` at apply time.
     pub fn of_check(error: CheckError, image: &Path) -> InstallError {
         match error {
@@ -57,49 +63,30 @@ impl InstallError {
     }
 }
 
-impl From<rusqlite::Error> for InstallError {
-    fn from(error: rusqlite::Error) -> InstallError {
-        InstallError::Sqlite(error)
-    }
-}
-
-/// Describes a database file to create.
-#[derive(Clone, Copy)]
-pub(crate) struct Plan<'a> {
-    pub directory: &'a Path,
-    pub id: DatabaseId,
-    /// Slot of the entry that creates the database.
-    pub created: Slot,
-    /// The uploaded file and its path; `None` for an empty database.
-    pub image: Option<(BlobReference, &'a Path)>,
-    /// Copies inherited state from earlier databases with the same name into the new file.
-    pub inherit: &'a dyn Fn(&Connection) -> rusqlite::Result<()>,
-}
-
-impl Plan<'_> {
-    /// Creates the file, unless it exists.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the upload is corrupt or rejected, or if the database file cannot be written.
-    pub fn install(&self) -> Result<(), InstallError> {
-        install(self.directory, self.id, |building| {
-            let create = |connection: &Connection| {
-                let fingerprint = first_fingerprint(self.image.map(|(blob, _)| blob));
-                database::create_tables(connection, self.id, self.created, fingerprint)?;
-                (self.inherit)(connection)?;
-                size::initialize(connection)
-            };
-            let Some((blob, source)) = self.image else { return write(building, create) };
-            copy(blob, source, building)?;
-            check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-            write_image(building, |connection| {
-                indexes::rebuild(connection)?;
-                indexes::resume(connection)?;
-                create(connection)
-            })
+/// Creates a database from an uploaded file, or else an empty one, unless it already exists. `created` is the slot of the entry.
+/// `inherit` copies the state of earlier databases with the same name into the new file.
+pub(crate) fn install_upload(
+    directory: &Path,
+    id: DatabaseId,
+    created: Slot,
+    upload: Option<(BlobReference, &Path)>,
+    inherit: &dyn Fn(&Connection) -> rusqlite::Result<()>,
+) -> Result<(), InstallError> {
+    let create = |connection: &Connection| {
+        database::create_tables(connection, id, created, first_fingerprint(upload.map(|(blob, _)| blob)))?;
+        inherit(connection)?;
+        size::initialize(connection)
+    };
+    install(directory, id, |building| {
+        let Some((blob, source)) = upload else { return Ok(edit_file(building, create)?) };
+        copy(blob, source, building)?;
+        check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
+        write_image(building, |connection| {
+            indexes::rebuild(connection)?;
+            indexes::resume(connection)?;
+            create(connection)
         })
-    }
+    })
 }
 
 /// Creates a database from its backup file, unless it already exists. `created` is the slot of the restore entry.
@@ -121,21 +108,20 @@ pub(crate) fn install_copy(
     })
 }
 
-/// Creates a database with the same contents as the one it replaces, unless it already exists. `copy_pages` writes the
-/// copy.
+/// Creates a database with the same contents as the one it replaces, unless it already exists.
 pub(crate) fn install_unchanged(
     directory: &Path,
     id: DatabaseId,
     created: Slot,
-    copy_pages: impl FnOnce(&Path) -> Result<(), InstallError>,
+    image: DatabaseImage,
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
-        copy_pages(building)?;
-        write(building, |connection| {
+        image.copy(building, &mut |_| Ok(())).map_err(|error| InstallError::of_predecessor(error, building))?;
+        Ok(edit_file(building, |connection| {
             let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
             connection.execute(sql, params![id.to_string(), created.0])?;
             changes::restart(connection, created)
-        })
+        })?)
     })
 }
 
@@ -147,8 +133,7 @@ pub(crate) fn install_unchanged(
 /// Returns [`CheckError::Rejected`] if the file cannot be restored, and another variant on a local failure.
 pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
     check_copy(path, id)?;
-    let (connection, guard) = connection::open_unfinished(path)?;
-    guard.set(Mode::Internal);
+    let (connection, _) = connection::open_unfinished(path)?;
     connection.execute_batch("BEGIN IMMEDIATE")?;
     adopt(&connection, id, Slot(1), first_fingerprint(None))?;
     connection.execute_batch("ROLLBACK")?;
@@ -173,10 +158,10 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
 pub(crate) fn install_catalogue(directory: &Path) -> Result<(), InstallError> {
     let id = DatabaseId::catalogue();
     install(directory, id, |building| {
-        write(building, |connection| {
+        Ok(edit_file(building, |connection| {
             catalogue::create_tables(connection)?;
             database::create_tables(connection, id, Slot::ZERO, first_fingerprint(None))
-        })
+        })?)
     })
 }
 
@@ -212,11 +197,18 @@ fn install(
         let _ = remove(&building);
         return Err(error);
     }
-    File::open(&building)
-        .and_then(|file| file.sync_all())
+    finish_file(&building)
+        .and_then(|()| File::open(&building)?.sync_all())
         .and_then(|()| checksum::rename(&building, &path))
         .map_err(io(&path))?;
     sync_directory(directory).map_err(io(directory))
+}
+
+/// Durably replaces a database's files with a finished copy on the same file system.
+pub(crate) fn replace(path: &Path, copy: &Path) -> io::Result<()> {
+    remove(path)?;
+    checksum::rename(copy, path)?;
+    path.parent().map_or(Ok(()), sync_directory)
 }
 
 /// Whether a file in the database directory is incomplete or awaits deletion.
@@ -286,26 +278,5 @@ fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError>
 /// Writes to the copy of an uploaded file. Rejects the upload if the write fails because of its contents: corruption
 /// that validation missed, tables with reserved names, or rows that violate a unique index.
 fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
-    write(path, work).map_err(|error| match error {
-        InstallError::Sqlite(error) => InstallError::of_check(error.into(), path),
-        error => error,
-    })
-}
-
-/// Writes to (or creates) a file that is not in use yet, then marks it as WAL mode so that SQLite has nothing to
-/// convert on first open.
-fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
-    let (connection, guard) = connection::open_unfinished(path)?;
-    guard.set(Mode::Internal);
-    connection.execute_batch("BEGIN IMMEDIATE")?;
-    let written = work(&connection);
-    checksum::check(&connection).and(written)?;
-    connection.execute_batch("COMMIT")?;
-    connection.close().map_err(|(_, error)| InstallError::Sqlite(error))?;
-    let log = log_path(path);
-    if log.exists() {
-        let error = io::Error::other("could not checkpoint the WAL of an uploaded file");
-        return Err(InstallError::Io(log, error));
-    }
-    connection::set_wal_mode(path).map_err(|error| InstallError::Io(path.to_owned(), error))
+    edit_file(path, work).map_err(|error| InstallError::of_check(error.into(), path))
 }

@@ -1,6 +1,193 @@
-//! Whole database files: copying, verifying and installing them.
+//! Whole database files. Snapshots, repairs, backups, downloads, branches and rollbacks all start from a [`DatabaseImage`].
+//!
+//! * [`snapshot`] takes images of all databases, and `export` turns one into a plain SQLite file.
+//! * `digest` and `check` verify contents, and files that come from outside the cluster.
+//! * [`Replay`](crate::Replay) advances copies along a log.
+//! * `install` creates and replaces the files that the engine serves.
 
 pub(crate) mod check;
-pub(crate) mod export;
+pub(crate) mod digest;
+mod export;
 pub(crate) mod install;
 pub mod snapshot;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use d3b::{BlobReference, DatabaseId, Slot, mutant};
+use d3b_sqlite::error::is_corruption;
+use d3b_sqlite::wal::log_path;
+use d3b_sqlite::{checksum, connection, vfs};
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, OpenFlags};
+
+use crate::database::fingerprint::Fingerprint;
+use crate::database::storage::integrity::{self, Cause};
+use crate::database::storage::watermarks::Watermarks;
+use crate::database::{self, State, media};
+use crate::error::{DatabaseError, FailureKind};
+
+/// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
+const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
+
+/// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
+const SYNC_BYTES: u64 = 8 * STEP_BYTES;
+
+/// Rate limiter, called between steps with the number of bytes copied since the last call. It may block, to keep the
+/// copy from saturating the disk. Returning an error abandons the copy.
+pub type Pace<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
+
+/// One committed state of a database, held by a read transaction while writes continue. It has a connection of its own, so no
+/// cached page hides the state of the disk. SQLite cannot restart the WAL until it is dropped.
+#[derive(Debug)]
+pub struct DatabaseImage {
+    pub(crate) state: State,
+    pub(crate) connection: Connection,
+}
+
+impl DatabaseImage {
+    /// Takes the current state of a database, and checks that it has lost no commits.
+    pub(crate) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<DatabaseImage, DatabaseError> {
+        let path = watermarks.path(id);
+        if !path.try_exists()? {
+            return Err(DatabaseError::corrupt(database::FILE_MISSING));
+        }
+        let (connection, _) = connection::open_reader(&path)?;
+        connection.execute_batch("BEGIN")?;
+        Ok(DatabaseImage { state: watermarks.check(id, &connection)?, connection })
+    }
+
+    /// Takes the state that a new connection to any file of database `id` sees.
+    pub(crate) fn of(connection: Connection, id: DatabaseId) -> Result<DatabaseImage, DatabaseError> {
+        connection.execute_batch("BEGIN")?;
+        Ok(DatabaseImage { state: database::read_state(&connection, id)?, connection })
+    }
+
+    /// Ends the read transaction, for a caller that reads only now and then.
+    pub(crate) fn into_connection(self) -> rusqlite::Result<Connection> {
+        self.connection.execute_batch("COMMIT").map(|()| self.connection)
+    }
+
+    /// The last applied slot.
+    #[must_use]
+    pub fn slot(&self) -> Slot {
+        self.state.slot
+    }
+
+    /// The fingerprint after that slot.
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.state.fingerprint
+    }
+
+    /// Returns the blobs of its media files, without duplicates.
+    ///
+    /// # Errors
+    ///
+    /// Fails if they cannot be read.
+    pub fn media(&self) -> Result<Vec<BlobReference>, DatabaseError> {
+        let mut blobs = BTreeMap::new();
+        match media::visit(&self.connection, &mut |blob| _ = blobs.insert(blob.digest, blob)) {
+            Ok(()) => Ok(blobs.into_values().collect()),
+            Err(error) if FailureKind::of(&error) == FailureKind::Unexpected => {
+                Err(DatabaseError::corrupt(format!("its media files cannot be listed: {error}")))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Hashes all rows. Slot and fingerprint only identify a history, so they cannot distinguish the states before and after a
+    /// repair. Returns `None` if a row is unreadable or `pace` fails, which a copy then reports.
+    pub fn digest(&self, pace: Pace<'_>) -> Option<[u8; 16]> {
+        let mut unpaced = 0;
+        let mut should_continue = |bytes| {
+            unpaced = unpaced % STEP_BYTES + bytes;
+            // Nothing is written.
+            unpaced < STEP_BYTES || pace(0).is_ok()
+        };
+        digest::digest(&self.connection, &mut should_continue).ok().flatten()
+    }
+
+    /// Durably writes a verified copy to a new, standalone file in WAL mode.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is corrupt or the copy cannot be written. An incomplete file is left behind.
+    pub fn copy(self, to: &Path, pace: Pace<'_>) -> Result<(), DatabaseError> {
+        self.copy_as_is(to, pace)?.map_or(Ok(()), |reason| Err(DatabaseError::corrupt(reason)))
+    }
+
+    /// Like [`DatabaseImage::copy`], but only describes structural corruption.
+    fn copy_as_is(self, to: &Path, pace: Pace<'_>) -> Result<Option<String>, DatabaseError> {
+        // Keep the file open until the end: closing it would release SQLite's POSIX locks on it.
+        let file = File::create_new(to)?;
+        let mut unsynced = 0;
+        let copy = self.copy_pages(to, &mut |bytes| {
+            unsynced = unsynced % SYNC_BYTES + bytes;
+            if unsynced >= SYNC_BYTES {
+                file.sync_data()?;
+            }
+            pace(bytes)
+        })?;
+        let corruption = find_corruption(&copy)?;
+        checksum::check(&copy)?;
+        copy.close().map_err(|(_, error)| error)?;
+        finish_file(to)?;
+        file.sync_all()?;
+        Ok(corruption)
+    }
+
+    /// Copies every page. Returns a connection to the copy, which is in rollback journal mode and is never synced.
+    fn copy_pages(self, to: &Path, pace: Pace<'_>) -> Result<Connection, DatabaseError> {
+        debug_assert!(!self.connection.is_autocommit(), "outside a transaction, every commit would restart the copy");
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let mut copy = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS)?;
+        // An incomplete copy is never read, so it needs no journal.
+        copy.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
+        let page_size: u64 = self.connection.query_row("PRAGMA page_size", [], |row| row.get(0))?;
+        let pages = STEP_BYTES.div_ceil(page_size.max(1));
+        let backup = Backup::new(&self.connection, &mut copy)?;
+        while backup.step(pages as i32)? != StepResult::Done {
+            pace(pages * page_size)?;
+        }
+        drop(backup);
+        copy.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA journal_mode=MEMORY")?;
+        if !mutant!(CopyChangesSchemaVersion) {
+            // The backup API changes the schema version, which is visible to SQL.
+            let version: i64 = self.connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
+            copy.execute_batch(&format!("PRAGMA schema_version={version}"))?;
+        }
+        Ok(copy)
+    }
+}
+
+/// Marks a new, closed file as WAL mode. Otherwise its first writer would have to wait for all readers to convert it.
+fn finish_file(path: &Path) -> io::Result<()> {
+    if log_path(path).exists() {
+        return Err(io::Error::other("the new database file has a leftover WAL"));
+    }
+    connection::set_wal_mode(path)
+}
+
+/// Changes or creates a file that is not in use yet, in one transaction. Does not sync it.
+fn edit_file(path: &Path, edit: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+    let (connection, _) = connection::open_unfinished(path)?;
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    let edited = edit(&connection);
+    checksum::check(&connection).and(edited)?;
+    connection.execute_batch("COMMIT")?;
+    connection.close().map_err(|(_, error)| error)
+}
+
+/// Checks a copy's structure, so that undetected corruption does not spread. Inconsistencies that users can cause are
+/// ignored, because they are the same on every replica.
+fn find_corruption(copy: &Connection) -> rusqlite::Result<Option<String>> {
+    match integrity::find(copy, "PRAGMA quick_check(1)", &[]) {
+        Ok(Some((Cause::Structure, reason))) => Ok(Some(reason.replace('\n', " "))),
+        Ok(_) => Ok(None),
+        Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
+        Err(error) => Err(error),
+    }
+}

@@ -38,7 +38,6 @@ use crate::database::sql::{statement, temporary, transaction};
 use crate::database::storage::files::fenced_rejection;
 use crate::database::{Database, apply};
 use crate::entry::{self, Entry};
-use crate::error::DatabaseError;
 use crate::reader::activity::CpuTimer;
 use crate::reader::{Inspection, NameReader, Origin, failed, timed_out};
 pub use pages::set_page_memory;
@@ -120,7 +119,7 @@ impl Readers {
             return Err(rejection.with_hint("send each statement separately"));
         }
         match self.fenced(id) {
-            Some(reason) => Err(fenced_rejection(&reason)),
+            Some(reason) => Err(fenced_rejection(reason)),
             None => Ok(id),
         }
     }
@@ -140,13 +139,8 @@ impl Readers {
     ) -> Result<Overlay, Rejection> {
         let id = self.check_transactions_supported(db)?;
         let pool = &self.shared.overlays;
-        let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok);
-        let overlay =
-            database.and_then(|database| Ok(Overlay::new(self, database, db, foreign_keys, counters, execution)?));
-        overlay.map_err(|error| match error {
-            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
-            DatabaseError::Failed(error) => failed(&error),
-        })
+        let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok)?;
+        Overlay::new(self, database, db, foreign_keys, counters, execution).map_err(|error| failed(&error))
     }
 }
 

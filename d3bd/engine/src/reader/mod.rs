@@ -38,7 +38,7 @@ use crate::database;
 use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::watermarks::Watermarks;
-use crate::image::export;
+use crate::image::DatabaseImage;
 use crate::overlay::OverlayPool;
 use activity::{Activity, CpuTimer};
 use catalogue::cache::Cache;
@@ -193,7 +193,7 @@ impl Readers {
     /// Fails with `database-fenced`, or if the catalogue cannot be read.
     pub fn check_served(&self, db: &DatabaseName) -> Result<(), Rejection> {
         let reason = self.resolve(db)?.and_then(|id| self.fenced(id));
-        reason.map_or(Ok(()), |reason| Err(fenced_rejection(&reason)))
+        reason.map_or(Ok(()), |reason| Err(fenced_rejection(reason)))
     }
 
     /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
@@ -389,7 +389,8 @@ impl Readers {
     pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         let (id, named) = self.origin(db)?;
         self.on_database(id, token.deadline(), |connection| {
-            let suspended = export::copy(connection.connection(), to, token)?;
+            let exported = DatabaseImage::open(&self.watermarks, id).and_then(|image| image.export(to, token.clone()));
+            let suspended = exported.map_err(|error| if token.is_cancelled() { timed_out() } else { error.into() })?;
             connection.slot_if_named(named).map(|_| suspended)
         })
     }

@@ -220,7 +220,7 @@ impl Handover {
                     return;
                 }
                 None => {
-                    let lost = scheduler.fenced.get(&predecessor).cloned().map(InheritanceSource::Lost);
+                    let lost = scheduler.fenced.get(&predecessor).map(|it| InheritanceSource::Lost(it.to_string()));
                     inheritance = lost.map(|source| Inheritance { source, unapplied: Vec::new() });
                 }
             }

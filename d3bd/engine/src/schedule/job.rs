@@ -175,7 +175,7 @@ impl Job {
             self.roll_back();
             match self.open().and_then(|database| Ok(database.run_own("/*d3b*/REINDEX")?)) {
                 Ok(()) => {
-                    tracing::warn!(database = %self.id, reason, "rebuilt the database's indexes after a corruption error");
+                    tracing::warn!(database = %self.id, %reason, "rebuilt the database's indexes after a corruption error");
                     done = self.advance(blobs, only_repeats);
                 }
                 Err(error) if !matches!(error.kind(), FailureKind::Corruption | FailureKind::Unexpected) => {
@@ -329,10 +329,7 @@ impl Job {
             Some(before) if before == conclusion.fingerprint => {}
             Some(before) => {
                 queued.effect = Some(before);
-                return Err(DatabaseError::Corrupt(
-                    "re-executing an entry produced a different fingerprint".to_owned(),
-                )
-                .into());
+                return Err(DatabaseError::corrupt("re-executing an entry produced a different fingerprint").into());
             }
         }
         *executed += 1;

@@ -33,7 +33,7 @@ use foldhash::HashMap;
 use crate::Options;
 use crate::catalogue::file_task::TaskKind;
 use crate::database::storage::files::fenced_rejection;
-use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
+use crate::error::{ApplyError, Corruption, DatabaseError, FailureKind, Fatal};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;
 use failure::{Failures, Promise};
@@ -88,7 +88,7 @@ pub(crate) struct Scheduler {
     /// The databases that are open, have entries, or are under repair.
     records: HashMap<DatabaseId, DatabaseRecord>,
     /// The databases that this replica has fenced as corrupt, each with the reason.
-    pub fenced: BTreeMap<DatabaseId, String>,
+    pub fenced: BTreeMap<DatabaseId, Corruption>,
     pub failures: Failures,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
     pub without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
@@ -338,7 +338,7 @@ impl Scheduler {
         let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
         if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {
             let error =
-                DatabaseError::Corrupt(format!("it applied slot {}, which the cluster has voided", applied.slot));
+                DatabaseError::corrupt(format!("it applied slot {}, which the cluster has voided", applied.slot));
             job.failure = Some(JobFailure { error: error.into(), entry: None });
         }
         // A fenced database has no job that could recover from it, and its file will be replaced.
@@ -399,7 +399,10 @@ impl Scheduler {
                 return Err(failure.error.into_fatal(failure.entry.unwrap_or_default(), id));
             }
         } else if kind == FailureKind::Corruption {
-            self.fence(id, failure.error.to_string());
+            match failure.error {
+                ApplyError::Database(DatabaseError::Corrupt(corruption)) => self.fence(id, corruption),
+                other => self.fence(id, other.to_string().into()),
+            }
             return Ok(RecordState::Idle);
         }
         let was_out_of_service = self.failures.is_out_of_service(id);
@@ -485,10 +488,10 @@ impl Scheduler {
     }
 
     /// Stops serving a corrupt database. Its entries are rejected until a repair starts.
-    pub fn fence(&mut self, id: DatabaseId, reason: String) {
-        tracing::error!(database = %id, reason, "database is corrupt; taking it out of service on this replica");
-        self.readers.fence(id, &reason);
-        self.fenced.entry(id).or_insert(reason);
+    pub fn fence(&mut self, id: DatabaseId, corruption: Corruption) {
+        tracing::error!(database = %id, reason = corruption.reason, "database is corrupt; taking it out of service on this replica");
+        self.readers.fence(id, &corruption.reason);
+        self.fenced.entry(id).or_insert(corruption);
         self.failures.unsynced.remove(&id);
         self.clear_failures(id);
         self.change(id, |record| {
@@ -515,7 +518,7 @@ impl Scheduler {
             // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
             let is_large = |id: &DatabaseId| self.record(*id).is_some_and(|it| it.bytes >= QUEUED_BYTES_MAX / 2);
             for id in self.failures.out_of_service().filter(is_large).collect::<Vec<_>>() {
-                self.fence(id, "too many writes arrived while it was out of service".to_owned());
+                self.fence(id, "too many writes arrived while it was out of service".to_owned().into());
             }
             self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
         }

@@ -67,8 +67,9 @@ fn bit_flip_is_reported_and_never_copied() {
         let rejected = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
         assert_eq!(rejected.unwrap_err().code, Code::DatabaseFenced, "page {page}");
         let copied = readers.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
-        assert!(matches!(copied, Err(crate::SnapshotError::Corrupt { .. })), "page {page}: {copied:?}");
-        assert_eq!(lab.engine().take_corrupt(), [(id, format!("checksum mismatch in page {}", page + 1))]);
+        assert!(matches!(copied, Err(crate::DatabaseError::Corrupt(_))), "page {page}: {copied:?}");
+        let reported: Vec<_> = lab.engine().take_corrupt().into_iter().map(|(id, it)| (id, it.reason)).collect();
+        assert_eq!(reported, [(id, format!("checksum mismatch in page {}", page + 1))]);
         drop(readers);
         lab.engine = None;
         let path = crate::database::path(&lab.databases(), id);

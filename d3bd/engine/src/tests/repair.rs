@@ -62,7 +62,7 @@ fn copy_from(healthy: Lab, lab: &Lab, id: DatabaseId, after: Slot, upto: usize) 
     healthy.log.truncate(upto);
     healthy.catch_up(100);
     let copy = lab.databases().join("copy.tmp");
-    healthy.engine().readers().copy_database(id, after, &copy, &mut |_| Ok(())).unwrap();
+    healthy.engine().readers().copy_database(id, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
     (healthy, copy)
 }
 

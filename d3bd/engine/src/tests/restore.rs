@@ -30,14 +30,13 @@ pub(super) fn back_up(from: &mut Lab, to: &mut Lab) -> BlobReference {
     let directory = directory_in_memory();
     let path = |id: DatabaseId| directory.path().join(id.to_string());
     let mut pace = |_| Ok(());
-    let (catalogue, listed) = source.copy_catalogue(&path(DatabaseId::catalogue()), &mut pace).unwrap();
-    let catalogue = to.blob(&fs::read(path(catalogue.id)).unwrap());
     let mut databases = Vec::new();
-    for one in listed {
-        let copied = source.copy(&one, &path(one.id()), |_| false, &mut pace).unwrap();
-        let file = to.blob(&fs::read(path(one.id())).unwrap());
-        databases.push(RestoredDatabase { id: copied.id, name: copied.name, file });
+    for (one, image) in source.images().unwrap() {
+        source.copy(&one, image.unwrap(), &path(one.id), &mut pace).unwrap();
+        let file = to.blob(&fs::read(path(one.id)).unwrap());
+        databases.push(RestoredDatabase { id: one.id, name: one.name, file });
     }
+    let catalogue = databases.remove(0).file;
     let manifest = RestoreManifest { cluster: String::new(), slot: source.slot(), catalogue, databases, media: vec![] };
     to.blob(&manifest.encode())
 }

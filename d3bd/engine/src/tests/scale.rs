@@ -158,7 +158,7 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
     readers.accounts().unwrap();
     let (id, _) = catalogue_result(&run(&mut lab, None, create("shop")));
     let copy = lab.directory.path().join("copy");
-    readers.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap();
+    readers.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
     let copy = lab.blob(&fs::read(copy).unwrap());
     let restore = |db: &str, origin| CatalogueChange::RestoreDatabase {
         name: name(db),

@@ -175,6 +175,6 @@ fn comparison_pins_state_at_its_slot_without_side_effects() {
     let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
     let expected = stopped.engine().readers().scrub(id, &pace);
     assert!(matches!(expected, Scrubbed::Intact { slot: Slot(5), .. }), "{expected:?}");
-    snapshots.try_iter().for_each(|snapshot| assert_eq!(snapshot.scrub(&readers, &pace), expected));
+    snapshots.try_iter().for_each(|snapshot| assert_eq!(readers.scrub_pinned(snapshot, &pace), expected));
     assert_eq!(readers.comparisons.in_flight(), 0);
 }

@@ -186,9 +186,8 @@ fn check_snapshot_is_continued(mut lab: Lab) {
     fs::create_dir(&copies).unwrap();
     let path = |id: DatabaseId| crate::database::path(&copies, id);
     let mut pace = |_: u64| Ok(());
-    let (_, listed) = source.copy_catalogue(&path(DatabaseId::catalogue()), &mut pace).unwrap();
-    for one in &listed {
-        source.copy(one, &path(one.id()), |_| false, &mut pace).unwrap();
+    for (one, image) in source.images().unwrap() {
+        source.copy(&one, image.unwrap(), &path(one.id), &mut pace).unwrap();
     }
     drop(source);
     lab.catch_up(100);

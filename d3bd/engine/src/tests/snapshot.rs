@@ -2,9 +2,8 @@
 
 use super::crash::content;
 use super::*;
-use crate::SnapshotError;
+use crate::DatabaseError;
 use crate::database::Database;
-use crate::image::snapshot::Copied;
 
 /// Appends entries that create, write, alter, replace and drop databases. Each database takes several steps to copy.
 fn busy(lab: &mut Lab) {
@@ -36,6 +35,12 @@ fn busy(lab: &mut Lab) {
     }
 }
 
+struct Copied {
+    id: DatabaseId,
+    slot: Slot,
+    fingerprint: Fingerprint,
+}
+
 struct TakenSnapshot {
     slot: Slot,
     copies: Vec<Copied>,
@@ -45,7 +50,7 @@ struct TakenSnapshot {
 }
 
 /// Takes a snapshot of a lab, calling `at_boundary` between steps.
-fn take(lab: &mut Lab, at_boundary: &mut dyn FnMut(usize, &mut Lab)) -> Result<TakenSnapshot, SnapshotError> {
+fn take(lab: &mut Lab, at_boundary: &mut dyn FnMut(usize, &mut Lab)) -> Result<TakenSnapshot, DatabaseError> {
     let source = lab.engine().begin_snapshot().unwrap();
     let directory = directory_in_memory();
     let mut boundaries = 0;
@@ -59,11 +64,12 @@ fn take(lab: &mut Lab, at_boundary: &mut dyn FnMut(usize, &mut Lab)) -> Result<T
         boundary(lab);
         Ok(())
     };
-    let (catalogue, listed) = source.copy_catalogue(&to(DatabaseId::catalogue()), &mut pace)?;
-    let mut copies = vec![catalogue];
-    for one in listed {
+    let mut copies = Vec::new();
+    for (one, image) in source.images()? {
+        let image = image?;
+        copies.push(Copied { id: one.id, slot: image.slot(), fingerprint: image.fingerprint() });
+        source.copy(&one, image, &to(one.id), &mut pace)?;
         pace(0).unwrap();
-        copies.push(source.copy(&one, &to(one.id()), |_| false, &mut pace)?);
     }
     let slot = source.slot();
     drop(source);
@@ -201,21 +207,22 @@ fn each_copy_is_one_file_and_its_checksums() {
 }
 
 #[test]
-fn known_databases_are_not_copied_and_abandoned_copies_stop() {
+fn images_identify_known_databases_and_abandoned_copies_stop() {
     let mut lab = Lab::with_database("shop");
     lab.one(sql("shop", &["CREATE TABLE t AS SELECT zeroblob(100000) AS x"]));
     let source = lab.engine().begin_snapshot().unwrap();
     let to = |name: &str| lab.directory.path().join(name);
-    let (_, listed) = source.copy_catalogue(&to("catalogue"), &mut |_| Ok(())).unwrap();
-    let copied = source.copy(&listed[0], &to("known"), |slot| slot == Slot(2), &mut |_| Ok(())).unwrap();
-    assert_eq!((copied.written, copied.slot, to("known").exists()), (false, Slot(2), false));
+    let (listed, image) = source.images().unwrap().nth(1).unwrap();
+    let image = image.unwrap();
+    assert_eq!(image.slot(), Slot(2));
+    assert!(source.may_reuse(listed.id) && !source.may_reuse(DatabaseId::catalogue()));
     let mut steps = 0;
     let mut stop = |_| {
         steps += 1;
         if steps == 3 { Err(std::io::ErrorKind::Interrupted.into()) } else { Ok(()) }
     };
-    let abandoned = source.copy(&listed[0], &to("abandoned"), |_| false, &mut stop);
-    assert!(matches!(abandoned, Err(SnapshotError::Abandoned(_))), "{abandoned:?}");
+    let abandoned = source.copy(&listed, image, &to("abandoned"), &mut stop);
+    assert!(matches!(abandoned, Err(DatabaseError::Io(_))), "{abandoned:?}");
     assert_eq!(steps, 3);
 }
 
@@ -233,7 +240,7 @@ fn does_not_copy_corrupt_database() {
     check_code(&lab.one(sql("gone", &["SELECT 1"])), Code::DatabaseFenced);
     fs::write(&path, intact).unwrap();
     let taken = take(&mut lab, &mut |_, _| ());
-    assert!(matches!(taken, Err(SnapshotError::Corrupt { database, .. }) if database == gone));
+    assert!(matches!(taken, Err(DatabaseError::Corrupt (it)) if it.reason.starts_with("database gone ")));
     // Once it is dropped, a snapshot succeeds.
     lab.one(delete("gone"));
     take(&mut lab, &mut |_, _| ()).unwrap();
@@ -255,5 +262,5 @@ fn does_not_copy_corrupt_database() {
     fs::write(&path, bytes).unwrap();
     lab.restart();
     let taken = take(&mut lab, &mut |_, _| ());
-    assert!(matches!(taken, Err(SnapshotError::Corrupt { database, .. }) if database == id));
+    assert!(matches!(taken, Err(DatabaseError::Corrupt (it)) if it.reason.starts_with("database shop ")));
 }

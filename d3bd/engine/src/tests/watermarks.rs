@@ -5,7 +5,7 @@ use d3b_sqlite::wal::log_path;
 
 use super::*;
 use crate::scrub::{ScrubPace, Scrubbed};
-use crate::{ReplayError, SnapshotError};
+use crate::{DatabaseError, ReplayError};
 
 const ROWS: i64 = 20;
 const INSERT: &[&str] = &["INSERT INTO t VALUES(random())"];
@@ -102,7 +102,7 @@ fn regressed_file_serves_nothing() {
         let overlay = readers.overlay(&db, true, Counters::default(), EXECUTION);
         assert_eq!(overlay.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
         let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
-        assert!(matches!(copied, Err(SnapshotError::Corrupt { .. })), "{copied:?}");
+        assert!(matches!(copied, Err(DatabaseError::Corrupt(_))), "{copied:?}");
         assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Skipped(_)));
         assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::FingerprintRead::Unserved)]));
         check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
@@ -249,10 +249,11 @@ fn rejects_snapshot_with_stale_copy() {
     let (mut lab, id, _) = filled();
     let restored = TempDir::new().unwrap();
     let path = |id| crate::database::path(restored.path(), id);
-    lab.engine().readers().copy_database(id, Slot::ZERO, &path(id), &mut |_| Ok(())).unwrap();
+    lab.engine().readers().copy_database(id, Slot::ZERO, &path(id), &mut |_| Ok(())).unwrap().unwrap();
     lab.one(sql("shop", INSERT));
     let source = lab.engine().begin_snapshot().unwrap();
-    source.copy_catalogue(&path(DatabaseId::catalogue()), &mut |_| Ok(())).unwrap();
+    let (catalogue, image) = source.images().unwrap().next().unwrap();
+    source.copy(&catalogue, image.unwrap(), &path(DatabaseId::catalogue()), &mut |_| Ok(())).unwrap();
     lab.restart_from(restored.path());
     check_unreadable(&mut lab);
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_driver::{Event, RepairFailure};
 use d3b_engine::release::reindex_file;
-use d3b_engine::{Fingerprint, Readers, SnapshotError, checksum};
+use d3b_engine::{DatabaseError, Fingerprint, Readers, checksum};
 use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HOST;
@@ -95,11 +95,12 @@ impl Copier {
             Ok(())
         };
         match self.readers.copy_database(id, after, &to.0, &mut pace) {
-            Ok(()) => match self.blobs.import_database(&to.0, &mut pace) {
+            Ok(None) => CopyResponse::Failed(format!("database {id} is not available for copying")),
+            Ok(Some(_)) => match self.blobs.import_database(&to.0, &mut pace) {
                 Ok((reference, _pin)) => CopyResponse::Blob(reference),
                 Err(error) => CopyResponse::Failed(error.to_string()),
             },
-            Err(corrupt @ SnapshotError::Corrupt { .. }) => CopyResponse::Corrupt(corrupt.to_string()),
+            Err(DatabaseError::Corrupt(corrupt)) => CopyResponse::Corrupt(corrupt.to_string()),
             Err(error) => CopyResponse::Failed(with_causes(&error)),
         }
     }

@@ -4,7 +4,6 @@
 //! backup. The file then travels like an upload, and media files are shared by digest. The log has no entry "copy this
 //! database", because in a snapshot the source may be ahead of that entry.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use d3b::api::branches::{BranchInfo, FormerNameInfo, LineageInfo, RecoveryWindow};
@@ -17,16 +16,16 @@ use d3b::{
 };
 use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_engine::reader::{Demand, LineageReader};
-use d3b_engine::{CheckError, LiveDatabase, Readers, SnapshotError};
+use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::api::{MEDIA_MAX, OFFERS_MAX};
 use super::{RestoreTarget, replay};
-use crate::error::{io_error, with_causes};
+use crate::error::io_error;
 use crate::services::catalogue::databases::{fence_catalogue, file_id};
 use crate::services::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, acquire_permit};
 use crate::storage::blobs::{BlobPin, BlobStore};
-use crate::storage::copies::TempFile;
+use crate::storage::copies::{TempFile, copy_error};
 use crate::tasks::blocking::{blocking, on_own_thread};
 
 /// How often a request checks whether the backup has caught up.
@@ -283,15 +282,18 @@ impl BranchApi<'_> {
     async fn copy_current(self, id: DatabaseId, deadline: Instant) -> Result<DatabaseCopy, ApiError> {
         self.on_copy_thread(deadline, move |readers, blobs| {
             let time_ms = now_ms();
-            let copy = copy_file(readers, blobs, id)?;
-            let mut media = BTreeMap::new();
-            d3b_engine::media_of_file(&copy.0, &mut |file| _ = media.insert(file.digest, file))
-                .map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-            let mut pins: Vec<BlobPin> = media.keys().map(|digest| blobs.pin(digest)).collect();
+            let copy = TempFile::new(blobs);
+            let copied = readers.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
+            if let Err(DatabaseError::Corrupt(_)) = copied {
+                readers.suspect(id);
+            }
+            let gone = || ApiError::new(Code::Conflict, "the database was replaced or dropped in the meantime");
+            let media = copied.map_err(copy_error)?.ok_or_else(gone)?;
+            let mut pins: Vec<BlobPin> = media.iter().map(|file| blobs.pin(&file.digest)).collect();
             d3b_engine::check_restorable(&copy.0, id).map_err(CheckError::into_rejection)?;
             let (file, pin) = blobs.import_database(&copy.0, &mut |_| Ok(())).map_err(io_error)?;
             pins.push(pin);
-            Ok(DatabaseCopy { id, file, media: media.into_values().collect(), time_ms, _pins: pins })
+            Ok(DatabaseCopy { id, file, media, time_ms, _pins: pins })
         })
         .await
     }
@@ -388,23 +390,6 @@ impl BranchApi<'_> {
 
 fn author_of(options: &WriteOptions) -> Result<Author, ApiError> {
     options.author.clone().map_err(|error| *error)
-}
-
-/// Copies and verifies a database. Blocks.
-fn copy_file(readers: &Readers, blobs: &BlobStore, id: DatabaseId) -> Result<TempFile, ApiError> {
-    let copy = TempFile::new(blobs);
-    let copied = readers.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
-    copied.map(|()| copy).map_err(|error| match error {
-        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_error(error),
-        SnapshotError::Corrupt { .. } => {
-            readers.suspect(id);
-            ApiError::new(Code::DatabaseFenced, error.to_string())
-        }
-        SnapshotError::NotReady(_) => {
-            ApiError::new(Code::Conflict, "the database was replaced or dropped in the meantime")
-        }
-        SnapshotError::Sqlite { .. } => ApiError::new(Code::NotReady, with_causes(&error)),
-    })
 }
 
 /// Returns the name that `db` had at `point`, and the plan to restore it. `newest` is the last slot of the cluster's log.

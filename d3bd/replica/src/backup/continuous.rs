@@ -3,7 +3,6 @@
 //! new leader would need.
 
 use std::cell::Cell;
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +15,7 @@ use d3b::backoff::Backoff;
 use d3b::command::{Kind, Target};
 use d3b::sink::SinkChange;
 use d3b::{ApiError, BlobReference, CatalogueOperation, Code, Operation, ReplicaId, Slot, command};
-use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
+use d3b_backup::archive::{Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
 use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
@@ -27,13 +26,12 @@ use d3b_paxos::types::{Ballot, Payload, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::backup::{self, BackupContext, CopySink};
+use crate::backup::{self, BackupContext};
 use crate::error::io_error;
 use crate::services::cluster::backup_status::{LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 use crate::services::{Handle, stopping};
 use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
-use crate::storage::copies::TempFile;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
 use crate::tasks::process::Stop;
@@ -427,7 +425,6 @@ impl DatabaseSource for Term {
         let whole = !self.found_corruption.load(Ordering::Relaxed);
         let (mut source, request) =
             self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
-        source.source.compute_digests();
         let parts = self.handle.parts();
         let context = BackupContext {
             log: &parts.log,
@@ -435,52 +432,21 @@ impl DatabaseSource for Term {
             readers: &parts.readers,
             abandoned: &|| self.has_ended(),
         };
-        let header = backup::copy_all(&mut source, request, &context, &mut BucketSink::new(upload, &self.handle));
+        let previous = upload.previous.into_iter().flat_map(|list| &list.header.databases);
+        let intact = previous.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
+        let earlier = intact.map(|it| (it.id.as_str(), it)).collect();
+        // Each copy is uploaded immediately, so that only one is on disk at a time.
+        let header = backup::copy_all(&mut source, request, &context, Some(&earlier), &mut |copy| {
+            let _pins: Vec<_> = copy.media.iter().map(|blob| context.blobs.pin(&blob.digest)).collect();
+            let content: &mut dyn Read = match &copy.file {
+                Some(file) => &mut File::open(&file.0).map_err(io_error)?,
+                None => &mut io::empty(),
+            };
+            let db = Some(&*copy.database.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
+            upload.add(db, copy.database.file.into(), content, &copy.media)
+        });
         let is_corrupt = header.as_ref().is_err_and(|error| error.code == Code::DatabaseFenced);
         self.found_corruption.store(is_corrupt, Ordering::Relaxed);
         header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
-    }
-}
-
-/// Uploads each copy immediately, so that only one is on disk at a time.
-struct BucketSink<'a, 'u> {
-    upload: &'a mut SnapshotUpload<'u>,
-    handle: &'a Handle,
-    /// The previous snapshot's databases that are still in the store, with their media files, by database ID.
-    earlier: HashMap<&'u str, (&'u ArchivedDatabase, Vec<BlobReference>)>,
-}
-
-impl<'a, 'u> BucketSink<'a, 'u> {
-    fn new(upload: &'a mut SnapshotUpload<'u>, handle: &'a Handle) -> BucketSink<'a, 'u> {
-        let mut media: HashMap<_, Vec<_>> = HashMap::new();
-        for file in upload.previous.into_iter().flat_map(|list| &list.files).filter(|file| file.is_media) {
-            media.entry(file.db.as_deref()).or_default().push(file.blob);
-        }
-        let databases = upload.previous.into_iter().flat_map(|list| &list.header.databases);
-        let intact = databases.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
-        let earlier =
-            intact.map(|it| (&*it.id, (it, media.get(&Some(&*it.name)).cloned().unwrap_or_default()))).collect();
-        BucketSink { upload, handle, earlier }
-    }
-}
-
-impl CopySink for BucketSink<'_, '_> {
-    fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)> {
-        self.earlier.get(id).map(|(database, media)| ((*database).clone(), media.clone()))
-    }
-
-    fn add(
-        &mut self,
-        of: &ArchivedDatabase,
-        copy: Option<TempFile>,
-        media: Vec<BlobReference>,
-    ) -> Result<(), ApiError> {
-        let _pins: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.pin(&blob.digest)).collect();
-        let content: &mut dyn Read = match &copy {
-            Some(copy) => &mut File::open(&copy.0).map_err(io_error)?,
-            None => &mut io::empty(),
-        };
-        let db = Some(&*of.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
-        self.upload.add(db, of.file.into(), content, &media)
     }
 }

@@ -1,21 +1,19 @@
 //! Creates a backup: copies all databases, then streams them with the blobs and the log as one archive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
 use std::time::SystemTime;
 
 use d3b::api::CorruptDatabase;
 use d3b::{ApiError, BlobReference, Code, Digest, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
-use d3b_engine::snapshot::Copied;
-use d3b_engine::{Readers, SnapshotError};
+use d3b_engine::snapshot::Listed;
+use d3b_engine::{Corruption, DatabaseError, DatabaseImage, Readers, SnapshotSource};
 
 use super::records;
-use crate::error::io_error;
 use crate::storage::blobs::{BlobPin, BlobStore};
-use crate::storage::copies::{self, TempFile};
+use crate::storage::copies::{self, TempFile, copy_error};
 use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::{LogError, LogReader};
@@ -68,11 +66,13 @@ pub(crate) fn prepare(
     context: &BackupContext<'_>,
     fetch: &dyn Fn(BlobReference) -> Result<(), String>,
 ) -> Result<PreparedBackup, ApiError> {
-    let mut copies = Copies::default();
-    let header = copy_all(&mut backup, request, context, &mut copies)?;
-    let Copies { files, media } = copies;
-    let mut needed: BTreeMap<Digest, (u64, BlobNeed)> =
-        media.into_iter().map(|(digest, size)| (digest, (size, BlobNeed::Media))).collect();
+    let mut files = Vec::new();
+    let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
+    let header = copy_all(&mut backup, request, context, None, &mut |copy| {
+        files.extend(copy.file);
+        needed.extend(copy.media.iter().map(|blob| (blob.digest, (blob.size, BlobNeed::Media))));
+        Ok(())
+    })?;
     let mut pins: Vec<_> = needed.keys().map(|digest| context.blobs.pin(digest)).collect();
     let first = scan(context, Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
         let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
@@ -132,73 +132,46 @@ fn internal(detail: String) -> ApiError {
     ApiError::new(Code::NotReady, detail).with_hint("use another replica")
 }
 
-fn fenced(detail: String) -> ApiError {
-    ApiError::new(Code::DatabaseFenced, detail)
-        .with_hint("another replica may have an intact copy; without whole=true, the database is omitted")
+fn not_copied(error: DatabaseError) -> ApiError {
+    let hint = "another replica may have an intact copy; without whole=true, the database is omitted";
+    if let DatabaseError::Corrupt(_) = error { copy_error(error).with_hint(hint) } else { copy_error(error) }
 }
 
-/// Receives the database copies of a backup.
-pub(crate) trait CopySink {
-    /// Returns an earlier copy of a database and its media files, if the sink still has one.
-    fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)>;
-    /// Adds a database. `copy` is `None` if the earlier copy is still current.
-    fn add(&mut self, of: &ArchivedDatabase, copy: Option<TempFile>, media: Vec<BlobReference>)
-    -> Result<(), ApiError>;
+/// A database of a backup.
+pub(crate) struct BackupCopy {
+    pub(crate) database: ArchivedDatabase,
+    /// `None` if the earlier copy is still current.
+    pub(crate) file: Option<TempFile>,
+    pub(crate) media: Vec<BlobReference>,
 }
 
-/// Collects the copies for an archive.
-#[derive(Default)]
-struct Copies {
-    files: Vec<TempFile>,
-    /// The media files of these databases, with their sizes.
-    media: BTreeMap<Digest, u64>,
-}
+/// The copies that an incremental backup already has, by database ID.
+pub(crate) type EarlierCopies<'a> = HashMap<&'a str, &'a ArchivedDatabase>;
 
-impl CopySink for Copies {
-    fn earlier(&self, _id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)> {
-        None
-    }
-
-    fn add(
-        &mut self,
-        _of: &ArchivedDatabase,
-        copy: Option<TempFile>,
-        media: Vec<BlobReference>,
-    ) -> Result<(), ApiError> {
-        self.files.extend(copy);
-        self.media.extend(media.iter().map(|blob| (blob.digest, blob.size)));
-        Ok(())
-    }
-}
-
-/// Copies all databases and returns the archive header, without blobs. Blocks.
+/// Passes a copy of each database to `add`, and returns the archive header, without blobs. `earlier` is set for an incremental
+/// backup. Blocks.
 pub(crate) fn copy_all(
     backup: &mut BackupSource,
     request: BackupRequest,
     context: &BackupContext<'_>,
-    sink: &mut dyn CopySink,
+    earlier: Option<&EarlierCopies<'_>>,
+    add: &mut dyn FnMut(BackupCopy) -> Result<(), ApiError>,
 ) -> Result<Header, ApiError> {
-    if !request.whole {
-        backup.source.accept_corrupt();
-    }
+    backup.source.accepts_corrupt = !request.whole;
     let source = &backup.source;
-    let mut listed = Vec::new();
-    let catalogue = copy_one(context, sink, None, |to, _, pace| {
-        let copied;
-        (copied, listed) = source.copy_catalogue(to, pace)?;
-        Ok(copied)
-    })?;
-    let mut databases = vec![catalogue];
+    let mut databases = Vec::new();
     let mut left_out = Vec::new();
-    for one in &listed {
-        let id = one.id().to_string();
-        match copy_one(context, sink, Some(&id), |to, known, pace| source.copy(one, to, |at| Some(at.0) == known, pace))
-        {
-            Err(error) if !request.whole && error.code == Code::DatabaseFenced => {
-                tracing::warn!(error = error.detail, "database omitted from the backup");
-                left_out.push(CorruptDatabase { id, name: one.name().to_string(), problem: error.detail });
+    for (listed, image) in source.images().map_err(not_copied)? {
+        match image.and_then(|image| copy_one(source, &listed, image, context, earlier)) {
+            Ok(copy) => {
+                databases.push(copy.database.clone());
+                add(copy)?;
             }
-            copied => databases.push(copied?),
+            Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
+                tracing::warn!(error = problem, "database omitted from the backup");
+                left_out.push(CorruptDatabase { id: listed.id.to_string(), name: listed.name.to_string(), problem });
+            }
+            Err(error) => return Err(not_copied(error)),
         }
     }
     // No copy contains an entry above `slot`, and the log holds every entry up to there.
@@ -227,47 +200,37 @@ pub(crate) fn copy_all(
     })
 }
 
-/// Copies one database. `copy` receives the slot of the earlier copy, and skips copying if the database is still at
-/// that slot.
+/// Copies one database, unless its earlier copy has the same contents.
 fn copy_one(
+    source: &SnapshotSource,
+    listed: &Listed,
+    image: DatabaseImage,
     context: &BackupContext<'_>,
-    sink: &mut dyn CopySink,
-    id: Option<&str>,
-    mut copy: impl FnMut(&Path, Option<u64>, d3b_engine::snapshot::Pace<'_>) -> Result<Copied, SnapshotError>,
-) -> Result<ArchivedDatabase, ApiError> {
-    let to = TempFile::new(context.blobs);
+    earlier: Option<&EarlierCopies<'_>>,
+) -> Result<BackupCopy, DatabaseError> {
     let unlimited = RateLimiter::new(0);
     let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
-    let earlier = id.and_then(|id| sink.earlier(id));
-    let copied = copy(&to.0, earlier.as_ref().map(|(it, _)| it.slot), &mut pace).map_err(|error| match error {
-        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_error(error),
-        SnapshotError::Corrupt { .. } => fenced(error.to_string()),
-        other => internal(crate::error::with_causes(&other)),
-    })?;
-    let fingerprint = copied.fingerprint.to_string();
-    let contents = copied.digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest)));
-    match earlier.filter(|_| !copied.written) {
-        Some((earlier, media))
-            if earlier.fingerprint == fingerprint && contents.is_some() && earlier.contents == contents =>
-        {
-            // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
-            let earlier = ArchivedDatabase { name: copied.name.to_string(), ..earlier };
-            return sink.add(&earlier, None, media).map(|()| earlier);
-        }
-        // The earlier copy came from a replica that has since been repaired.
-        Some(_) => return copy_one(context, sink, None, copy),
-        None => {}
+    let id = listed.id.to_string();
+    let name = listed.name.to_string();
+    let slot = image.slot().0;
+    let fingerprint = image.fingerprint().to_string();
+    let media = image.media()?;
+    // The earlier copy may have come from a replica that has since been repaired.
+    let contents = earlier.and_then(|_| image.digest(&mut pace)).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+    if let Some(&earlier) = earlier.and_then(|earlier| earlier.get(id.as_str()))
+        && source.may_reuse(listed.id)
+        && contents.is_some()
+        && (earlier.slot, &earlier.fingerprint, &earlier.contents) == (slot, &fingerprint, &contents)
+    {
+        // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
+        return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media });
     }
-    let mut media = Vec::new();
-    d3b_engine::media_of_file(&to.0, &mut |reference| media.push(reference))
-        .map_err(|error| fenced(format!("cannot list the media files of {}: {error}", copied.name)))?;
-    let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_error)?;
+    let to = TempFile::new(context.blobs);
+    let damage = source.copy(listed, image, &to.0, &mut pace)?;
+    let hasher = hash_database(&to.0, &mut |_| pace(0))?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
-    let name = copied.name.to_string();
-    let id = copied.id.to_string();
-    let database =
-        ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, contents, damage: copied.corruption, file };
-    sink.add(&database, Some(to), media).map(|()| database)
+    let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
+    Ok(BackupCopy { database, file: Some(to), media })
 }
 
 /// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.

@@ -21,7 +21,7 @@ mod records;
 mod replay;
 mod unpack;
 
-pub(crate) use create::{BackupContext, BackupRequest, CopySink, PreparedBackup, copy_all, prepare};
+pub(crate) use create::{BackupContext, BackupRequest, PreparedBackup, copy_all, prepare};
 pub use replay::RestoreTarget;
 pub(crate) use replay::{RestoredFiles, replay};
 pub(crate) use unpack::Unpacked;

@@ -1,16 +1,17 @@
 //! Brings an archive's databases to a common slot by applying the archived log, see [`Replay`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use d3b::access::Accounts;
 use d3b::api::CorruptDatabase;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
 use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Slot};
-use d3b_engine::snapshot::leave_out;
+use d3b_backup::archive::ArchivedDatabase;
+use d3b_engine::snapshot::{Listed, leave_out};
 use d3b_engine::{
-    Blobs as _, CheckError, Fatal, Options, Replay, ReplayError, ReplayScope, SnapshotError, check_restorable, checksum,
+    Blobs as _, CheckError, DatabaseError, DatabaseImage, Fatal, Options, Replay, ReplayError, ReplayScope,
+    SnapshotSource, check_restorable, checksum,
 };
 use d3b_paxos::types::Payload;
 
@@ -85,8 +86,8 @@ pub(crate) fn replay(
         only.map(|name| replay.engine.readers().describe().database(name)).transpose().map_err(|rejection| {
             ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
         })?;
-    let restored = Collector { unpacked, store, pins: Vec::new() }.collect(replay, target, slot, time_ms)?;
-    Ok(RestoredFiles { owner: described.map(|database| database.owner).unwrap_or_default(), ..restored })
+    let owner = described.map(|database| database.owner).unwrap_or_default();
+    Collector { unpacked, store, pins: Vec::new() }.collect(replay, target, slot, time_ms, owner)
 }
 
 fn corrupt(reason: &str) -> ApiError {
@@ -246,6 +247,7 @@ impl Collector<'_> {
         target: &RestoreTarget,
         slot: Slot,
         time_ms: u64,
+        owner: String,
     ) -> Result<RestoredFiles, ApiError> {
         let Replay { mut engine, mismatches } = replay;
         let only = target.database.as_ref().map(|(name, _)| name);
@@ -260,66 +262,43 @@ impl Collector<'_> {
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         // No connection may be open when a file is moved.
         drop(engine);
-        source.accept_corrupt();
+        source.accepts_corrupt = true;
+        let path = self.unpacked.copies().join("catalogue");
+        let mut images = source.images().map_err(copy_error)?;
+        let (listed, image) = images.next().expect("the catalogue comes first");
         let mut pace = |bytes| self.store.space()?.for_file(bytes);
-        let copies = self.unpacked.copies();
-        let path = copies.join("catalogue");
-        let (_, listed) = source.copy_catalogue(&path, &mut pace).map_err(copy_error)?;
+        image.and_then(|image| source.copy(&listed, image, &path, &mut pace)).map_err(copy_error)?;
         let mut databases = Vec::new();
         let mut left_out = Vec::new();
         let mut ids = Vec::new();
         let staged = self.unpacked.header.databases.iter().filter(|it| self.unpacked.is_staged(&it.file.sha256));
-        let staged: BTreeMap<_, _> = staged.map(|it| (&it.id, it)).collect();
+        let staged: BTreeMap<_, _> = staged.filter(|_| only.is_none()).map(|it| (&it.id, it)).collect();
         let mut media = BTreeMap::new();
-        for one in listed.into_iter().filter(|one| only.is_none_or(|name| name == one.name())) {
-            let id = one.id().to_string();
-            let path = copies.join(&id);
-            let known = staged.get(&id);
-            let mut pace = |bytes| self.store.space()?.for_file(bytes);
-            let copied = source.copy(
-                &one,
-                &path,
-                |slot| only.is_none() && known.is_some_and(|known| known.slot == slot.0),
-                &mut pace,
-            );
-            // If no entry changed the database, the staged file is the result. Its working copy is validated instead.
-            let unchanged = known.filter(|_| copied.as_ref().is_ok_and(|copied| !copied.written));
-            let working = self.unpacked.databases().join(format!("{id}.sqlite3"));
-            if unchanged.is_some() {
-                checksum::rename(&working, &path).map_err(io_error)?;
+        for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
+            let id = listed.id.to_string();
+            let stored = image.and_then(|image| match refused(listed.id) {
+                Some(mismatch) => Err(DatabaseError::Corrupt(mismatch.into())),
+                None => Ok((image.media()?, self.store_database(&source, &listed, image, staged.get(&id).copied())?)),
+            });
+            match stored {
+                Ok((files, file)) => {
+                    media.extend(files.into_iter().map(|file| (file.digest, file)));
+                    databases.push(RestoredDatabase { id: listed.id, name: listed.name, file });
+                }
+                Err(DatabaseError::Corrupt(corruption)) => {
+                    // The backup may have recorded a more specific reason.
+                    let known = self.unpacked.header.left_out.iter().find(|known| known.id == id);
+                    let problem = known.map_or(corruption.reason, |known| known.problem.clone());
+                    left_out.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
+                    ids.push(listed.id);
+                }
+                Err(error) => return Err(copy_error(error)),
             }
-            let problem = match (copied, refused(one.id())) {
-                (Ok(_), Some(mismatch)) => mismatch,
-                (Ok(_), None) => match check_restorable(&path, one.id()) {
-                    Ok(()) => {
-                        d3b_engine::media_of_file(&path, &mut |file| _ = media.insert(file.digest, file))
-                            .map_err(|error| corrupt(&error.to_string()))?;
-                        let file = match unchanged {
-                            Some(known) => self.pin(known.file.into()),
-                            None => self.add(self.store.import_database(&path, &mut |_| Ok(())))?,
-                        };
-                        // Free the disk space early.
-                        checksum::discard(&path);
-                        checksum::discard(&working);
-                        databases.push(RestoredDatabase { id: one.id(), name: one.name().clone(), file });
-                        continue;
-                    }
-                    Err(CheckError::Rejected(rejection)) => rejection.detail,
-                    Err(local) => return Err(local.into_rejection().into()),
-                },
-                (Err(corrupt @ SnapshotError::Corrupt { .. }), _) => corrupt.to_string(),
-                (Err(error), _) => return Err(copy_error(error)),
-            };
-            let name = one.name().to_string();
-            // The backup may have recorded a more specific reason.
-            let known = self.unpacked.header.left_out.iter().find(|known| known.id == id);
-            left_out.push(CorruptDatabase { problem: known.map_or(problem, |known| known.problem.clone()), id, name });
-            ids.push(one.id());
         }
         if !ids.is_empty() {
-            leave_out(&path, &ids).map_err(|error| corrupt(&error.to_string()))?;
+            leave_out(&path, &ids).map_err(copy_error)?;
         }
-        let catalogue = self.add(self.store.import_database(&path, &mut |_| Ok(())))?;
+        let catalogue = self.keep(self.store.import_database(&path, &mut |_| Ok(())).map_err(io_error)?);
         let media: Vec<BlobReference> = media.into_values().collect();
         for reference in &media {
             let path = self.unpacked.path(&reference.digest).ok_or_else(|| {
@@ -329,8 +308,9 @@ impl Collector<'_> {
                 );
                 ApiError::new(Code::NotFound, detail).with_hint("try a different slot")
             })?;
-            let is_staged = self.unpacked.is_staged(&reference.digest);
-            if *reference != if is_staged { self.pin(*reference) } else { self.import(&path)? } {
+            if self.unpacked.is_staged(&reference.digest) {
+                self.pins.push(self.store.pin(&reference.digest));
+            } else if *reference != self.keep(self.store.import(&path, &mut |_| Ok(())).map_err(io_error)?) {
                 return Err(corrupt("a media file's size does not match its database record"));
             }
         }
@@ -349,39 +329,51 @@ impl Collector<'_> {
         let unverified = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
-        let (reference, pin) = self.store.put(&manifest.encode()).map_err(io_error)?;
+        let reference = self.keep(self.store.put(&manifest.encode()).map_err(io_error)?);
+        Ok(RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins: self.pins })
+    }
+
+    /// Checks that a database can be restored, and moves it to the blob store. `staged` is its file there before the replay.
+    fn store_database(
+        &mut self,
+        source: &SnapshotSource,
+        listed: &Listed,
+        image: DatabaseImage,
+        staged: Option<&ArchivedDatabase>,
+    ) -> Result<BlobReference, DatabaseError> {
+        let path = self.unpacked.copies().join(listed.id.to_string());
+        let working = self.unpacked.databases().join(format!("{}.sqlite3", listed.id));
+        // If no entry changed the database, the staged file is the result. Its working copy is validated instead.
+        let unchanged = staged.filter(|staged| staged.slot == image.slot().0);
+        if unchanged.is_some() {
+            drop(image);
+            checksum::rename(&working, &path)?;
+        } else {
+            source.copy(listed, image, &path, &mut |bytes| self.store.space()?.for_file(bytes))?;
+        }
+        check_restorable(&path, listed.id).map_err(|error| match error {
+            CheckError::Rejected(rejection) => DatabaseError::Corrupt(rejection.detail.into()),
+            local => std::io::Error::other(local).into(),
+        })?;
+        let stored = match unchanged {
+            Some(staged) => (staged.file.into(), self.store.pin(&staged.file.sha256)),
+            None => self.store.import_database(&path, &mut |_| Ok(()))?,
+        };
+        // Free the disk space early.
+        checksum::discard(&path);
+        checksum::discard(&working);
+        Ok(self.keep(stored))
+    }
+
+    fn keep(&mut self, (reference, pin): (BlobReference, BlobPin)) -> BlobReference {
         self.pins.push(pin);
-        Ok(RestoredFiles {
-            manifest,
-            reference,
-            time_ms,
-            owner: String::new(),
-            accounts,
-            left_out,
-            unverified,
-            pins: self.pins,
-        })
-    }
-
-    fn pin(&mut self, file: BlobReference) -> BlobReference {
-        self.pins.push(self.store.pin(&file.digest));
-        file
-    }
-
-    fn import(&mut self, path: &Path) -> Result<BlobReference, ApiError> {
-        self.add(self.store.import(path, &mut |_| Ok(())))
-    }
-
-    fn add(&mut self, imported: std::io::Result<(BlobReference, BlobPin)>) -> Result<BlobReference, ApiError> {
-        let (reference, pin) = imported.map_err(io_error)?;
-        self.pins.push(pin);
-        Ok(reference)
+        reference
     }
 }
 
-fn copy_error(error: SnapshotError) -> ApiError {
+fn copy_error(error: DatabaseError) -> ApiError {
     match error {
-        SnapshotError::Io { source, .. } | SnapshotError::Abandoned(source) => io_error(source),
+        DatabaseError::Io(source) => io_error(source),
         other => corrupt(&crate::error::with_causes(&other)),
     }
 }

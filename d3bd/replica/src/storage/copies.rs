@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use d3b::{ApiError, Code};
+use d3b_engine::DatabaseError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::error::io_error;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::throttle::RateLimiter;
 
@@ -75,5 +78,16 @@ impl Drop for TempFile {
             path.push(suffix);
             let _ = std::fs::remove_file(path);
         }
+    }
+}
+
+/// Converts the error of a copy for the client that asked for it.
+pub(crate) fn copy_error(error: DatabaseError) -> ApiError {
+    match error {
+        DatabaseError::Corrupt(corruption) => ApiError::new(Code::DatabaseFenced, corruption.reason),
+        DatabaseError::Failed(error) => {
+            ApiError::new(Code::NotReady, format!("cannot copy a database: {error}")).with_hint("use another replica")
+        }
+        DatabaseError::Io(error) => io_error(error),
     }
 }

@@ -126,10 +126,10 @@ impl Comparer {
         std::thread::scope(|scope| {
             while !speed.stop.asked() {
                 let Ok(snapshot) = snapshots.recv_timeout(PAUSE) else { continue };
-                lock(&planner).note_compared(snapshot.database, snapshot.slot);
+                lock(&planner).note_compared(snapshot.database, snapshot.image.slot());
                 let scrub = || {
                     let snapshot = snapshot;
-                    report(&events, snapshot.database, snapshot.scrub(&readers, &pace));
+                    report(&events, snapshot.database, readers.scrub_pinned(snapshot, &pace));
                 };
                 if let Err(error) =
                     std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)

@@ -163,9 +163,8 @@ struct CompactFile(PathBuf);
 
 impl CompactFile {
     /// Removes any leftover from a failed attempt. SQLite would report it as an SQL error, which would become the outcome.
-    fn new(path: PathBuf) -> rusqlite::Result<CompactFile> {
-        if_exists(std::fs::remove_file(&path))
-            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+    fn new(path: PathBuf) -> std::io::Result<CompactFile> {
+        if_exists(std::fs::remove_file(&path))?;
         Ok(CompactFile(path))
     }
 }

@@ -103,7 +103,7 @@ pub fn checkpoint_all(directory: &Path, deadline: Instant) {
 }
 
 /// The error that this replica returns for a fenced database.
-pub(crate) fn fenced_rejection(reason: &str) -> Rejection {
+pub(crate) fn fenced_rejection(reason: impl std::fmt::Display) -> Rejection {
     Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {reason}")).with_hint(
         "try another replica; if none serves it, level=stale may still read the intact data; see \
              d3b-recovery(7)",

@@ -25,27 +25,12 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::summary::Summary;
 use crate::database::{self, Database, State};
-use crate::error::DatabaseError;
+use crate::error::{Corruption, CorruptionKind, DatabaseError};
 
 /// Maximum number of stored watermarks that are cached.
 const CACHED_MAX: usize = 32 * 1024;
 
 pub(crate) const ADD_WITH_MEDIA: &str = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_with_media(id) VALUES(?)";
-
-/// Prefix of the reason for which a regressed database is fenced. The reason is stored, so it identifies such a database after a
-/// restart too.
-const REGRESSED: &str = "its file has lost committed entries";
-
-/// Whether a database was fenced because its file has regressed.
-pub(crate) fn is_regression(reason: &str) -> bool {
-    reason.starts_with(REGRESSED)
-}
-
-/// Whether a replay may repair a database that was fenced for this reason. WAL corruption leaves the main file in an
-/// older, valid state. A replay must not lift any other fence, because it would reproduce the fault.
-pub(crate) fn is_replayable(reason: &str) -> bool {
-    [REGRESSED, checksum::MISMATCH_PREFIX, checksum::WAL_LOSS_PREFIX].iter().any(|prefix| reason.starts_with(prefix))
-}
 
 /// A committed state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,10 +152,12 @@ impl Watermarks {
             return Ok(());
         };
         self.lock().regressed.insert(id);
-        Err(DatabaseError::Corrupt(format!(
-            "{REGRESSED}: it opens at slot {}, but had reached slot {slot} (a corrupt or deleted WAL, or an old copy)",
+        let reason = format!(
+            "its file has lost committed entries: it opens at slot {}, but had reached slot {slot} \
+             (a corrupt or deleted WAL, or an old copy)",
             state.slot
-        )))
+        );
+        Err(DatabaseError::Corrupt(Corruption { kind: CorruptionKind::Regressed, reason }))
     }
 
     /// The watermark of a database, or `None` if it has none.
@@ -254,8 +241,7 @@ impl Watermarks {
     ///
     /// Same as [`Watermarks::check`].
     pub fn summarize(&self, id: DatabaseId) -> Result<Watermark, DatabaseError> {
-        let (connection, guard) = connection::open_reader(&self.path(id))?;
-        guard.set(Mode::Internal);
+        let (connection, _) = connection::open_reader(&self.path(id))?;
         connection.execute_batch("BEGIN")?;
         let state = self.check(id, &connection)?;
         let read = Watermark { summary: Some(Summary::read(&connection)?), ..state.into() };

@@ -345,7 +345,8 @@ fn check_content(connection: &Connection, internal: InternalTables, depth: Depth
     if let Some(id) = id {
         database::read_state(connection, id).map_err(|error| match error {
             DatabaseError::Failed(error) => CheckError::from(error),
-            DatabaseError::Corrupt(message) => not_a_database(message).into(),
+            DatabaseError::Io(error) => error.into(),
+            DatabaseError::Corrupt(corruption) => not_a_database(corruption.reason).into(),
         })?;
     }
     // Any database that was served must be restorable, even if a virtual table's backing table has since been dropped.
@@ -452,15 +453,6 @@ fn check_virtual_tables(connection: &Connection) -> Result<Vec<String>, CheckErr
         });
     }
     Ok(notices)
-}
-
-/// Returns an alias for a table's rowid, or `None` if columns shadow all three aliases.
-pub(crate) fn rowid_name(connection: &Connection, table: &str) -> rusqlite::Result<Option<&'static str>> {
-    let columns: Vec<String> = connection
-        .prepare("SELECT lower(name) FROM temp.pragma_table_xinfo(?)")?
-        .query_map([table], |row| row.get(0))?
-        .collect::<rusqlite::Result<_>>()?;
-    Ok(["rowid", "oid", "_rowid_"].into_iter().find(|name| !columns.iter().any(|column| column == name)))
 }
 
 #[cfg(test)]

@@ -179,10 +179,7 @@ impl Pool {
             }
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
-        ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
-            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
-            DatabaseError::Failed(error) => failed(&error),
-        })
+        Ok(ReadConnection::open(&self.watermarks, id)?)
     }
 
     /// Takes an idle connection, if there is one. Does not block.
@@ -275,10 +272,23 @@ impl Drop for Lease<'_> {
     }
 }
 
+impl From<DatabaseError> for Rejection {
+    fn from(error: DatabaseError) -> Rejection {
+        match error {
+            DatabaseError::Corrupt(corruption) => fenced_rejection(corruption),
+            DatabaseError::Failed(error) => failed(&error),
+            DatabaseError::Io(error) => {
+                let code = if d3b::fs::is_disk_full(&error) { Code::DiskFull } else { Code::NotReady };
+                Rejection::new(code, format!("cannot copy the database: {error}")).with_hint("try another replica")
+            }
+        }
+    }
+}
+
 /// Converts a local read failure into the error for the client.
 pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
     let code = match sqlite_error(error).map(|error| error.code) {
-        _ if is_corruption(error) => return fenced_rejection(&describe(error)),
+        _ if is_corruption(error) => return fenced_rejection(describe(error)),
         Some(ErrorCode::DiskFull) => Code::DiskFull,
         Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
         Some(ErrorCode::OperationInterrupted) => return timed_out(),

@@ -5,40 +5,21 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use d3b::{DatabaseId, Slot, lock};
-use d3b_sqlite::connection;
-use d3b_sqlite::guard::{Guard, Mode};
-use rusqlite::Connection;
+use d3b::{DatabaseId, lock};
 
 use crate::database::storage::watermarks::Watermarks;
-use crate::error::DatabaseError;
+use crate::image::DatabaseImage;
 
 /// Maximum number of pinned snapshots. Further comparisons are skipped on this replica.
 const PINNED_MAX: usize = 4;
 
-/// A read transaction on a database. SQLite cannot restart the WAL until it is dropped.
-#[derive(derive_more::Debug)]
-#[debug("PinnedSnapshot {{ database: {database:?}, slot: {slot:?} }}")]
+/// The state of a database at a comparison entry.
+#[derive(Debug)]
 pub struct PinnedSnapshot {
     pub database: DatabaseId,
-    /// The slot of the last write that the snapshot contains.
-    pub slot: Slot,
-    pub(crate) connection: Connection,
+    pub image: DatabaseImage,
     pub(crate) pinned_at: Instant,
-    _guard: Guard,
-    _permit: Option<Arc<()>>,
-}
-
-impl PinnedSnapshot {
-    /// Pins the current state on a new connection, whose cache is empty.
-    pub(crate) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<PinnedSnapshot, DatabaseError> {
-        let pinned_at = Instant::now();
-        let (connection, guard) = connection::open_reader(&watermarks.path(id))?;
-        guard.set(Mode::Internal);
-        connection.execute_batch("BEGIN")?;
-        let slot = watermarks.check(id, &connection)?.slot;
-        Ok(PinnedSnapshot { database: id, slot, connection, pinned_at, _guard: guard, _permit: None })
-    }
+    _permit: Arc<()>,
 }
 
 /// Hands pinned snapshots to the scrubber.
@@ -71,9 +52,10 @@ impl Comparisons {
         if self.in_flight() > PINNED_MAX {
             return;
         }
-        match PinnedSnapshot::open(watermarks, id) {
+        let pinned_at = Instant::now();
+        match DatabaseImage::open(watermarks, id) {
             // The scrubber may have stopped.
-            Ok(snapshot) => drop(subscriber.send(PinnedSnapshot { _permit: Some(permit), ..snapshot })),
+            Ok(image) => drop(subscriber.send(PinnedSnapshot { database: id, image, pinned_at, _permit: permit })),
             Err(error) => tracing::warn!(?error, "skipping a content comparison: the database cannot be opened"),
         }
     }

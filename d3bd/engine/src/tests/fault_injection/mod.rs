@@ -430,7 +430,7 @@ fn peer_copy_repairs_persistently_failing_database() {
     let after = lab.engine().begin_repair(busy).unwrap().unwrap();
     let copy = lab.databases().join("copy.tmp");
     let mut peer = lab.replica(100);
-    peer.engine().readers().copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap();
+    peer.engine().readers().copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
     assert!(lab.engine().end_repair(busy, after, Some(&copy)).unwrap().is_some());
     results(&lab.finish()[0]);
     assert!(lab.engine().failed_entries().is_empty() && lab.engine().out_of_service().is_empty());

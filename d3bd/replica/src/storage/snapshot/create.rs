@@ -4,8 +4,7 @@ use std::collections::HashMap;
 use std::io;
 
 use d3b::{BlobReference, DatabaseId, Slot};
-use d3b_engine::snapshot::{Copied, Pace};
-use d3b_engine::{SnapshotError, SnapshotSource};
+use d3b_engine::{DatabaseError, Pace, SnapshotSource};
 use d3b_paxos::types::{Configuration, Record};
 
 use super::{Manifest, ManifestDatabase};
@@ -24,8 +23,8 @@ pub enum TakeError {
     #[error("a database was fenced while the snapshot was being taken")]
     Fenced,
     #[error(transparent)]
-    Copy(#[from] SnapshotError),
-    #[error("cannot write a database copy to the blob store")]
+    Copy(#[from] DatabaseError),
+    #[error("cannot write the manifest to the blob store")]
     Blobs(#[source] io::Error),
 }
 
@@ -65,30 +64,28 @@ pub fn make_snapshot(
         known.map(|database| ((database.id, database.slot), database.file)).collect();
     let mut pins = Vec::new();
     let mut databases = Vec::new();
-    let mut add = |copied: Copied, to: TempFile, pace: Pace<'_>| -> Result<(), TakeError> {
-        let Copied { id, name, slot, fingerprint, written, .. } = copied;
-        let (file, pin) = if written {
-            blobs.import_database(&to.0, pace).map_err(TakeError::Blobs)?
-        } else {
-            let file = known[&(id, slot)];
-            (file, blobs.pin(&file.digest))
-        };
-        pins.push(pin);
-        databases.push(ManifestDatabase { id, name, slot, fingerprint: fingerprint.0, file });
-        Ok(())
-    };
-    let to = TempFile::new(blobs);
-    let (catalogue, listed) = source.copy_catalogue(&to.0, pace)?;
-    add(catalogue, to, pace)?;
-    for one in listed {
-        let to = TempFile::new(blobs);
-        // This relies on garbage collection not deleting the file between this check and `pin` above.
-        let is_known = |slot| known.get(&(one.id(), slot)).is_some_and(|file| blobs.contains(&file.digest));
-        match source.copy(&one, &to.0, is_known, pace) {
-            Err(corrupt @ SnapshotError::Corrupt { .. }) if source.accepts_corrupt() => {
-                tracing::warn!(reason = %corrupt, "database omitted from the snapshot");
+    for (listed, image) in source.images()? {
+        let id = listed.id;
+        let copied = image.and_then(|image| {
+            let slot = image.slot();
+            let fingerprint = image.fingerprint().0;
+            let earlier = known.get(&(id, slot)).map(|file| (*file, blobs.pin(&file.digest)));
+            let (file, pin) = match earlier.filter(|(file, _)| source.may_reuse(id) && blobs.contains(&file.digest)) {
+                Some(earlier) => earlier,
+                None => {
+                    let to = TempFile::new(blobs);
+                    source.copy(&listed, image, &to.0, pace)?;
+                    blobs.import_database(&to.0, pace)?
+                }
+            };
+            pins.push(pin);
+            Ok(ManifestDatabase { id, name: listed.name, slot, fingerprint, file })
+        });
+        match copied {
+            Err(DatabaseError::Corrupt(reason)) if source.may_omit(id) => {
+                tracing::warn!(%reason, "database omitted from the snapshot");
             }
-            copied => add(copied?, to, pace)?,
+            copied => databases.push(copied?),
         }
     }
     let manifest = Manifest { slot, record, configuration, databases };

@@ -98,7 +98,7 @@ impl Snapshotter {
     ) -> Result<(), Failure> {
         self.published.withdraw_if_contains(|id| disputed.contains(id));
         let mut source = engine.snapshot_at_mark();
-        source.set_disputed(disputed);
+        source.disputed = disputed;
         let (to, configuration, above) = match purpose {
             CopyPurpose::Snapshot { to, configuration, above } => (to, configuration, above),
             CopyPurpose::Backup(reply) => {
@@ -130,7 +130,7 @@ impl Snapshotter {
             return Ok(());
         };
         if self.refused.lock().expect("mutex poisoned").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
-            source.accept_corrupt();
+            source.accepts_corrupt = true;
         }
         let slot = source.slot();
         let reservation = self.published.reserve(slot);
@@ -154,7 +154,7 @@ impl Snapshotter {
                 snapshotter.published.withdraw_if_contains(|_| true);
                 result = Err(TakeError::Fenced);
             }
-            if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Corrupt { .. }))) {
+            if matches!(result, Err(TakeError::Copy(d3b_engine::DatabaseError::Corrupt(_)))) {
                 snapshotter.refused.lock().expect("mutex poisoned").insert(to, Instant::now());
             }
             drop((source, reservation, permit));

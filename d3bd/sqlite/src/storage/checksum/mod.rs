@@ -33,12 +33,7 @@ use sums::{Sums, corrupt, is_page_size, read_padded};
 pub(crate) use verifier::{Checksums, Verifier};
 
 /// Prefix of every report about a page that fails verification.
-///
-/// Reports are stored as fence reasons and classified by their prefix after a restart, so this text must not change.
-pub const MISMATCH_PREFIX: &str = "checksum mismatch";
-
-/// Prefix of every report about missing WAL frames. Like [`MISMATCH_PREFIX`], this text must not change.
-pub const WAL_LOSS_PREFIX: &str = "the WAL has lost";
+pub(crate) const MISMATCH_PREFIX: &str = "checksum mismatch";
 
 /// The `xFileControl` opcode behind [`check`]. SQLite reserves those below 100.
 pub const FILE_CONTROL_STATUS: c_int = 0xd3b;

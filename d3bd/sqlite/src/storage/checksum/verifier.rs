@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use d3b::lock;
 use rusqlite::ffi;
 
+use super::MISMATCH_PREFIX;
 use super::reports::{self, Corruption};
 use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt};
-use super::{MISMATCH_PREFIX, WAL_LOSS_PREFIX};
 use crate::wal::{self, FRAME_HEADER, FileIdentity, LOG_HEADER};
 
 /// Word offsets in the [WAL index header](https://www.sqlite.org/walformat.html#the_wal_header): the WAL's frame count,
@@ -174,7 +174,7 @@ impl Verifier {
             self.shared.is_wal_complete.store(true, Ordering::Release);
             return Ok(());
         }
-        Err(corrupt(format!("{WAL_LOSS_PREFIX} synced commits: only {left} of {} frames are intact", synced.frames)))
+        Err(corrupt(format!("the WAL has lost synced commits: only {left} of {} frames are intact", synced.frames)))
     }
 
     /// Reads the page at offset `start`, verifies it, and copies the part from `within` on into `buffer`.
