@@ -351,26 +351,35 @@ fn no_import_cycles() {
     check(violations);
 }
 
-/// The table in the crate's documentation lists its layers from the top down.
+/// The table in the documentation of the crate, and the one of its services, list their layers from the top down.
 #[test]
 fn replica_imports_point_down() {
-    let docs = std::fs::read_to_string(root().join("d3bd/replica/src/lib.rs")).expect("failed to read lib.rs");
-    let layers: Vec<&str> = docs.lines().filter_map(|line| line.strip_prefix("//! | `")).map(leading_name).collect();
-    let depth = |module: &str| {
-        let found = layers.iter().position(|layer| *layer == leading_name(module));
-        found.unwrap_or_else(|| panic!("add {module} to the table in d3bd/replica/src/lib.rs"))
+    let layers_in = |file: &str| -> Vec<String> {
+        let docs = std::fs::read_to_string(root().join("d3bd/replica/src").join(file)).expect("failed to read file");
+        docs.lines().filter_map(|line| line.strip_prefix("//! | `")).map(|row| leading_name(row).to_owned()).collect()
     };
+    let imports = imports("d3bd/replica");
     let mut violations = Vec::new();
-    for (module, imported) in imports("d3bd/replica").iter().filter(|(module, _)| *module != "lib") {
-        let own = depth(module);
-        let above = imported.iter().filter(|other| depth(other) < own);
-        violations.extend(above.map(|other| format!("{module} imports {other}, which is in a higher layer")));
+    for (file, prefix) in [("lib.rs", ""), ("services/mod.rs", "services::")] {
+        let layers = layers_in(file);
+        let depth = |module: &str| {
+            let name = leading_name(module.strip_prefix(prefix)?);
+            let found = layers.iter().position(|layer| layer == name);
+            Some(found.unwrap_or_else(|| panic!("add {name} to the table in d3bd/replica/src/{file}")))
+        };
+        for (module, imported) in imports.iter().filter(|(module, _)| *module != "lib") {
+            let Some(own) = depth(module) else { continue };
+            let above = imported.iter().filter(|other| depth(other).is_some_and(|depth| depth < own));
+            violations.extend(above.map(|other| format!("{module} imports {other}, which is in a higher layer")));
+        }
     }
+    let layers = layers_in("lib.rs");
     // An import through the crate root would hide its layer.
     for source in rust("d3bd/replica/src").iter().filter(|source| !source.is_test()) {
         let code: String = source.shipped().map(|(_, line)| format!("{line}\n")).collect();
         let is_hidden = |path: &String| {
-            path.strip_prefix("crate::").is_some_and(|rest| !rest.is_empty() && !layers.contains(&leading_name(rest)))
+            path.strip_prefix("crate::")
+                .is_some_and(|rest| !rest.is_empty() && !layers.iter().any(|it| it == leading_name(rest)))
         };
         let hidden = paths(&code).into_iter().filter(is_hidden);
         violations.extend(hidden.map(|path| format!("{}: import {path} from its own module", source.path)));

@@ -4,12 +4,13 @@
 //! eviction, are logged where they are detected.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::ReplicaId;
 use d3b::api::{ByteSize, ClusterInfo};
 use d3b::sink::StoredSink;
-use d3b_replica::{Handle, Measurements, Next, Worker};
+use d3b_replica::{Measurements, Next, Services, Worker};
 use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,12 +178,13 @@ enum AlertState {
 }
 
 /// Evaluates the rules until the task is aborted.
-pub(crate) async fn run(handle: Handle, sinks: watch::Receiver<Vec<StoredSink>>, joins: bool) {
+pub(crate) async fn run(services: Arc<Services>, sinks: watch::Receiver<Vec<StoredSink>>, joins: bool) {
     let mut states = BTreeMap::new();
     tokio::time::sleep(POLL_INTERVAL).await;
     let step = async move || {
         let sinks = sinks.borrow().clone();
-        let observed = Observed { cluster: handle.cluster(), measured: handle.admin().measurements(), sinks, joins };
+        let observed =
+            Observed { cluster: services.cluster.describe(), measured: services.monitor.measurements(), sinks, joins };
         for (rule, Rule { check, delay, is_error, message, hint, resolved }) in RULES.iter().enumerate() {
             let Some(detail) = check(&observed) else {
                 if let Some(AlertState::Logged) = states.remove(&rule) {

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
@@ -164,18 +165,19 @@ async fn serve(
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
     let (start_lame_duck, lame_duck) = watch::channel(false);
     let (draining, drain) = watch::channel(false);
-    let handle = replica.handle();
+    let services = &replica.services;
     let (sinks_sender, sinks) = watch::channel(Vec::new());
-    let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(handle) / 2);
+    let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(services) / 2);
     let joins = !settings.replica.join.is_empty();
-    let alerts = AbortOnDropHandle::new(tokio::spawn(alerts::run(handle.clone(), sinks.clone(), joins)));
+    let alerts = AbortOnDropHandle::new(tokio::spawn(alerts::run(Arc::clone(services), sinks.clone(), joins)));
     let initial_admin = settings.http.initial_admin.clone();
-    let _initial_admin = initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(handle.clone()))));
+    let _initial_admin =
+        initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(Arc::clone(services)))));
     let mut tasks = JoinSet::new();
-    tasks.spawn(webhooks::run(handle.clone(), sinks_sender, webhook_connections, drain.clone()));
-    tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, lame_duck, drain));
+    tasks.spawn(webhooks::run(Arc::clone(services), sinks_sender, webhook_connections, drain.clone()));
+    tasks.spawn(server::serve(listener, unix, Arc::clone(services), settings.http.clone(), sinks, lame_duck, drain));
     tracing::info!(
-        replica = %handle.replica(),
+        replica = %services.driver.replica,
         http = %settings.listen,
         peers = %settings.replica.peer_listen,
         data_dir = %settings.replica.data_dir.display(),
@@ -201,7 +203,7 @@ async fn serve(
         // Finish the backup upload first: the disk may be ephemeral, and if all replicas are stopping, no new leader
         // will upload it.
         if cause == StopCause::Signal {
-            handle.backups().wait_for_upload().await;
+            services.backups.wait_for_upload().await;
         }
         replica.hand_over().await;
     }
@@ -215,8 +217,8 @@ async fn serve(
         let _ = std::fs::remove_file(path);
     }
     // If leadership was not transferred, also upload the writes that arrived in the meantime.
-    if cause == StopCause::Signal && handle.cluster().leader == Some(handle.replica().0) {
-        handle.backups().wait_for_upload().await;
+    if cause == StopCause::Signal && services.cluster.describe().leader == Some(services.driver.replica.0) {
+        services.backups.wait_for_upload().await;
     }
     Ok(cause)
 }
@@ -275,7 +277,7 @@ impl Signals {
                     if replica.should_stop() {
                         return StopCause::Replica;
                     }
-                    let summary = replica.handle().admin().summary();
+                    let summary = replica.services.cluster.summary();
                     if summary != reported && systemd::notify(Notification::Status(summary.clone())) {
                         reported = summary;
                     }

@@ -50,3 +50,7 @@ pub(crate) fn io_error(error: std::io::Error) -> ApiError {
         }
     }
 }
+
+pub(crate) fn stopping() -> ApiError {
+    ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica")
+}

@@ -1,7 +1,7 @@
 //! A d3b replica: the threads, files and connections that execute the driver's decisions.
 //!
 //! Open a replica with [`OpenReplica::open`], start it with [`OpenReplica::start`], and send it requests through its
-//! [`Handle`]. The [`offline`] module operates directly on a data directory.
+//! [`Services`]. The [`offline`] module operates directly on a data directory.
 //!
 //! Each module imports only from those below it in this table.
 //!
@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `start` | Opening, wiring and stopping the replica |
 //! | `offline` | Commands that operate directly on a data directory |
-//! | `peer_service` | The HTTP service for peers |
+//! | `peer_service` | Serving the streams that peers open |
 //! | `membership` | Replica identity: joining, bootstrapping and leaving |
 //! | `backup` | Backup, restore and continuous backup |
 //! | `workers` | Background work |
@@ -52,18 +52,24 @@ pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
 pub use backup::RestoreTarget;
 pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
-pub use backup::branches::BranchApi;
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
-pub use services::log::describe::EntryForm;
+pub use services::catalogue::databases::StoredRequest;
+pub use services::catalogue::sinks::SinkSlots;
+pub use services::cluster::metrics::Measurements;
+pub use services::cluster::relay::Relay;
+pub use services::files::media::MediaFile;
+pub use services::files::upload::BlobUpload;
 pub use services::log::page::{LogQuery, PageAnchor};
+pub use services::queries::Executed;
+pub use services::request::client;
+pub use services::request::describe::EntryForm;
+pub use services::request::options::{Level, ReadOptions, WriteOptions};
 pub use services::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest};
-pub use services::{
-    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, PositionApi, ReadOptions, SinkSlots, StoredRequest,
-    WriteOptions, WriteResponse, client,
-};
+pub use services::writes::WriteResponse;
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
+pub use start::services::Services;
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};

@@ -1,74 +1,94 @@
-//! The HTTP service for peers. It serves blobs, locally hosted transactions, database copies, the backup status and
-//! log, and metrics history.
+//! Serves the streams that peers open: membership requests, relayed requests, and HTTP for blobs, locally hosted
+//! transactions, database copies, the backup status and log, and metrics history.
 
 use std::convert::Infallible;
+use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
 
 use crate::apply::repair::{self, Copier};
+use crate::membership::enroll::Enroller;
+use crate::net::peer::{ConnectionPurpose, PeerStream};
 use crate::services::cluster::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
-use crate::services::cluster::history::{HISTORY_PATH, SampleRing};
-use crate::services::transactions::remote::{self, TransactionService};
+use crate::services::cluster::history::HISTORY_PATH;
+use crate::services::cluster::metrics::Monitor;
+use crate::services::transactions::executor::Executor;
+use crate::services::transactions::remote;
 use crate::storage::blobs::{self, BlobStore, OnServed};
 use crate::tasks::blocking::blocking;
 
 /// Timeout for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Clone)]
 pub(crate) struct PeerService {
     pub blobs: BlobStore,
     pub on_served: OnServed,
-    pub transactions: TransactionService,
-    /// `None` in tests without an engine.
-    pub copier: Option<Copier>,
-    pub backup: Option<Arc<BackupState>>,
-    pub history: Arc<SampleRing>,
+    pub transactions: Arc<Executor>,
+    pub copier: Copier,
+    pub backup: Arc<BackupState>,
+    pub monitor: Arc<Monitor>,
+    pub enroller: Arc<Enroller>,
+    /// Passes streams of relayed requests to the HTTP server.
+    pub relays: mpsc::Sender<PeerStream>,
 }
 
 impl PeerService {
-    /// Serves requests on a stream until the peer closes it.
-    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
-        let service = hyper::service::service_fn(move |request| {
-            let service = self.clone();
-            async move { Ok::<_, Infallible>(service.handle_request(request).await) }
-        });
-        let connection = hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
-            .serve_connection(TokioIo::new(stream), service);
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "incoming peer HTTP connection failed");
+    /// Serves a stream until the peer closes it.
+    pub async fn serve(self: Arc<Self>, purpose: ConnectionPurpose, stream: PeerStream) {
+        match purpose {
+            ConnectionPurpose::Http => serve_http(stream, |request| Arc::clone(&self).handle_request(request)).await,
+            ConnectionPurpose::Membership => crate::membership::server::serve(&self.enroller, stream).await,
+            // If the queue is full, the stream is closed and the peer tries another replica.
+            ConnectionPurpose::Relay => drop(self.relays.try_send(stream)),
+            ConnectionPurpose::Messages => unreachable!("the transport receives messages itself"),
         }
     }
 
-    async fn handle_request(self, request: Request<Incoming>) -> Response<blobs::BlobBody> {
+    async fn handle_request(self: Arc<Self>, request: Request<Incoming>) -> Response<blobs::BlobBody> {
         if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
-            return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.respond(copy));
+            return self.copier.clone().respond(copy);
         }
         let body = match request.uri().path() {
             remote::PATH => remote::handle_request(request, &self.transactions).await,
-            STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
+            STATUS_PATH => Ok(serde_json::json!(self.backup.status()).to_string().into()),
             path if path.starts_with(LOG_PATH) => {
                 let slot = path[LOG_PATH.len()..].parse().ok();
-                let lent = blocking(move || self.backup?.lend(d3b::Slot(slot?))).await;
+                let lent = blocking(move || self.backup.lend(d3b::Slot(slot?))).await;
                 lent.ok().flatten().map(Into::into).ok_or(StatusCode::NOT_FOUND)
             }
             path if path.starts_with(HISTORY_PATH) => {
-                let history = path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.history.since(time_ms));
+                let history =
+                    path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.monitor.history.since(time_ms));
                 history.and_then(|it| serde_json::to_vec(&it).ok()).map(Into::into).ok_or(StatusCode::NOT_FOUND)
             }
-            _ => return blobs::handle_request(request, self.blobs, self.on_served).await,
+            _ => return blobs::handle_request(request, self.blobs.clone(), Arc::clone(&self.on_served)).await,
         };
         match body {
             Ok(body) => Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync()),
             Err(status) => blobs::status(status),
         }
+    }
+}
+
+/// Serves HTTP requests on a stream until the peer closes it.
+pub(crate) async fn serve_http<F: Future<Output = Response<blobs::BlobBody>>>(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    handle: impl Fn(Request<Incoming>) -> F,
+) {
+    let service = hyper::service::service_fn(move |request| handle(request).map(Ok::<_, Infallible>));
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "incoming peer HTTP connection failed");
     }
 }

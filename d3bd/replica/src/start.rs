@@ -4,6 +4,7 @@
 //! (`apply`). Tokio's threads exchange messages and files with peers.
 
 mod catalogue;
+pub(crate) mod services;
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -20,12 +21,13 @@ use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Sta
 use d3b_engine::Engine;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::repair::{Copier, Repairer};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
+use crate::backup::continuous;
 use crate::event_loop::effects::EffectRunner;
 use crate::event_loop::replies::Replies;
 use crate::event_loop::{self, EventLoop};
@@ -33,14 +35,15 @@ use crate::fatal::ReplicaError;
 use crate::membership::enroll::Enroller;
 use crate::membership::{self, MembershipClient, identity};
 use crate::net::addresses::addresses;
-use crate::net::peer::{self, PeerConfig, PeerEvent, PeerNetwork, Timeouts};
+use crate::net::peer::{self, ConnectionPurpose, PeerConfig, PeerEvent, Timeouts};
 use crate::net::tls::Certificates;
 use crate::peer_service::PeerService;
-use crate::resources::{clients_max, connections_max, raise_file_limit};
+use crate::resources::{connections_max, raise_file_limit};
 use crate::services::cluster::backup_status::BackupState;
-use crate::services::transactions::Transactions;
-use crate::services::transactions::remote::{Remote, TransactionService};
-use crate::services::{Handle, Parts};
+use crate::services::cluster::status::ClusterView;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::reads::watchers::EntryWatchers;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
@@ -51,10 +54,12 @@ use crate::storage::quarantine;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
+use crate::tasks::fair_share::PermitPool;
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::throttle::RateLimiter;
-use crate::workers::disk_monitor;
 use crate::workers::scrub::{self, Scrubber};
+use crate::workers::{disk_monitor, media_mover, sampler};
+use services::Services;
 
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
 const EVENTS_MAX: usize = 16_384;
@@ -107,11 +112,9 @@ pub struct OpenReplica {
 
 /// A running replica.
 pub struct RunningReplica {
-    handle: Handle,
+    pub services: Arc<Services>,
     data_dir: std::path::PathBuf,
-    events: Events,
     stop: Arc<Stop>,
-    status: watch::Receiver<Arc<DriverStatus>>,
     driver: JoinHandle<Option<EventLoop>>,
     applier: JoinHandle<()>,
     scrubber: Vec<JoinHandle<()>>,
@@ -213,36 +216,12 @@ impl OpenReplica {
     ///
     /// Fails if the log cannot be read or a thread cannot be spawned.
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
-        let OpenReplica {
-            mut settings,
-            events,
-            stop,
-            log,
-            engine,
-            lost_catalogue,
-            marks,
-            stall,
-            upgrade_marker,
-            blobs,
-            published,
-            peers,
-        } = self;
+        let OpenReplica { mut settings, events, stop, engine, lost_catalogue, blobs, published, .. } = self;
         let clock = Clock { started: Instant::now() };
-        let log::OpenLog {
-            log,
-            reader,
-            disk,
-            configuration,
-            commit_durable,
-            promised,
-            starts,
-            base,
-            last,
-            snapshot_applied_max: _,
-        } = log;
+        let log::OpenLog { log, reader, disk, configuration, commit_durable, promised, starts, base, last, .. } =
+            self.log;
         let is_new = configuration.is_none();
-        let bound = peers.local_addr().unwrap_or(settings.peer_listen);
-        let peer_address = identity::own_address(&settings, configuration.as_ref(), bound);
+        let peer_address = identity::own_address(&settings, configuration.as_ref(), settings.peer_listen);
         match settings.enrollment {
             Enrollment::Founder if is_new => settings.replicas = [(settings.id, peer_address.clone())].into(),
             Enrollment::Assigned { .. } if is_new => drop(settings.replicas.insert(settings.id, peer_address.clone())),
@@ -252,12 +231,9 @@ impl OpenReplica {
         if let Some(media) = settings.media.clone() {
             blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster_watch.clone()));
         }
-        let http_address = http_url(host, &peer_address);
         // All snapshot work shares this rate limit.
         let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
         d3b_engine::overlay::set_page_memory(settings.transaction_memory);
-        let transactions = Transactions::new(&settings, clock.started, events.clone(), engine.readers());
-        let transaction_service = TransactionService::default();
         let copier = Copier {
             data_dir: settings.data_dir.clone(),
             readers: engine.readers(),
@@ -268,34 +244,23 @@ impl OpenReplica {
         let backup = Arc::new(BackupState::new(settings.backup.clone(), reader.clone(), engine.readers()));
         // Retain the entire log until the leader has reported the backup's progress.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
-        let history = Arc::default();
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
-        let (membership_streams, membership_requests) = mpsc::channel(membership::server::REQUESTS_MAX);
         let removal = Removal::open(&settings.data_dir)
             .map(Arc::new)
             .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?;
-        let peers = peer::start(
-            PeerConfig {
-                replica: settings.id,
-                version: peer::VERSION,
-                listener: peers,
-                peers: configuration.as_ref().map_or_else(
-                    || settings.replicas.clone(),
-                    |configuration| addresses(configuration, &settings.given_addresses, settings.id),
-                ),
-                key: identity::cluster_key(&settings)?,
-                tls: settings.peer_tls.clone(),
-                http_address: http_address.clone(),
-                cluster: cluster_watch,
-                timeouts: Timeouts::for_elections(settings.election_timeout),
-                on_stream: peer_service(&blobs, &transaction_service, &published, &rate, copier, &backup, &history),
-                relays,
-                membership: membership_streams,
-            },
-            peer_events(&events, Arc::clone(&removal)),
-            host.runtime,
-        );
-        let fetcher = Fetcher::new(blobs.clone(), connect(&peers));
+        let config = PeerConfig {
+            replica: settings.id,
+            version: peer::VERSION,
+            key: identity::cluster_key(&settings)?,
+            tls: settings.peer_tls.clone(),
+            http_address: http_url(host, &peer_address),
+            cluster: cluster_watch,
+            timeouts: Timeouts::for_elections(settings.election_timeout),
+        };
+        let peers = peer::start(config, peer_events(&events, Arc::clone(&removal)), host.runtime);
+        let members = configuration.as_ref().map(|formed| addresses(formed, &settings.given_addresses, settings.id));
+        let fetcher = Fetcher::new(blobs.clone(), peers.connector(ConnectionPurpose::Http));
+        let on_served = snapshot_pacing(published.clone(), Arc::clone(&rate));
         let snapshotter = Snapshotter {
             log: reader.clone(),
             blobs: blobs.clone(),
@@ -312,7 +277,7 @@ impl OpenReplica {
             settings: core_settings(&settings, disk)?,
             execution: execution(),
             sqlite: d3b_engine::release::own(),
-            upgrade_marker,
+            upgrade_marker: self.upgrade_marker,
             joins,
             replicas: settings.replicas.clone(),
             configuration,
@@ -331,7 +296,7 @@ impl OpenReplica {
                 // A checksum mismatch proves that the fault is local.
                 auto: settings.repair_auto || lost_catalogue.is_some(),
             },
-            stall,
+            stall: self.stall,
         };
         let driver = Driver::new(start, reader.clone(), clock.now())
             .map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
@@ -343,17 +308,16 @@ impl OpenReplica {
         let sources = sources(settings.id, &status_watch);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (orders, engine_orders) = channel();
-        let marks = Arc::new(marks);
-        let watched = reader.clone();
+        let marks = Arc::new(self.marks);
+        let watchdog = Watchdog::new(Arc::clone(&marks), reader.clone());
         let retained = settings.log_retain_bytes;
         let retained = DiskSpace::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
         let disk_pressure = Arc::new(DiskPressure::new(log.waits()));
-        let log_eraser = log.eraser();
         let applier = ApplierParts {
             engine,
             has_catalogue: lost_catalogue.is_none(),
             data_dir: settings.data_dir.clone(),
-            marks: Arc::clone(&marks),
+            marks,
             log: reader.clone(),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
@@ -386,69 +350,43 @@ impl OpenReplica {
             applier_requests: applier_requests.clone(),
             events: events.clone(),
         };
-        let steps = Arc::default();
-        let handle = Handle::new(Parts {
+        let driver_client = Arc::new(DriverClient {
             replica: settings.id,
-            log_eraser,
-            published,
-            clients_max: clients_max(settings.database_memory, raise_file_limit()),
             incarnation,
-            started: clock.started,
+            clock,
             events: events.clone(),
             replies: Arc::clone(&replies),
             status: status_watch.clone(),
-            progress: progress_watch,
+            // Start at a random ticket, because peers may still respond to the previous process's requests.
+            next_ticket: (incarnation >> 1).into(),
+            local_read_due: 0.into(),
+        });
+        let reads = Arc::new(Reads {
+            driver: Arc::clone(&driver_client),
+            watchers: EntryWatchers::of(readers.progress()),
             readers: readers.clone(),
-            log: reader.clone(),
-            steps: Arc::clone(&steps),
+            progress: progress_watch,
+            permits: PermitPool::new("read permits", 96),
+        });
+        let view = Arc::new(ClusterView {
+            driver: driver_client,
+            reads,
             blobs: blobs.clone(),
-            fetcher: fetcher.clone(),
+            backup: Arc::clone(&backup),
             peers: peers.clone(),
-            relayed: Mutex::new(Some(relayed)),
-            transactions,
-            remote_transactions: Remote::new(connect(&peers)),
-            http_address,
-            peer_port: bound.port(),
-            joins,
-            join_error: Mutex::default(),
             given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
-            execution: execution(),
-            applier_requests: applier_requests.clone(),
-            slow: settings.slow,
-            write_limits: settings.write_limits,
             removal,
-            backup,
-            history,
+            joins,
+            join_error: Mutex::default(),
         });
-        transaction_service.start(&handle);
-        let scrubber = Scrubber {
-            replica: settings.id,
-            handle: handle.clone(),
-            bytes_per_second: settings.scrub_bytes_per_second,
-            log: reader.clone(),
-            readers,
-            blobs: blobs.clone(),
-            fetcher: fetcher.clone(),
-            runtime: host.runtime.clone(),
-            events: events.clone(),
-            status: status_watch.clone(),
-            applier_requests: applier_requests.clone(),
-            stop: Arc::clone(&stop),
-        };
-        host.runtime.spawn(stop.cancels(crate::workers::sampler::run(handle.clone())));
-        if let Some((published, held)) = held {
-            let watch = crate::backup::continuous::watch(handle.clone(), published, held, Arc::clone(&stop));
-            host.runtime.spawn(stop.cancels(watch));
-        }
-        crate::workers::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
             orders,
             data_dir: settings.data_dir.clone(),
             log,
-            reader,
-            steps,
-            peers,
+            reader: reader.clone(),
+            steps: Arc::default(),
+            peers: peers.clone(),
             given_addresses: settings.given_addresses.clone(),
             applier,
             replies,
@@ -468,44 +406,71 @@ impl OpenReplica {
                 busy: OneAtATime::default(),
             },
             repairer,
-            applier_requests,
-            fetcher,
-            blobs,
+            applier_requests: applier_requests.clone(),
+            fetcher: fetcher.clone(),
+            blobs: blobs.clone(),
             fetching: Arc::default(),
             runtime: host.runtime.clone(),
             stop: Arc::clone(&stop),
         };
-        let watchdog = Watchdog::new(marks, watched);
+        let services = Arc::new(Services::new(&settings, &view, &effects, published, relayed));
+        let enroller = Arc::new(Enroller {
+            driver: Arc::clone(&services.driver),
+            cluster: view,
+            members: Arc::clone(&services.members),
+            stop: Arc::clone(&stop),
+            address: peer_address,
+            settings: settings.clone(),
+            disk,
+            client: MembershipClient::new(&settings)?,
+            sees_cluster: true.into(),
+            requests: Semaphore::new(membership::server::REQUESTS_MAX),
+        });
+        let peer_service = Arc::new(PeerService {
+            blobs: blobs.clone(),
+            on_served,
+            transactions: Arc::clone(&services.transactions.executor),
+            copier,
+            backup: Arc::clone(&backup),
+            monitor: Arc::clone(&services.monitor),
+            enroller: Arc::clone(&enroller),
+            relays,
+        });
+        peers.connect_with(members.as_ref().unwrap_or(&settings.replicas));
+        peers.listen(
+            self.peers,
+            Arc::new(move |purpose, stream| Box::pin(Arc::clone(&peer_service).serve(purpose, stream))),
+        );
         disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
-        let scrubber = scrub::spawn(scrubber).map_err(ReplicaError::no_thread)?;
-        let data_dir = settings.data_dir.clone();
-        let client = MembershipClient::new(&settings)?;
-        let enroller = Arc::new(Enroller::new(handle.clone(), Arc::clone(&stop), settings, peer_address, client));
-        host.runtime.spawn(membership::server::serve(Arc::clone(&enroller), membership_requests));
         host.runtime.spawn(stop.cancels(enroller.run(is_new)));
-        Ok(RunningReplica {
-            handle,
-            data_dir,
-            events,
-            stop,
-            status: status_watch,
-            driver,
-            applier: applier_thread,
-            scrubber,
-        })
+        host.runtime.spawn(stop.cancels(sampler::run(Arc::clone(&services.monitor), backup, fetcher.peers.clone())));
+        if let Some((published, held)) = held {
+            let watch = continuous::watch(Arc::clone(&services.backups), published, held, Arc::clone(&stop));
+            host.runtime.spawn(stop.cancels(watch));
+        }
+        media_mover::spawn(&services.reads, blobs.clone(), &stop, host.runtime)?;
+        let scrubber = Scrubber {
+            driver: Arc::clone(&services.driver),
+            writes: Arc::clone(&services.writes),
+            bytes_per_second: settings.scrub_bytes_per_second,
+            log: reader,
+            readers,
+            blobs,
+            fetcher,
+            runtime: host.runtime.clone(),
+            applier_requests,
+            stop: Arc::clone(&stop),
+        };
+        let scrubber = scrub::spawn(scrubber).map_err(ReplicaError::no_thread)?;
+        Ok(RunningReplica { services, data_dir: settings.data_dir, stop, driver, applier: applier_thread, scrubber })
     }
 }
 
 impl RunningReplica {
-    #[must_use]
-    pub fn handle(&self) -> &Handle {
-        &self.handle
-    }
-
     /// Returns whether the process should stop the replica, after a fatal error or in order to reopen it.
     #[must_use]
     pub fn should_stop(&self) -> bool {
@@ -521,8 +486,8 @@ impl RunningReplica {
     /// Transfers leadership before shutdown, if this replica is the leader, to minimize the time without one. Retries
     /// if this replica wins the next election itself because the others are slow.
     pub async fn hand_over(&self) {
-        let me = self.handle.replica();
-        let mut status = self.status.clone();
+        let me = self.services.driver.replica;
+        let mut status = self.services.driver.status.clone();
         let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
         let mut asked = false;
         while tokio::time::Instant::now() < deadline {
@@ -532,7 +497,7 @@ impl RunningReplica {
                 (status.phase == Phase::Leader, others)
             };
             if leads && others {
-                asked |= self.events.try_send(Event::TransferLeadership).is_ok();
+                asked |= self.services.driver.send(Event::TransferLeadership).is_ok();
             }
             // If all replicas stop at once, none is left to take over.
             if !asked || !others {
@@ -715,30 +680,9 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
     })
 }
 
-/// Returns the handler for peers' HTTP streams. Fetches from the published snapshot extend its lifetime and are
-/// rate-limited.
-fn peer_service(
-    blobs: &BlobStore,
-    transactions: &TransactionService,
-    published: &PublishedSnapshot,
-    rate: &Arc<RateLimiter>,
-    copier: Copier,
-    backup: &Arc<BackupState>,
-    history: &Arc<crate::services::cluster::history::SampleRing>,
-) -> peer::OnStream {
-    let published = published.clone();
-    let rate = Arc::clone(rate);
-    let on_served: blobs::OnServed =
-        Arc::new(move |digest| published.fetched(digest, Instant::now()).then(|| Arc::clone(&rate)));
-    let service = PeerService {
-        blobs: blobs.clone(),
-        on_served,
-        transactions: transactions.clone(),
-        copier: Some(copier),
-        backup: Some(Arc::clone(backup)),
-        history: Arc::clone(history),
-    };
-    Arc::new(move |stream| Box::pin(service.clone().serve(stream)))
+/// Fetches from the published snapshot extend its lifetime and are rate-limited.
+fn snapshot_pacing(published: PublishedSnapshot, rate: Arc<RateLimiter>) -> blobs::OnServed {
+    Arc::new(move |digest| published.fetched(digest, Instant::now()).then(|| Arc::clone(&rate)))
 }
 
 /// Returns the URL to advertise to clients. For a wildcard HTTP listener, the host is taken from the peer address.
@@ -748,15 +692,6 @@ fn http_url(host: &Host<'_>, peer_address: &str) -> String {
         Some((name, _)) if host.http.ip().is_unspecified() => format!("{scheme}://{name}:{}", host.http.port()),
         Some(_) | None => format!("{scheme}://{}", host.http),
     }
-}
-
-/// Returns a function that opens an HTTP stream to a peer.
-fn connect(peers: &PeerNetwork) -> blobs::Connect {
-    let peers = peers.clone();
-    Arc::new(move |replica| {
-        let peers = peers.clone();
-        Box::pin(async move { peers.open_stream(replica).await })
-    })
 }
 
 #[cfg(test)]

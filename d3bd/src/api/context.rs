@@ -24,7 +24,7 @@ use crate::server::error::header_text;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Handle, Level, PermitPool, PositionApi, ReadOptions, WriteOptions};
+use d3b_replica::{Level, PermitPool, ReadOptions, Services, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
@@ -32,7 +32,7 @@ static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// State shared by all requests.
 pub(crate) struct Shared {
-    pub(crate) handle: Handle,
+    pub(crate) services: Arc<Services>,
     pub(crate) authenticator: Arc<Authenticator>,
     /// Maximum upload size, in bytes.
     pub(crate) upload_max: u64,
@@ -139,8 +139,8 @@ impl RequestContext {
         Memory::new(&self.shared.result_memory, self.caller.client())
     }
 
-    pub(crate) fn handle(&self) -> &Handle {
-        &self.shared.handle
+    pub(crate) fn services(&self) -> &Arc<Services> {
+        &self.shared.services
     }
 
     /// Takes the body. Later calls return an empty body.
@@ -181,14 +181,14 @@ impl RequestContext {
     /// Returns the last slot handed to this replica's engine. A later read with `level=at-least` and this slot never
     /// sees an older state.
     pub(crate) fn newest_slot(&self) -> Slot {
-        self.handle().newest_slot()
+        self.services().reads.newest_slot()
     }
 
     /// Returns the history in which to report a slot of `db`. Call it after the operation: if the database has been
     /// replaced since, the position precedes the history and will be rejected. A failed lookup must not hide the
     /// operation's outcome, so it yields no history.
     pub(crate) async fn history(&self, db: &DatabaseName) -> History {
-        PositionApi { handle: self.handle(), db }.history().await.unwrap_or_default()
+        self.services().reads.history(db).await.unwrap_or_default()
     }
 
     /// Builds the JSON response to a read of `db`, with this replica's newest position in `D3b-Slot`.

@@ -69,7 +69,7 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
-                let upload = body::upload(field.map(produced), ctx.handle(), ctx.shared.upload_max).await?;
+                let upload = body::upload(field.map(produced), ctx.services(), ctx.shared.upload_max).await?;
                 file = Some((upload, media_type, announced));
             }
             Some(name @ ("json" | "file")) => return Err(bad_request(format!("duplicate form part {name:?}"))),

@@ -98,16 +98,17 @@ async fn with_media(
             super::database::db::send_copy(ctx, db).await
         }
         MediaRequest::Get(file_id) => {
-            let media = ctx.handle().media().open(table, file_id).await?;
+            let media = ctx.services().media.open(table, file_id).await?;
             media::serve(ctx, &media, false).await
         }
         MediaRequest::Delete(file_id) => {
             let options = ctx.write_options(&table, &[b"raw", body])?;
             let response = if table.is_catalogue() {
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
-                ctx.handle().databases().raw_delete(statement, file_id, options).await?
+                ctx.services().databases.raw_delete(statement, file_id, options).await?
             } else {
-                ctx.handle()
+                ctx.services()
+                    .writes
                     .write(operation(table.clone(), statement, MediaChange::Delete { file_id }), options)
                     .await?
             };
@@ -141,15 +142,15 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
     let (table, statement, file_id) = received.json;
     let options =
         ctx.write_options(&table, &[b"raw", &received.text, received.media_type.as_bytes(), &received.blob.digest.0])?;
-    let handle = ctx.handle();
+    let services = ctx.services();
     let blob = received.blob;
     let response = if table.is_catalogue() {
         let statement =
             statement.ok_or_else(|| catalogue_query("INSERT INTO tables (owner, name, fileid) VALUES (?,?,?)"))?;
-        handle.databases().raw_upload(statement, file_id, blob, options).await?
+        services.databases.raw_upload(statement, file_id, blob, options).await?
     } else {
         let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
-        handle.write(operation(table.clone(), statement, media), options).await?
+        services.writes.write(operation(table.clone(), statement, media), options).await?
     };
     Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
 }
@@ -164,7 +165,7 @@ async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<Databas
     };
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
     let (FirstText(name), _) =
-        ctx.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
+        ctx.services().queries.read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
     let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
     Ok(DatabaseName::new(name.ok_or_else(missing)?)?)
 }

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use crate::Result;
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use crate::server::memory::Memory;
 use crate::server::streams;
-use d3b_replica::{Executed, Handle, ReadOptions, WriteOptions, WriteResponse};
+use d3b_replica::{Executed, ReadOptions, Services, WriteOptions, WriteResponse};
 
 /// Default timeout for a streamed read. The normal timeout still applies before the first row, and a client that stops
 /// reading is disconnected much sooner.
@@ -45,13 +46,14 @@ impl Run {
 
     async fn run_buffered(self, ctx: &RequestContext) -> Result<Response> {
         let form = self.form;
-        let handle = ctx.handle();
+        let services = ctx.services();
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize");
         let sink = BufferSink::new(form, bytes_max, ctx.result_memory());
         let overflow = sink.overflow();
         let options = self.options.read();
         let db = self.db.clone();
-        let executed = self.execute(handle, options, sink).await.map_err(|error| overflow.explain(error, too_large))?;
+        let executed =
+            self.execute(services, options, sink).await.map_err(|error| overflow.explain(error, too_large))?;
         let history = ctx.history(&db).await;
         match executed {
             Executed::Read { sink, slot } => {
@@ -64,17 +66,18 @@ impl Run {
     }
 
     /// Starts a statement whose result is streamed in chunks.
-    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult> {
+    pub(crate) async fn begin(self, services: Arc<Services>, memory: Memory) -> Result<StreamedResult> {
         // Wait for the consistency level under the normal timeout. The long stream timeout applies only to the rows.
-        let level = handle.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
+        let level = services.reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
         let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
         let form = self.form;
         let options = ReadOptions { level, deadline, result_bytes_max: None };
         let (mut sink, receiver) = StreamSink::new(form, memory);
-        let work: StatementWork = match sink.try_inline(|sink| handle.read_now(&self.db, &self.statement, sink)) {
-            Some(slot) => Box::pin(std::future::ready(Ok(Executed::Read { sink, slot }))),
-            None => Box::pin(async move { self.execute(&handle, options, sink).await }),
-        };
+        let work: StatementWork =
+            match sink.try_inline(|sink| services.queries.read_now(&self.db, &self.statement, sink)) {
+                Some(slot) => Box::pin(std::future::ready(Ok(Executed::Read { sink, slot }))),
+                None => Box::pin(async move { self.execute(&services, options, sink).await }),
+            };
         Ok(StreamedResult { receiver, work, form })
     }
 
@@ -82,7 +85,7 @@ impl Run {
         let form = self.form;
         let request_id = ctx.request_id.clone();
         let db = self.db.clone();
-        let mut result = self.begin(ctx.handle().clone(), ctx.result_memory()).await?;
+        let mut result = self.begin(Arc::clone(ctx.services()), ctx.result_memory()).await?;
         // If the statement finishes before the first chunk fills, send a buffered response, which can still carry the
         // slot header or an error status.
         let first = result.next().await?;
@@ -105,15 +108,15 @@ impl Run {
 
     async fn execute<S: RowSink + 'static>(
         self,
-        handle: &Handle,
+        services: &Services,
         options: ReadOptions,
         sink: S,
     ) -> Result<Executed<S>> {
         let Some(write) = self.write else {
-            let (sink, slot) = handle.read(self.db, self.statement, options, sink).await?;
+            let (sink, slot) = services.queries.read(self.db, self.statement, options, sink).await?;
             return Ok(Executed::Read { sink, slot });
         };
-        handle.execute(self.db, self.statement, options, write, sink).await
+        services.queries.execute(self.db, self.statement, options, write, sink).await
     }
 }
 

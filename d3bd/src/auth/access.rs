@@ -13,7 +13,7 @@ use d3b::api::LogEntryInfo;
 use d3b::shape::ShapeGrant;
 use d3b::time::now_ms;
 use d3b::{AccountName, ApiError, Author, Client, Code, DatabaseName, Identity, Rights, Role};
-use d3b_replica::Handle;
+use d3b_replica::Services;
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderValue};
 use hyper::{HeaderMap, Uri, Version};
 use serde::{Deserialize, Serialize};
@@ -255,7 +255,7 @@ impl Caller {
 
 /// Authenticates and authorizes every request.
 pub(crate) struct Authenticator {
-    handle: Handle,
+    services: Arc<Services>,
     pub(crate) passwords: Passwords,
     /// Whether a cluster with no accounts accepts remote clients.
     insecure: bool,
@@ -264,8 +264,8 @@ pub(crate) struct Authenticator {
 }
 
 impl Authenticator {
-    pub(crate) fn new(handle: Handle, insecure: bool, has_initial_admin: bool) -> Authenticator {
-        Authenticator { handle, passwords: Passwords::default(), insecure, has_initial_admin }
+    pub(crate) fn new(services: Arc<Services>, insecure: bool, has_initial_admin: bool) -> Authenticator {
+        Authenticator { services, passwords: Passwords::default(), insecure, has_initial_admin }
     }
 
     /// Fails while the initial admin is configured but does not exist on this replica yet.
@@ -279,13 +279,13 @@ impl Authenticator {
 
     /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>> {
-        self.handle.members().check_member()?;
-        let accounts = self.handle.accounts().await?;
+        self.services.cluster.check_member()?;
+        let accounts = self.services.reads.accounts().await?;
         if !accounts.by_name.is_empty() {
             return Ok(accounts);
         }
-        self.handle.members().wait_for_accounts().await?;
-        self.handle.accounts().await
+        self.services.cluster.wait_for_accounts().await?;
+        self.services.reads.accounts().await
     }
 
     /// Authenticates a request and checks that the caller has the `need` permission.
@@ -304,7 +304,7 @@ impl Authenticator {
             return Ok(Caller { author, rights, sender, grants: None });
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
-        let accounts = if is_diagnostic { self.handle.accounts().await? } else { self.accounts().await? };
+        let accounts = if is_diagnostic { self.services.reads.accounts().await? } else { self.accounts().await? };
         if !is_diagnostic {
             self.check_initial_admin(&accounts)?;
         }
@@ -315,7 +315,7 @@ impl Authenticator {
             if has_url_token {
                 return Err(not_a_shape_token());
             }
-            Box::pin(self.handle.databases().check_tenant(tenant)).await?;
+            Box::pin(self.services.reads.check_tenant(tenant)).await?;
         }
         if caller.grants.is_some() && need != Permission::Shape {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
@@ -327,7 +327,7 @@ impl Authenticator {
         {
             let db = parameters::database(uri.path())?;
             let reader = Tenant { account: account.clone(), db, role: Role::Reader, issued_ms };
-            Box::pin(self.handle.databases().check_tenant(&reader)).await?;
+            Box::pin(self.services.reads.check_tenant(&reader)).await?;
         }
         let role = match need {
             Permission::Account if caller.tenant().is_some() => return Err(caller.missing_role("an account")),

@@ -4,10 +4,11 @@
 //! while there are no accounts, so exactly one attempt succeeds. The last admin cannot be deleted, so the settings
 //! never take effect again.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::{AccessChange, AccountName, ApiError, Author, Client, Code, Counters, Digest, Identity, Rights};
-use d3b_replica::{Handle, Next, Worker, WriteOptions};
+use d3b::{AccessChange, AccountName, ApiError, Author, Client, Code, Identity, Rights};
+use d3b_replica::{Next, Services, Worker, WriteOptions};
 
 use super::passwords::{Passwords, check_length};
 use crate::Result;
@@ -35,33 +36,25 @@ impl InitialAdmin {
     }
 
     /// Retries until the cluster has an account.
-    pub(crate) async fn ensure(self, handle: Handle) {
+    pub(crate) async fn ensure(self, services: Arc<Services>) {
         let step = async move || {
-            self.create_if_first(&handle).await?;
+            self.create_if_first(&services).await?;
             Ok(Next::Done)
         };
         Worker::new("initial-admin").backoff(RETRY_INTERVAL, RETRY_INTERVAL).quiet().run(step).await;
     }
 
-    async fn create_if_first(&self, handle: &Handle) -> Result<()> {
+    async fn create_if_first(&self, services: &Services) -> Result<()> {
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         // A replica that is catching up may not have applied the first account yet.
-        handle.read_index(deadline).await?;
-        if !handle.accounts().await?.by_name.is_empty() {
+        services.reads.read_index(deadline).await?;
+        if !services.reads.accounts().await?.by_name.is_empty() {
             return Ok(());
         }
         let password = Passwords::default().hash(&Client::of(&Identity::Anyone, None), self.password.clone()).await?;
         let change = AccessChange::CreateAccount { name: self.name.clone(), password, rights: Rights::ADMIN };
-        let options = WriteOptions {
-            busy_timeout: None,
-            extension: Duration::ZERO,
-            key: None,
-            request: Digest::of(b"initial admin"),
-            author: Ok(Author::anyone(None)),
-            deadline,
-            counters: Counters::default(),
-        };
-        handle.change_access(change, options).await?;
+        let options = WriteOptions::new(Author::anyone(None), deadline);
+        services.writes.change_access(change, options).await?;
         tracing::info!(account = %self.name, "created the initial admin");
         Ok(())
     }

@@ -12,7 +12,7 @@ use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey,
     OperationResult, Reason, ResultParts, Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Inspection, StatementRequest, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Inspection, Services, StatementRequest, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::error::is_rejection;
@@ -101,8 +101,8 @@ impl Stream {
         })
     }
 
-    fn handle(&self) -> &Handle {
-        &self.shared.handle
+    fn services(&self) -> &Arc<Services> {
+        &self.shared.services
     }
 
     fn deadline(&self) -> Instant {
@@ -138,7 +138,7 @@ impl Stream {
             && !transaction.committing
         {
             // Errors are ignored: the idle timeout eventually rolls the transaction back.
-            let transactions = self.handle().transactions();
+            let transactions = &self.services().transactions;
             let _ = Box::pin(transactions.roll_back(self.db.clone(), &transaction.id, self.deadline())).await;
         }
     }
@@ -250,8 +250,8 @@ impl Stream {
         let db = self.db.clone();
         let options = self.options.read();
         let inspection = match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
-            Some(transaction) => self.handle().transactions().inspect(db, &transaction.id, sql, options).await,
-            None => self.handle().inspect(db, sql, options).await,
+            Some(transaction) => self.services().transactions.inspect(db, &transaction.id, sql, options).await,
+            None => self.services().reads.inspect(db, sql, options).await,
         };
         if begins {
             self.close().await;
@@ -280,7 +280,7 @@ impl Stream {
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, options: self.options, write: Some(Box::new(move || options)), form };
-        run.begin(self.handle().clone(), Memory::new(&self.shared.result_memory, self.client.clone())).await
+        run.begin(Arc::clone(self.services()), Memory::new(&self.shared.result_memory, self.client.clone())).await
     }
 
     /// Runs a statement and encodes its result.
@@ -366,7 +366,7 @@ impl Stream {
         let overflow = sink.overflow();
         let read = self.options.read();
         let write = self.write_options();
-        match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
+        match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
                 let last_insert_rowid = self.state.session.counters.last_insert_rowid;
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
@@ -389,7 +389,7 @@ impl Stream {
         self.check_results()?;
         self.abandon_rounds().await;
         let operation = Batch { statements, autocommit, ..Batch::default() }.on(self.db.clone());
-        let reply = self.handle().write(operation, self.write_options()).await?;
+        let reply = self.services().writes.write(operation, self.write_options()).await?;
         Ok(self.results(reply.result))
     }
 
@@ -445,7 +445,7 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
         };
-        let id = self.handle().transactions().begin(self.db.clone(), options).await?;
+        let id = self.services().transactions.begin(self.db.clone(), options).await?;
         self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, temporary: None });
         let mut setup: Vec<_> =
             self.state.session.settings.transaction_setup().into_iter().map(Statement::new).collect();
@@ -490,8 +490,8 @@ impl Stream {
         let transaction = self.state.transaction.as_mut().ok_or_else(no_transaction)?;
         let result = self
             .shared
-            .handle
-            .transactions()
+            .services
+            .transactions
             .commit(db, &transaction.id, author, busy_timeout, deadline, extension)
             .await;
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
@@ -507,15 +507,15 @@ impl Stream {
     async fn roll_back(&mut self) -> Result<()> {
         let BatonTransaction { id, committing, .. } = *self.state.transaction.as_ref().ok_or_else(no_transaction)?;
         // Other errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
-        let rolled_back = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
+        let rolled_back = self.services().transactions.roll_back(self.db.clone(), &id, self.deadline()).await;
         // The baton does not know of a COMMIT whose response was lost.
         let committing = committing || matches!(rolled_back, Ok(true));
         if committing || rolled_back.is_err_and(|error| error.code == Code::TransactionNotFound) {
             // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
             // will.
             match self
-                .handle()
-                .transactions()
+                .services()
+                .transactions
                 .commit(self.db.clone(), &id, self.author.clone(), None, self.deadline(), self.extension())
                 .await
             {
@@ -574,7 +574,7 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };
-        let reply = match self.handle().transactions().run(db, &id, request, self.deadline()).await? {
+        let reply = match self.services().transactions.run(db, &id, request, self.deadline()).await? {
             Round::Complete(reply) => reply,
             Round::Incomplete(missing) => {
                 self.result_bytes +=

@@ -20,7 +20,7 @@ use super::error::{bad_request, header_text};
 use super::io::LINGER;
 use super::memory::Memory;
 use crate::Result;
-use d3b_replica::{BlobUpload, Handle};
+use d3b_replica::{BlobUpload, Services};
 
 /// Maximum JSON body size, except on the routes that execute SQL.
 pub(crate) const JSON_BYTES_MAX: u64 = 8 << 20;
@@ -165,7 +165,7 @@ impl RequestBody {
     pub(crate) async fn store(
         mut self,
         headers: &HeaderMap,
-        handle: &Handle,
+        services: &Services,
         bytes_max: u64,
         keep_empty: bool,
     ) -> Result<Option<BlobReference>> {
@@ -179,7 +179,7 @@ impl RequestBody {
         let mut chunks = self.chunks().peekable();
         let mut blob = None;
         if Pin::new(&mut chunks).peek().await.is_some() || keep_empty {
-            blob = Some(upload(chunks, handle, bytes_max).await?.finish().await?);
+            blob = Some(upload(chunks, services, bytes_max).await?.finish().await?);
         }
         let digest = blob.map_or_else(|| Digest::of(b""), |blob| blob.digest);
         check_digest(announced, digest)?;
@@ -219,8 +219,8 @@ pub(crate) async fn buffer_chunks(
 }
 
 /// Streams up to `bytes_max` bytes into the blob store, without making them durable.
-pub(crate) async fn upload(mut chunks: impl BodyChunks, handle: &Handle, bytes_max: u64) -> Result<BlobUpload> {
-    let mut upload = handle.begin_blob(bytes_max).await?;
+pub(crate) async fn upload(mut chunks: impl BodyChunks, services: &Services, bytes_max: u64) -> Result<BlobUpload> {
+    let mut upload = services.uploads.begin(bytes_max).await?;
     let mut length = 0;
     while let Some(chunk) = chunks.try_next().await? {
         length += chunk.len() as u64;

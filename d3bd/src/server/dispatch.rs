@@ -33,7 +33,7 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) fn filter(shared: Arc<Shared>, policy: CorsPolicy) -> BoxedFilter<(Response,)> {
-    let dispatcher = Arc::new(Dispatcher { relays: Relays::new(shared.handle.clone()), shared });
+    let dispatcher = Arc::new(Dispatcher { relays: Relays::new(shared.services.relay.connector.clone()), shared });
     let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, Infallible>((Err(rejection),))));
     let respond = move |matched, Cors { response, origin }, inbound: Arc<Inbound>| {
         let dispatcher = Arc::clone(&dispatcher);
@@ -95,10 +95,10 @@ impl Dispatcher {
         let request = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
         let mut ctx = RequestContext::new(Arc::clone(&self.shared), Arc::clone(head), caller, route.permission, body);
         client::serve(request, async {
-            let handle = &self.shared.handle;
+            let services = &self.shared.services;
             // The relay paths are rare, and boxed so that they do not enlarge every request's future.
             if may_relay
-                && !(handle.takes_requests() && handle.relay().serves_all())
+                && !(services.driver.takes_requests() && services.reads.serves_all())
                 && let Some(response) = Box::pin(self.relay_if_unavailable(route, &mut ctx)).await
             {
                 return response;
@@ -119,8 +119,8 @@ impl Dispatcher {
     async fn probe(&self, route: Option<&Route>, path: &str) -> Response {
         let is_stopping = *self.shared.drain.borrow();
         let would_serve = match route.map(|route| RelayScope::of(route, path)) {
-            Some(RelayScope::Database(db)) => self.shared.handle.relay().can_serve_relayed(Some(&db)).await,
-            Some(RelayScope::All) => self.shared.handle.relay().can_serve_relayed(None).await,
+            Some(RelayScope::Database(db)) => self.shared.services.relay.can_serve_relayed(Some(&db)).await,
+            Some(RelayScope::All) => self.shared.services.relay.can_serve_relayed(None).await,
             Some(RelayScope::Nothing) | None => false,
         };
         if would_serve && !is_stopping { StatusCode::NO_CONTENT } else { StatusCode::SERVICE_UNAVAILABLE }
@@ -129,14 +129,14 @@ impl Dispatcher {
 
     /// Relays the request if this replica cannot serve its database. Returns `None` if it should be handled locally.
     async fn relay_if_unavailable(&self, route: &Route, ctx: &mut RequestContext) -> Option<Response> {
-        let handle = &self.shared.handle;
+        let services = &self.shared.services;
         let is_served = match RelayScope::of(route, ctx.uri.path()) {
             RelayScope::Nothing => return None,
-            RelayScope::Database(db) => handle.relay().serves(Some(&db)).await,
-            RelayScope::All => handle.relay().serves(None).await,
+            RelayScope::Database(db) => services.reads.serves(Some(&db)).await,
+            RelayScope::All => services.reads.serves(None).await,
         };
         let deadline = Instant::now() + UPGRADE_TIMEOUT;
-        while !handle.takes_requests() {
+        while !services.driver.takes_requests() {
             if let Some(response) = self.relay(ctx).await {
                 return Some(response);
             }
@@ -156,7 +156,7 @@ impl Dispatcher {
     /// Relays the request. If no replica accepts it, the body is put back.
     async fn relay(&self, ctx: &mut RequestContext) -> Option<Response> {
         let body = ctx.body.take()?;
-        let relayed = self.relays.forward(&self.shared.handle, &ctx.head, &ctx.caller, body).await;
+        let relayed = self.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, body).await;
         relayed.map_err(|unsent| ctx.body = Some(unsent)).ok()
     }
 
@@ -168,7 +168,7 @@ impl Dispatcher {
             None if matches!(ctx.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
             None => return None,
         };
-        self.relays.forward(&self.shared.handle, &ctx.head, &ctx.caller, complete(body)).await.ok()
+        self.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, complete(body)).await.ok()
     }
 
     /// Charges a large buffered response, such as rows returned by a write, to the result memory budget until the

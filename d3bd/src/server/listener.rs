@@ -40,7 +40,7 @@ use crate::hrana;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::client::ClientLink;
 use d3b_replica::tls::Certificates;
-use d3b_replica::{Handle, PeerStream, PermitPool};
+use d3b_replica::{PeerStream, PermitPool, Services};
 
 /// Upper bound for [`HttpServer::spare`], which is otherwise a quarter of the connection limit.
 const SPARE_MAX: u64 = 1_024;
@@ -85,8 +85,8 @@ pub struct HttpOptions {
 
 impl HttpOptions {
     /// Returns `connections_max`, lowered to what the open file limit allows.
-    pub(crate) fn connection_limit(&self, handle: &Handle) -> u64 {
-        handle.admin().clients_max().min(self.connections_max)
+    pub(crate) fn connection_limit(&self, services: &Services) -> u64 {
+        services.clients_max.min(self.connections_max)
     }
 }
 
@@ -95,20 +95,24 @@ impl HttpOptions {
 pub async fn serve(
     listener: TcpListener,
     unix: Option<UnixListener>,
-    handle: Handle,
+    services: Arc<Services>,
     options: HttpOptions,
     sinks: watch::Receiver<Vec<StoredSink>>,
     lame_duck: watch::Receiver<bool>,
     drain: watch::Receiver<bool>,
 ) {
-    let mut relayed = handle.relay().take_relayed();
-    let connections_max = options.connection_limit(&handle);
+    let mut relayed = services.relay.incoming.lock().await;
+    let connections_max = options.connection_limit(&services);
     // A client gets half, which must hold the largest request.
     let body_kib = ((options.request_max >> 10) * 5 / 2).max(256 << 10);
     let shared = Shared {
         sinks,
-        authenticator: Arc::new(Authenticator::new(handle.clone(), options.insecure, options.initial_admin.is_some())),
-        handle,
+        authenticator: Arc::new(Authenticator::new(
+            Arc::clone(&services),
+            options.insecure,
+            options.initial_admin.is_some(),
+        )),
+        services: Arc::clone(&services),
         upload_max: options.upload_max,
         request_max: options.request_max,
         timeout: Timeout::configured(options.request_timeout, options.write_time_max),

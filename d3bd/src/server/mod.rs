@@ -1,4 +1,4 @@
-//! The HTTP server. It depends only on the `d3b` types and a replica's [`Handle`](d3b_replica::Handle), not on Paxos or
+//! The HTTP server. It depends only on the `d3b` types and a replica's [`Services`](d3b_replica::Services), not on Paxos or
 //! SQLite.
 //!
 //! A request passes through these stages:

@@ -7,12 +7,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::{ApiError, Code, DatabaseName, ReplicaId};
 use d3b_replica::http_client::{PeerConnector, peer_uri};
-use d3b_replica::{Handle, Permit, PermitPool};
+use d3b_replica::{Permit, PermitPool, Relay};
 use futures_util::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -93,11 +92,7 @@ pub(crate) struct Relays {
 }
 
 impl Relays {
-    pub(crate) fn new(handle: Handle) -> Relays {
-        let connector = PeerConnector(Arc::new(move |to| {
-            let handle = handle.clone();
-            Box::pin(async move { handle.relay().open_relay(to).await })
-        }));
+    pub(crate) fn new(connector: PeerConnector) -> Relays {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
@@ -110,7 +105,7 @@ impl Relays {
     /// Forwards a request to the first peer that accepts it. Returns the body if none does.
     pub(crate) async fn forward(
         &self,
-        handle: &Handle,
+        relay: &Relay,
         head: &Head,
         caller: &Caller,
         body: RelayedBody,
@@ -122,7 +117,7 @@ impl Relays {
             default_database: head.default_database.clone(),
         };
         let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
-        for to in handle.relay().relay_targets() {
+        for to in relay.relay_targets() {
             if !self.probe(to, head).await {
                 continue;
             }
@@ -131,7 +126,7 @@ impl Relays {
             request
                 .headers_mut()
                 .insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("the JSON is a valid header value"));
-            let mut lost = Box::pin(handle.relay().lost(to));
+            let mut lost = Box::pin(relay.lost(to));
             let response = tokio::select! {
                 response = self.client.request(request) => response,
                 () = &mut lost => return Ok(error::response(outcome_unknown(to))),

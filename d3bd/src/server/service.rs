@@ -59,7 +59,7 @@ pub(crate) struct HttpService {
 
 impl HttpService {
     pub(crate) fn new(shared: Shared, policy: CorsPolicy, proxies: Proxies, addressing: Addressing) -> HttpService {
-        let id = shared.handle.replica();
+        let id = shared.services.driver.replica;
         let shared = Arc::new(shared);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         HttpService {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{ApiError, Client, DatabaseName, Slot, lock};
-use d3b_replica::{Handle, Level, Permit, PermitPool, ReadOptions, ShapePage, ShapePlan, client};
+use d3b_replica::{Level, Permit, PermitPool, ReadOptions, Services, ShapePage, ShapePlan, client};
 use tokio::sync::watch;
 
 use crate::Result;
@@ -113,7 +113,7 @@ impl Feeds {
     /// Returns `overloaded` if the client has too many live shapes.
     pub fn join(
         &self,
-        handle: &Handle,
+        services: &Arc<Services>,
         client: Client,
         key: &FeedKey,
         plan: &Arc<ShapePlan>,
@@ -131,7 +131,8 @@ impl Feeds {
         let (recent, receiver) =
             watch::channel(RecentChanges { plan, after, last, shared: Slot::ZERO, pages, fetches });
         running.insert(key.clone(), recent.clone());
-        let task = FeedTask { feeds: self.clone(), handle: handle.clone(), client, key: key.clone(), recent, _permit };
+        let task =
+            FeedTask { feeds: self.clone(), services: Arc::clone(services), client, key: key.clone(), recent, _permit };
         drop(running);
         tokio::spawn(client::detach(task.run()));
         Ok(receiver)
@@ -170,7 +171,7 @@ impl RecentChanges {
 /// The task that fills one feed. Dropping it closes the subscribers' channels.
 struct FeedTask {
     feeds: Feeds,
-    handle: Handle,
+    services: Arc<Services>,
     client: Client,
     key: FeedKey,
     recent: watch::Sender<RecentChanges>,
@@ -181,11 +182,11 @@ impl FeedTask {
     /// Runs until there are no subscribers or a read fails. After a failure, each subscriber gets the error from its
     /// own read.
     async fn run(self) -> Option<()> {
-        let mut entries = self.handle.databases().watch(&self.key.db);
+        let mut entries = self.services.reads.watch(&self.key.db);
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         // Catalogue entries can drop or replace the database. Most do neither, so they are only checked on the next
         // tick.
-        let catalogue = self.handle.databases().watch(&DatabaseName::catalogue());
+        let catalogue = self.services.reads.watch(&DatabaseName::catalogue());
         let mut newest = Slot::ZERO;
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let mut seen = self.recent.borrow().last;
@@ -205,7 +206,7 @@ impl FeedTask {
                 changed = entries.changed() => changed.ok()?,
                 _ = tick.tick() => {
                     newest = newest.max(*catalogue.borrow());
-                    self.handle.note_local_read();
+                    self.services.driver.note_local_read();
                     self.recent.send_if_modified(|recent| {
                         recent.drop_old();
                         *recent.fetches.get_mut() = 0;
@@ -220,7 +221,7 @@ impl FeedTask {
     /// have been read.
     async fn read(&self, newest: Slot) -> Result<Slot> {
         let options = options(Level::AtLeast(newest));
-        self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
+        self.services.reads.wait_until_fresh(options, Some(&self.key.db)).await?;
         let plan = Arc::clone(&self.recent.borrow().plan);
         let after = self.recent.borrow().last;
         let started = Instant::now();
@@ -250,7 +251,7 @@ impl FeedTask {
         };
         let db = self.key.db.clone();
         let offset = ShapeOffset::Following(after);
-        let (page, shared, is_all) = self.handle.databases().read_shape(db, plan, offset, options, encode).await??;
+        let (page, shared, is_all) = self.services.databases.read_shape(db, plan, offset, options, encode).await??;
 
         let last = page.last;
         let has_changes = !page.events.starts.is_empty();

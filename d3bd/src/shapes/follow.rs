@@ -48,7 +48,7 @@ pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines
         _permit: ctx.shared.subscribers.take(&ctx.caller.client(), 1)?,
         lines,
         auth: AuthGuard::new(ctx, need),
-        progress: ctx.handle().progress(),
+        progress: ctx.services().reads.progress.clone(),
         drain: ctx.shared.drain.clone(),
     };
     Ok(streams::response(futures_util::stream::unfold(Some(subscription), |subscription| async {

@@ -61,7 +61,7 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
             let mut successor = handle.successor();
             let local = options(Level::AtLeast(Slot::ZERO));
             let plan =
-                Box::pin(ctx.handle().databases().plan_shape(request.db.clone(), request.shape.clone(), local)).await;
+                Box::pin(ctx.services().databases.plan_shape(request.db.clone(), request.shape.clone(), local)).await;
             successor.digest = plan.map_or(STALE_DIGEST, |plan| plan.digest);
             set_header(&mut response, "electric-handle", &successor.to_string());
             set_header(&mut response, "cache-control", "no-store");
@@ -88,7 +88,7 @@ fn must_refetch(error: &ApiError) -> String {
 
 async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response> {
     let ShapeRequest { db, shape, offset, values, .. } = request;
-    let cluster = ctx.handle().members().cluster();
+    let cluster = ctx.services().driver.cluster_id();
     let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
     let stale_handle = || {
         ApiError::new(
@@ -113,7 +113,7 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     let feed = key.as_ref().filter(|_| request.live.is_some()).and_then(|key| ctx.shared.shapes.find(key));
     let plan = match &feed {
         Some(feed) => Arc::clone(&feed.borrow().plan),
-        None => Arc::new(ctx.handle().databases().plan_shape(db.clone(), shape.clone(), options(level)).await?),
+        None => Arc::new(ctx.services().databases.plan_shape(db.clone(), shape.clone(), options(level)).await?),
     };
     if held.is_some_and(|held| held.digest != plan.digest) {
         return Err(stale_handle());
@@ -161,7 +161,7 @@ async fn read(
             Ok::<_, ApiError>((body, memory, page.next, page.shared, page.newest))
         };
         let options = options(Level::AtLeast(Slot::ZERO));
-        ctx.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
+        ctx.services().databases.read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
     let (mut body, mut memory, mut next, shared, newest) =
         read_with_capture(ctx, &request.db, request.slot().is_none(), read).await??;
@@ -237,15 +237,15 @@ async fn read_with_capture<T, F: Future<Output = Result<T>>>(
         result => return result,
     }
     let write = changes::write_options(db, true, ctx)?;
-    let slot = ctx.handle().databases().keep_changes(db.clone(), true, write).await?;
-    ctx.handle().wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
+    let slot = ctx.services().databases.keep_changes(db.clone(), true, write).await?;
+    ctx.services().reads.wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
     read().await
 }
 
 /// Validates the shapes for a new shape token and enables change data capture on their databases.
 pub(crate) async fn prepare(ctx: &RequestContext, account: &AccountName, grants: &[ShapeGrant]) -> Result<()> {
-    let accounts = ctx.handle().accounts().await?;
-    let databases = ctx.handle().databases();
+    let accounts = ctx.services().reads.accounts().await?;
+    let databases = &ctx.services().databases;
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
         ctx.caller.check(Role::Reader, db)?;
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {

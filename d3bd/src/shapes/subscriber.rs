@@ -128,7 +128,7 @@ impl ShapeSubscriber {
         self.auth.caller().await?;
         if chunks.is_empty() {
             let recent = options(Level::Stale { max_staleness: Some(STALENESS_MAX) });
-            Box::pin(self.shared.handle.wait_until_fresh(recent, Some(&self.key.db))).await?;
+            Box::pin(self.shared.services.reads.wait_until_fresh(recent, Some(&self.key.db))).await?;
         }
         Ok(chunks)
     }
@@ -155,13 +155,13 @@ impl ShapeSubscriber {
         let db = self.key.db.clone();
         let plan = Arc::clone(&self.plan);
         let offset = ShapeOffset::Following(self.slot);
-        let Shared { handle, shapes, .. } = &*self.shared;
-        let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
+        let Shared { services, shapes, .. } = &*self.shared;
+        let read = services.databases.read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
         let (bytes, memory, ShapeOffset::Following(slot), shared, newest) = read.await?? else {
             unreachable!("reading from a change offset returns a change offset")
         };
         self.resume = self.resume.max(shared);
-        let join = || shapes.join(handle, client, &self.key, &self.plan, self.resume, slot);
+        let join = || shapes.join(services, client, &self.key, &self.plan, self.resume, slot);
         self.feed = (slot >= newest).then(join).transpose()?;
         self.slot = slot;
         Ok(if bytes.is_empty() { Vec::new() } else { vec![held(bytes, memory)] })

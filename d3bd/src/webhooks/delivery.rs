@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::position::HistoryId;
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
 use d3b::{Code, Slot};
-use d3b_replica::{Handle, Next, SinkPage, SinkSlots, StepFailure, Worker};
+use d3b_replica::{Next, Services, SinkPage, SinkSlots, StepFailure, Worker};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
@@ -29,7 +29,7 @@ const FAILURE_HINT: &str = "fix the receiver, or remove the sink with `d3bctl si
 
 /// State shared by all deliveries.
 pub(super) struct SinkOutbox {
-    pub handle: Handle,
+    pub services: Arc<Services>,
     /// Limits the number of connections to receivers.
     pub connections: Arc<Semaphore>,
     /// Notifies the supervisor that a sink's progress has changed.
@@ -74,7 +74,7 @@ impl Delivery {
             Ok(webhook) => DeliveryState {
                 webhook,
                 permit: None,
-                cluster: self.outbox.handle.members().cluster().map(|id| id.to_string()).unwrap_or_default(),
+                cluster: self.outbox.services.driver.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
                 position: LinePosition::first_of(self.progress.borrow().next),
                 batches: VecDeque::new(),
                 is_streaming: false,
@@ -84,7 +84,7 @@ impl Delivery {
                 return self.set_error(Some(error.detail));
             }
         };
-        let mut written = self.outbox.handle.databases().watch(&self.sink.db);
+        let mut written = self.outbox.services.reads.watch(&self.sink.db);
         let mut has_sent_all = false;
         let reported = Arc::clone(&self);
         let worker = Worker::new(format!("sink {} of {}", self.sink.id, self.sink.db)).log_after(Duration::ZERO);
@@ -151,18 +151,18 @@ impl Delivery {
             if state.is_streaming { (PREPARED_BYTES_MAX / 4, PREPARED_BYTES_MAX) } else { (BODY_BYTES_MAX, 0) };
         let encode = move |read: SinkPage| (pack(&sink, &read, from, pack_max), read.page.next > written);
         let slots = SinkSlots { from: from.slot, written };
-        self.outbox.handle.sinks().read(&self.sink.db, id, slots, read_max, encode).await
+        self.outbox.services.sinks.read(&self.sink.db, id, slots, read_max, encode).await
     }
 
     /// Sends the first batch.
     async fn post(&self, state: &mut DeliveryState) -> Result<(), StepFailure> {
-        let SinkOutbox { handle, connections, .. } = &*self.outbox;
+        let SinkOutbox { services, connections, .. } = &*self.outbox;
         if state.permit.is_none() {
             state.permit = Arc::clone(connections).acquire_owned().await.ok();
         }
         // Confirm leadership first: a partitioned or paused replica may not have noticed that another has taken over.
-        handle.read_index(Instant::now() + CONFIRM_TIMEOUT).await?;
-        if !handle.sinks().leads() {
+        services.reads.read_index(Instant::now() + CONFIRM_TIMEOUT).await?;
+        if !services.driver.leads() {
             return Err("the leader has changed".to_owned().into());
         }
         let Batch { body, first, after, .. } = &state.batches[0];
@@ -170,7 +170,7 @@ impl Delivery {
         let id = format!("{}-{}-{first}-{after}", state.cluster, self.sink.id).replace('.', "_");
         let db = self.sink.db.in_path().to_string();
         let position = format!("{}.{}", self.sink.source.offset().position(first.slot), first.index);
-        let history = match (self.sink.source, handle.members().cluster()) {
+        let history = match (self.sink.source, services.driver.cluster_id()) {
             (SinkSource::Database(id), Some(cluster)) => Some(HistoryId::new(cluster, id).to_string()),
             _ => None,
         };
@@ -184,12 +184,12 @@ impl Delivery {
         let SinkSource::Database(id) = self.sink.source else {
             return self.update(|progress| progress.backlog = SinkBacklog::default());
         };
-        let mut writes = self.outbox.handle.databases().watch(&self.sink.db);
+        let mut writes = self.outbox.services.reads.watch(&self.sink.db);
         let mut progress = self.progress.subscribe();
         let step = async move || {
             let written = *writes.borrow_and_update();
             let from = progress.borrow().next;
-            match self.outbox.handle.sinks().backlog(&self.sink.db, id, SinkSlots { from, written }).await {
+            match self.outbox.services.sinks.backlog(&self.sink.db, id, SinkSlots { from, written }).await {
                 Ok(backlog) => self.update(|progress| progress.backlog = backlog),
                 // Change data capture is disabled, and only a new entry can enable it.
                 Err(error) if error.code == Code::Precondition => {}

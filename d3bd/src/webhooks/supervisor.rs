@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
-use d3b::{Author, Counters, DatabaseName, Digest, Identity, Slot};
-use d3b_replica::{Handle, Level, ReadOptions, WriteOptions};
+use d3b::{Author, DatabaseName, Identity, Slot};
+use d3b_replica::{Level, ReadOptions, Services, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -24,13 +24,13 @@ const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs on every replica until shutdown, and publishes the current sinks to `known`.
 pub(crate) async fn run(
-    handle: Handle,
+    services: Arc<Services>,
     known: watch::Sender<Vec<StoredSink>>,
     connections_max: u64,
     drain: watch::Receiver<bool>,
 ) {
     let connections = Arc::new(Semaphore::new(usize::try_from(connections_max).unwrap_or(1)));
-    let outbox = Arc::new(SinkOutbox { handle, connections, progress_changed: Notify::new() });
+    let outbox = Arc::new(SinkOutbox { services, connections, progress_changed: Notify::new() });
     let mut supervisor = SinkSupervisor { outbox, known, running: BTreeMap::new() };
     tokio::select! {
         () = supervisor.supervise() => {}
@@ -49,12 +49,12 @@ struct SinkSupervisor {
 impl SinkSupervisor {
     async fn supervise(&mut self) {
         let outbox = Arc::clone(&self.outbox);
-        let sinks = outbox.handle.sinks();
-        let mut catalogue = outbox.handle.databases().watch(&DatabaseName::catalogue());
+        let driver = &outbox.services.driver;
+        let mut catalogue = outbox.services.reads.watch(&DatabaseName::catalogue());
         let mut report_at = None;
         loop {
             let slot = *catalogue.borrow_and_update();
-            let is_leader = sinks.leads();
+            let is_leader = driver.leads();
             if !is_leader {
                 self.stop_all().await;
             }
@@ -67,7 +67,7 @@ impl SinkSupervisor {
             loop {
                 tokio::select! {
                     _ = catalogue.changed() => break,
-                    () = sinks.leadership_changed(is_leader), if has_sinks => break,
+                    () = driver.leadership_changed(is_leader), if has_sinks => break,
                     () = outbox.progress_changed.notified(), if report_at.is_none() => report_at = Some(Instant::now() + REPORT_DELAY),
                     () = sleep_until(report_at.unwrap_or_else(Instant::now).into()), if report_at.is_some() => {
                         report_at = self.report(self.unreported()).await.is_err().then(|| Instant::now() + REPORT_DELAY);
@@ -79,7 +79,7 @@ impl SinkSupervisor {
 
     /// Reads the sinks as of at least `slot`, and starts or stops deliveries to match.
     async fn read(&mut self, slot: Slot, is_leader: bool) -> Result<()> {
-        let sinks = self.outbox.handle.sinks();
+        let sinks = &self.outbox.services.sinks;
         let options = |level| ReadOptions { level, deadline: Instant::now() + TIMEOUT, result_bytes_max: None };
         let mut stored = sinks.list(options(Level::AtLeast(slot))).await?;
         if is_leader && self.running.is_empty() && !stored.is_empty() {
@@ -141,16 +141,9 @@ impl SinkSupervisor {
         if updates.is_empty() {
             return Ok(());
         }
-        let options = WriteOptions {
-            busy_timeout: None,
-            extension: std::time::Duration::ZERO,
-            key: None,
-            request: Digest([0; 32]),
-            author: Ok(Author { identity: Identity::Operator, ..Author::anyone(None) }),
-            deadline: Instant::now() + TIMEOUT,
-            counters: Counters::default(),
-        };
-        self.outbox.handle.sinks().change(SinkChange::Report(updates), options).await.map(drop)
+        let author = Author { identity: Identity::Operator, ..Author::anyone(None) };
+        let options = WriteOptions::new(author, Instant::now() + TIMEOUT);
+        self.outbox.services.sinks.change(SinkChange::Report(updates), options).await.map(drop)
     }
 }
 

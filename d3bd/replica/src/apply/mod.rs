@@ -20,14 +20,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::entry::FailedEntry;
-use d3b::{BlobReference, DatabaseId, Operation, Slot};
+use d3b::{ApiError, BlobReference, Code, DatabaseId, Operation, Slot};
+use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
+use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
 use d3b_engine::{ApplyResult, Engine, Fatal, Fingerprint, Job};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Record;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::Failure;
+use crate::error::{Failure, stopping};
 use crate::metrics;
 use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
 use crate::storage::disk::{self, DiskPressure, DiskSpace};
@@ -39,8 +41,6 @@ use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
 use crate::tasks::process::{Clock, Stop};
 use checkpoints::Checkpoints;
 use crash_marker::CrashMarker;
-use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
-use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
 use gc::Sweeps;
 use missing_files::{FileCount, MissingFiles};
 use replay::Replays;
@@ -116,6 +116,17 @@ impl ApplierRequests {
     /// Fails if the request queue is full.
     pub(crate) fn try_send(&self, request: ApplierRequest) -> Result<(), TrySendError<ApplierRequest>> {
         self.requests.try_send(request).map(|()| self.waker.wake())
+    }
+
+    /// Sends the request that `request` builds, and waits for the reply.
+    pub(crate) async fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> ApplierRequest,
+    ) -> Result<T, ApiError> {
+        let (reply, response) = oneshot::channel();
+        self.try_send(request(reply))
+            .map_err(|_| ApiError::new(Code::Overloaded, "too many maintenance requests are queued"))?;
+        response.await.map_err(|_| stopping())
     }
 }
 

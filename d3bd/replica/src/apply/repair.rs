@@ -147,9 +147,7 @@ impl Repairer {
     }
 
     async fn ask_applier<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> ApplierRequest) -> Result<T, String> {
-        let (reply, response) = oneshot::channel();
-        self.applier_requests.try_send(request(reply)).map_err(|error| error.to_string())?;
-        response.await.map_err(|error| error.to_string())
+        self.applier_requests.ask(request).await.map_err(|error| error.detail)
     }
 
     /// Fetches a copy into the database directory.
@@ -187,7 +185,7 @@ impl Repairer {
         let request = request.map_err(|error| error.to_string())?;
         let timed_out = |_| "request timed out".to_owned();
         let response =
-            tokio::time::timeout(IDLE_TIMEOUT, self.fetcher.ask(from, request)).await.map_err(timed_out)??;
+            tokio::time::timeout(IDLE_TIMEOUT, self.fetcher.peers.send(from, request)).await.map_err(timed_out)??;
         if response.status() != StatusCode::OK {
             return Err(format!("unexpected HTTP status {}", response.status()));
         }

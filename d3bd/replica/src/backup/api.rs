@@ -1,13 +1,14 @@
 //! The API for taking and restoring backups.
 
+use std::collections::HashMap;
 use std::io::{self, BufRead, Read, Write};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Buf as _, Bytes};
 use d3b::access::Accounts;
 use d3b::api::CorruptDatabase;
 use d3b::api::access::{AccountInfo, CredentialList};
-use d3b::api::backup::BackupStatus;
 use d3b::lineage::RestoreOrigin;
 use d3b::restore::RestorePoint;
 use d3b::{
@@ -15,22 +16,32 @@ use d3b::{
     Operation, Slot,
 };
 use d3b_backup::archive::{ArchivedMember, Header};
+use d3b_backup::repository::Repository;
+use d3b_backup::restore::{Inventory, RestorePlan};
+use d3b_engine::reader::{DatabasePage, Demand, LineageReader};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::apply::ApplierRequest;
+use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::backup::download::download;
 use crate::backup::{self, BackupRequest, PreparedBackup, RestoreTarget, RestoredFiles, Unpacked};
-use crate::event_loop::replies::UnsentWrite;
-use crate::services::cluster::backup_status::StagedFiles;
-use crate::services::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, stopping};
+use crate::services::catalogue::databases::{Databases, fence_catalogue, file_id};
+use crate::services::catalogue::quotas::Quotas;
+use crate::services::cluster::backup_status::BackupState;
+use crate::services::cluster::maintenance::within;
+use crate::services::cluster::status::ClusterView;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::request::client::acquire_permit;
+use crate::services::request::options::{ReadOptions, WriteOptions};
+use crate::services::writes::{WriteResponse, Writes};
+use crate::storage::blobs::{BlobPin, BlobStore, Fetcher};
+use crate::storage::copies::OneAtATime;
+use crate::storage::log::LogReader;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{BlockingTask, blocking};
-use d3b_backup::repository::Repository;
-use d3b_backup::restore::{Inventory, RestorePlan};
-use d3b_driver::WriteRequest;
-use d3b_engine::reader::{DatabasePage, Demand, LineageReader};
+use crate::tasks::fair_share::PermitPool;
 
 /// Number of archive bytes to send at a time.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -49,9 +60,8 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How many checkpoints it requests. One may leave out a slow database.
 const CHECKPOINTS_MAX: usize = 3;
 
-/// How long to wait for the continuous backup during shutdown, and the poll interval.
+/// How long to wait for the continuous backup during shutdown.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(4);
-const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A backup that is ready to be sent to a client.
 pub struct BackupStream {
@@ -177,19 +187,22 @@ pub struct RestoreResponse {
     pub unverified: Vec<CorruptDatabase>,
 }
 
-/// Takes and restores backups.
-#[derive(Clone, Copy)]
-pub struct BackupApi<'h> {
-    pub(crate) handle: &'h Handle,
+/// Takes backups, and reads the continuous backup.
+pub struct Backups {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) cluster: Arc<ClusterView>,
+    pub(crate) backup: Arc<BackupState>,
+    pub(crate) log: LogReader,
+    pub(crate) blobs: BlobStore,
+    pub(crate) fetcher: Fetcher,
+    pub(crate) applier: ApplierRequests,
+    /// Requests that read from the backup store.
+    pub(crate) stores: PermitPool,
+    pub(crate) taking: OneAtATime,
 }
 
-impl Handle {
-    pub fn backups(&self) -> BackupApi<'_> {
-        BackupApi { handle: self }
-    }
-}
-
-impl BackupApi<'_> {
+impl Backups {
     /// Takes a backup that contains every write acknowledged before this call. Unless `whole` is set, a corrupt
     /// database is copied as is, or omitted and listed in the header.
     ///
@@ -197,28 +210,24 @@ impl BackupApi<'_> {
     ///
     /// Returns `database-fenced` if `whole` is set and a local database is corrupt, or `overloaded` if a backup is
     /// already running. Also fails if a copy cannot be made or the cluster is unavailable.
-    pub async fn take(self, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
-        self.handle.check_quarantine()?;
+    pub async fn take(self: &Arc<Self>, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
+        self.driver.check_quarantine()?;
         let time = SystemTime::now();
-        self.handle.read_index(deadline).await?;
-        let permit = self.handle.inner.limits.backup.begin();
+        self.reads.read_index(deadline).await?;
+        let permit = self.taking.begin();
         let permit =
             permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
         let (source, request) = self.begin(whole, time).await?;
         // `client` is dropped if the client disconnects, which stops the copying thread.
         let (abandoned, client) = oneshot::channel::<()>();
-        let handle = self.handle.clone();
+        let backups = Arc::clone(self);
         let runtime = tokio::runtime::Handle::current();
-        let others = self.handle.parts().other_replicas();
+        let others = self.driver.other_replicas();
         let prepared = blocking(move || {
-            let parts = handle.parts();
-            let context = backup::BackupContext {
-                log: &parts.log,
-                blobs: &parts.blobs,
-                readers: &parts.readers,
-                abandoned: &|| abandoned.is_closed(),
-            };
-            let fetch = |blob| runtime.block_on(parts.fetcher.secure(blob, &others)).map_err(|error| error.to_string());
+            let Backups { log, blobs, reads, fetcher, .. } = &*backups;
+            let context =
+                backup::BackupContext { log, blobs, readers: &reads.readers, abandoned: &|| abandoned.is_closed() };
+            let fetch = |blob| runtime.block_on(fetcher.secure(blob, &others)).map_err(|error| error.to_string());
             backup::prepare(source, request, &context, &fetch)
         })
         .await?;
@@ -227,16 +236,10 @@ impl BackupApi<'_> {
     }
 
     /// Waits for the checkpoint that starts a backup.
-    pub(crate) async fn begin(self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), ApiError> {
-        let (reply, source) = oneshot::channel();
-        self.handle
-            .parts()
-            .applier_requests
-            .try_send(ApplierRequest::Copy(CopyPurpose::Backup(reply)))
-            .map_err(|_| ApiError::new(Code::Overloaded, "too many database copies are in progress"))?;
-        let source = source.await.map_err(|_| stopping())?;
-        self.handle.check_release()?;
-        let members = self.handle.cluster();
+    pub(crate) async fn begin(&self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), ApiError> {
+        let source = self.applier.ask(|reply| ApplierRequest::Copy(CopyPurpose::Backup(reply))).await?;
+        self.driver.check_release()?;
+        let members = self.cluster.describe();
         let request = BackupRequest {
             whole,
             time,
@@ -254,13 +257,8 @@ impl BackupApi<'_> {
     ///
     /// Followers wait too, because the leader needs a majority in order to upload. A follower may not yet know that its
     /// last entries are chosen.
-    pub async fn wait_for_upload(self) {
-        let newest = self.handle.parts().log.last().0;
-        let deadline = Instant::now() + UPLOAD_TIMEOUT;
-        let is_near = |backup: BackupStatus| !backup.is_late() && backup.slot < Some(newest);
-        while self.handle.parts().backup.status().is_some_and(is_near) && Instant::now() < deadline {
-            tokio::time::sleep(UPLOAD_POLL_INTERVAL).await;
-        }
+    pub async fn wait_for_upload(&self) {
+        self.backup.wait_for(self.log.last(), Instant::now() + UPLOAD_TIMEOUT).await;
     }
 
     /// Runs `read` against the continuous backup store on a blocking thread.
@@ -270,26 +268,66 @@ impl BackupApi<'_> {
     /// Returns `precondition` if `backup.url` is not set or the store fails, or `overloaded` if too many requests are
     /// reading it.
     pub async fn on_store<T: Send + 'static>(
-        self,
+        &self,
         read: impl FnOnce(&Repository) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let Some(settings) = &self.handle.parts().backup.settings else {
+        let Some(settings) = &self.backup.settings else {
             return Err(ApiError::new(Code::Precondition, "continuous backup is not configured on this replica")
                 .with_hint("set backup.url, or pass the store's URL to d3bctl"));
         };
-        let repository = settings.repository(self.handle.cluster().cluster);
-        let permit = crate::services::acquire_permit(&self.handle.inner.limits.stores, None).await?;
+        let repository = settings.repository(self.cluster.describe().cluster);
+        let permit = acquire_permit(&self.stores, None).await?;
         blocking(move || (read(&repository), permit).0).await?
     }
 
+    /// Downloads the part of this cluster's continuous backup that `plan` needs.
+    pub(super) async fn download(&self, mut plan: RestorePlan) -> Result<Unpacked, ApiError> {
+        plan.voided.extend(self.driver.status.borrow().voided.slots().map(|slot| slot.0));
+        let from = Slot(plan.snapshot.header.from);
+        let to = Slot(plan.slot);
+        let skipped_writes = || self.reads.look_up(move |readers| LineageReader(readers).skipped_writes(from, to));
+        let mut skipped = skipped_writes().await?;
+        for _ in 0..CHECKPOINTS_MAX {
+            if skipped.is_some() {
+                break;
+            }
+            within(Instant::now() + CHECKPOINT_TIMEOUT, self.applier.ask(ApplierRequest::Checkpoint)).await?;
+            skipped = skipped_writes().await?;
+        }
+        let blobs = self.blobs.clone();
+        self.on_store(move |_| download(&plan, skipped.as_ref(), &blobs)).await
+    }
+}
+
+/// Files that a client has uploaded for a restore.
+#[derive(Default)]
+pub(crate) struct StagedFiles {
+    files: HashMap<Digest, BlobPin>,
+    /// The task that unpins them after a timeout.
+    expiry: Option<AbortOnDropHandle<()>>,
+}
+
+/// Restores backups.
+pub struct Restores {
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) databases: Arc<Databases>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) staged: Arc<Mutex<StagedFiles>>,
+    pub(crate) restoring: OneAtATime,
+}
+
+impl Restores {
     /// Pins a file until the restore finishes, or until [`STAGED_MAX`] after the last call. Returns whether the file is
     /// present.
-    pub fn stage(self, digest: Digest) -> bool {
-        let blobs = &self.handle.parts().blobs;
+    pub fn stage(&self, digest: Digest) -> bool {
+        let blobs = &self.blobs;
         let pin = blobs.pin(&digest);
         let is_here = blobs.contains(&digest);
-        let weak = std::sync::Arc::downgrade(&self.handle.inner.staged);
-        let mut staged = self.handle.inner.staged.lock().expect("mutex poisoned");
+        let weak = std::sync::Arc::downgrade(&self.staged);
+        let mut staged = self.staged.lock().expect("mutex poisoned");
         staged.files.extend(is_here.then_some((digest, pin)));
         staged.expiry = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(STAGED_MAX).await;
@@ -298,55 +336,26 @@ impl BackupApi<'_> {
         is_here
     }
 
-    /// Downloads the part of this cluster's continuous backup that `plan` needs.
-    pub(super) async fn download(self, mut plan: RestorePlan) -> Result<Unpacked, ApiError> {
-        let parts = self.handle.parts();
-        plan.voided.extend(parts.status.borrow().voided.slots().map(|slot| slot.0));
-        let range = Slot(plan.snapshot.header.from)..Slot(plan.slot);
-        let skipped_writes = || {
-            let readers = parts.readers.clone();
-            let range = range.clone();
-            blocking(move || LineageReader(&readers).skipped_writes(range.start, range.end))
-        };
-        let mut skipped = skipped_writes().await??;
-        for _ in 0..CHECKPOINTS_MAX {
-            if skipped.is_some() {
-                break;
-            }
-            self.handle.admin().checkpoint(Instant::now() + CHECKPOINT_TIMEOUT).await?;
-            skipped = skipped_writes().await??;
-        }
-        let blobs = parts.blobs.clone();
-        self.on_store(move |_| download(&plan, skipped.as_ref(), &blobs)).await
-    }
-
     /// Starts reading a backup.
     ///
     /// # Errors
     ///
     /// Returns `exists` if the cluster already has a database, or `overloaded` if a restore is already running.
     pub async fn begin_restore(
-        self,
+        &self,
         target: RestoreTarget,
         source: RestoreSource,
         key: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<RestoreUpload, ApiError> {
-        let read = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        target
-            .database
-            .iter()
-            .flat_map(|(old, new)| [old, new])
-            .try_for_each(crate::services::catalogue::databases::fence_catalogue)?;
+        let read = ReadOptions::linearizable(deadline);
+        target.database.iter().flat_map(|(old, new)| [old, new]).try_for_each(fence_catalogue)?;
         let only = target.database.iter().map(|(_, name)| name.clone()).collect();
-        let databases =
-            self.handle.databases().list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
+        let databases = self.databases.list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
         if !databases.is_empty() {
             // A retry of a successful request gets the original result instead of this error.
             let repeated = match key {
-                Some(key) => {
-                    self.handle.databases().request_outcome(DatabaseName::catalogue(), key.clone(), read).await.is_ok()
-                }
+                Some(key) => self.databases.request_outcome(DatabaseName::catalogue(), key.clone(), read).await.is_ok(),
                 None => false,
             };
             if !repeated {
@@ -356,11 +365,11 @@ impl BackupApi<'_> {
                 });
             }
         }
-        let permit = self.handle.inner.limits.restore.begin();
+        let permit = self.restoring.begin();
         let permit =
             permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already restoring a backup"))?;
         let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-        let blobs = self.handle.parts().blobs.clone();
+        let blobs = self.blobs.clone();
         if let RestoreSource::Own = source {
             let Some((db, _)) = target.database.clone() else {
                 return Err(ApiError::new(
@@ -372,8 +381,8 @@ impl BackupApi<'_> {
             let plan = move |repository: &Repository| {
                 Inventory::read(repository)?.plan(point, Some(db.as_str()), d3b::time::now_ms())
             };
-            let plan = self.on_store(plan).await?;
-            let unpacked = self.download(plan).await;
+            let plan = self.backups.on_store(plan).await?;
+            let unpacked = self.backups.download(plan).await;
             let target = RestoreTarget { point: RestorePoint::End, ..target };
             return Ok(RestoreUpload { target, sender, unpacked: blocking(|| unpacked), _permit: permit });
         }
@@ -407,14 +416,14 @@ impl BackupApi<'_> {
     /// Returns `exists` if the cluster is no longer empty. Also fails if the archive does not cover the requested
     /// recovery point, or if the cluster is unavailable.
     pub async fn finish_restore(
-        self,
+        &self,
         upload: RestoreUpload,
         options: impl FnOnce(&Digest) -> Result<WriteOptions, ApiError>,
     ) -> Result<RestoreResponse, ApiError> {
         let RestoreUpload { target, sender, unpacked, _permit } = upload;
         drop(sender);
         let unpacked = unpacked.await??;
-        let blobs = self.handle.parts().blobs.clone();
+        let blobs = self.blobs.clone();
         // A retried restore must count as the same request even though the files it produces may differ byte for byte,
         // so the request digest excludes them.
         let identity = serde_json::to_vec(&(&unpacked.header, format!("{target:?}")));
@@ -434,9 +443,9 @@ impl BackupApi<'_> {
             }
             (Some(name), Some(only)) => {
                 // Another account with the old owner's name must not become the owner.
-                let is_same_owner = self.handle.accounts().await?.agree_on(&accounts, &owner);
+                let is_same_owner = self.reads.accounts().await?.agree_on(&accounts, &owner);
                 let owner = if is_same_owner { owner } else { String::new() };
-                let file_id = crate::services::catalogue::databases::file_id(&name);
+                let file_id = file_id(&name);
                 let media = manifest.media.clone();
                 CatalogueOperation::Databases(CatalogueChange::RestoreDatabase {
                     name,
@@ -454,22 +463,22 @@ impl BackupApi<'_> {
         };
         let mut options = options(&identity)?;
         if let CatalogueOperation::Databases(change) = &change {
-            self.handle.usage().check_file(change, None, &mut options.deadline).await?;
+            self.quotas.check_file(change, None, &mut options.deadline).await?;
         }
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
         // With many files, the first ones may be near the end of their grace period by the time the last is sent. A
         // second round renews it, and is fast because the replicas already have the files.
         for _ in 0..2 {
             let offers = futures_util::stream::iter(files.clone()).map(Ok);
-            offers.try_for_each_concurrent(OFFERS_MAX, |file| self.hold(file, options.deadline)).await?;
+            offers.try_for_each_concurrent(OFFERS_MAX, |file| self.writes.hold(file, options.deadline)).await?;
         }
         let deadline = options.deadline;
-        let write = self.handle.write(Operation::Catalogue(change), options).await?;
+        let write = self.writes.write(Operation::Catalogue(change), options).await?;
         drop(pins);
-        *self.handle.inner.staged.lock().expect("mutex poisoned") = StagedFiles::default();
+        *self.staged.lock().expect("mutex poisoned") = StagedFiles::default();
         let (revived, skipped) = if is_whole_cluster {
-            self.handle.wait(Demand::Accounts, write.slot, deadline).await?;
-            list_credentials(&accounts, &*self.handle.accounts().await?, write.slot)
+            self.reads.wait(Demand::Accounts, write.slot, deadline).await?;
+            list_credentials(&accounts, &*self.reads.accounts().await?, write.slot)
         } else {
             Default::default()
         };
@@ -485,31 +494,6 @@ impl BackupApi<'_> {
             left_out,
             unverified,
         })
-    }
-
-    /// Ensures that a majority has a blob. Each replica keeps it for the grace period.
-    pub(super) async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
-        let ticket = self.handle.ticket();
-        let pin = self.handle.parts().pin_blob(&blob)?;
-        let parts = self.handle.parts();
-        let reply = parts.replies.expect_write(ticket, (Some(pin), None));
-        let deadline = self.handle.parts().ticks(deadline);
-        let request = WriteRequest {
-            ticket,
-            command: Bytes::new(),
-            blob: Some(blob),
-            busy_until: None,
-            deadline,
-            extension: d3b_paxos::types::Ticks(0),
-        };
-        let unsent = UnsentWrite { replies: &parts.replies, ticket };
-        parts.send(d3b_driver::Event::Write(request))?;
-        unsent.sent();
-        match reply.await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),
-            Err(_) => Err(stopping()),
-        }
     }
 }
 

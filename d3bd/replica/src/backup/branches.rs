@@ -4,42 +4,54 @@
 //! backup. The file then travels like an upload, and media files are shared by digest. The log has no entry "copy this
 //! database", because in a snapshot the source may be ahead of that entry.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use d3b::api::branches::{BranchInfo, FormerNameInfo, LineageInfo, RecoveryWindow};
 use d3b::lineage::{Lineage, Parent, RestoreOrigin};
 use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
 use d3b::{
-    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseId, DatabaseName, Operation, OperationResult, Role,
-    Slot,
+    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseId, DatabaseName, Operation, OperationResult,
+    Rejection, Role, Slot,
 };
 use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_engine::reader::{Demand, LineageReader};
 use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::api::{MEDIA_MAX, OFFERS_MAX};
+use super::api::{Backups, MEDIA_MAX, OFFERS_MAX};
 use super::{RestoreTarget, replay};
 use crate::error::io_error;
 use crate::services::catalogue::databases::{fence_catalogue, file_id};
-use crate::services::{Handle, Level, ReadOptions, WriteOptions, WriteResponse, acquire_permit};
-use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::services::catalogue::quotas::Quotas;
+use crate::services::cluster::backup_status::BackupState;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::request::client::acquire_permit;
+use crate::services::request::options::{ReadOptions, WriteOptions};
+use crate::services::writes::{WriteResponse, Writes};
+use crate::storage::blobs::{BlobPin, BlobStore, Fetcher};
 use crate::storage::copies::{TempFile, copy_error};
 use crate::tasks::blocking::{blocking, on_own_thread};
-
-/// How often a request checks whether the backup has caught up.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+use crate::tasks::fair_share::PermitPool;
 
 const WINDOWS_HINT: &str = "nothing was changed; d3bctl lineage DB shows the times that can be restored, in UTC";
 
-/// Branches, rolls back and renames one database.
-#[derive(Clone, Copy)]
-pub struct BranchApi<'h> {
-    pub handle: &'h Handle,
-    pub db: &'h DatabaseName,
-    /// For the initial checks. Copying and replicating the database are limited by [`WriteOptions::deadline`].
-    pub read: ReadOptions,
+/// Branches, rolls back and renames databases.
+///
+/// A `deadline` argument limits the initial checks. Copying and replicating are limited by [`WriteOptions::deadline`].
+pub struct Branches {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) backup: Arc<BackupState>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) fetcher: Fetcher,
+    /// Database copies being created or sent. Each uses as much disk space as its database.
+    pub(crate) exports: PermitPool,
 }
 
 /// A state of a database, in this replica's blob store.
@@ -52,7 +64,7 @@ struct DatabaseCopy {
     _pins: Vec<BlobPin>,
 }
 
-impl BranchApi<'_> {
+impl Branches {
     /// Copies the database as of `point` to `name`. [`RestorePoint::End`] is the current state, and needs no backup. An
     /// admin of all databases can also branch from the past of a database that has been dropped.
     ///
@@ -61,38 +73,35 @@ impl BranchApi<'_> {
     /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, `precondition` without
     /// a continuous backup, or `not-found` if the backup does not cover `point`.
     pub async fn branch(
-        self,
+        &self,
+        db: &DatabaseName,
         name: DatabaseName,
         point: RestorePoint,
+        deadline: Instant,
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        self.once(
-            &options,
-            Box::pin(async {
-                let author = author_of(&options)?;
-                let source = match self.find_owned(&author).await {
-                    Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
-                        let rights = self.handle.accounts().await?.rights_of(&author, now_ms());
-                        if !rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)) {
-                            return Err(error);
-                        }
-                        None
+        let attempt = async {
+            let author = author_of(&options)?;
+            let source = match self.find_owned(db, &author, deadline).await {
+                Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
+                    let rights = self.reads.accounts().await?.rights_of(&author, now_ms());
+                    if !rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)) {
+                        return Err(error);
                     }
-                    found => Some(found?),
-                };
-                self.check_unused(&name).await?;
-                let copy = match &source {
-                    Some(source) if point == RestorePoint::End => {
-                        self.copy_current(source.id, options.deadline).await?
-                    }
-                    _ => self.copy_past(source.as_ref().map(|it| it.lineage.clone()), point, options.deadline).await?,
-                };
-                let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
-                let origin = RestoreOrigin::Branch(Parent { name: self.db.clone(), root, time_ms: copy.time_ms });
-                self.install(name, owner, origin, copy, options.clone()).await
-            }),
-        )
-        .await
+                    None
+                }
+                found => Some(found?),
+            };
+            self.check_unused(&name, deadline).await?;
+            let copy = match &source {
+                Some(source) if point == RestorePoint::End => self.copy_current(source.id, options.deadline).await?,
+                _ => self.copy_past(db, source.as_ref().map(|it| it.lineage.clone()), point, options.deadline).await?,
+            };
+            let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
+            let origin = RestoreOrigin::Branch(Parent { name: db.clone(), root, time_ms: copy.time_ms });
+            self.install(name, owner, origin, copy, options.clone()).await
+        };
+        self.once(&options, deadline, Box::pin(attempt)).await
     }
 
     /// Replaces the database with its state at `point`.
@@ -100,16 +109,19 @@ impl BranchApi<'_> {
     /// # Errors
     ///
     /// Same as [`Self::branch`]. Returns `conflict` if the database is replaced in the meantime.
-    pub async fn roll_back(self, point: RestorePoint, options: WriteOptions) -> Result<WriteResponse, ApiError> {
-        self.once(
-            &options,
-            Box::pin(async {
-                let LiveDatabase { id, owner, lineage } = self.find_owned(&author_of(&options)?).await?;
-                let copy = self.copy_past(Some(lineage), point, options.deadline).await?;
-                self.install(self.db.clone(), owner, RestoreOrigin::Rollback(id), copy, options.clone()).await
-            }),
-        )
-        .await
+    pub async fn roll_back(
+        &self,
+        db: &DatabaseName,
+        point: RestorePoint,
+        deadline: Instant,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        let attempt = async {
+            let LiveDatabase { id, owner, lineage } = self.find_owned(db, &author_of(&options)?, deadline).await?;
+            let copy = self.copy_past(db, Some(lineage), point, options.deadline).await?;
+            self.install(db.clone(), owner, RestoreOrigin::Rollback(id), copy, options.clone()).await
+        };
+        self.once(&options, deadline, Box::pin(attempt)).await
     }
 
     /// Renames the database.
@@ -117,17 +129,20 @@ impl BranchApi<'_> {
     /// # Errors
     ///
     /// Returns `forbidden` unless the author is the owner or an admin, or `exists` if the name is taken.
-    pub async fn rename(self, to: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
-        self.once(
-            &options,
-            Box::pin(async {
-                self.find_owned(&author_of(&options)?).await?;
-                self.check_unused(&to).await?;
-                let change = CatalogueChange::Rename { name: self.db.clone(), file_id: file_id(&to), to };
-                self.handle.write(Operation::from(change), options.clone()).await
-            }),
-        )
-        .await
+    pub async fn rename(
+        &self,
+        db: &DatabaseName,
+        to: DatabaseName,
+        deadline: Instant,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
+        let attempt = async {
+            self.find_owned(db, &author_of(&options)?, deadline).await?;
+            self.check_unused(&to, deadline).await?;
+            let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to };
+            self.writes.write(Operation::from(change), options.clone()).await
+        };
+        self.once(&options, deadline, Box::pin(attempt)).await
     }
 
     /// Describes the database's origin, its branches that `may_read` accepts, and the times that can be restored.
@@ -137,12 +152,14 @@ impl BranchApi<'_> {
     /// Returns `db-not-found`, or `forbidden` unless the author is the owner or an admin. A failure of the backup store is
     /// reported in the result.
     pub async fn lineage(
-        self,
+        &self,
+        db: &DatabaseName,
         author: &Author,
+        deadline: Instant,
         may_read: impl Fn(&DatabaseName) -> bool,
     ) -> Result<LineageInfo, ApiError> {
-        let Lineage { root, since_ms, parent, former_names, .. } = self.find_owned(author).await?.lineage;
-        let branches = self.on_catalogue(move |readers| Ok(LineageReader(readers).branches(root)?)).await?;
+        let Lineage { root, since_ms, parent, former_names, .. } = self.find_owned(db, author, deadline).await?.lineage;
+        let branches = self.on_catalogue(deadline, move |readers| LineageReader(readers).branches(root)).await?;
         let describe = |name: &DatabaseName, time_ms| BranchInfo { name: name.to_string(), time: rfc3339(time_ms) };
         let mut branches: Vec<BranchInfo> = branches
             .into_iter()
@@ -153,7 +170,7 @@ impl BranchApi<'_> {
         let since = rfc3339(since_ms);
         let (windows, problem) = match self.windows(&since).await {
             Ok(windows) => {
-                let is_late = self.handle.parts().backup.status().is_some_and(|status| status.is_late());
+                let is_late = self.backup.status().is_some_and(|status| status.is_late());
                 (windows, is_late.then(|| "the continuous backup is failing or lagging".to_owned()))
             }
             Err(error) => (Vec::new(), Some(error.detail)),
@@ -171,12 +188,11 @@ impl BranchApi<'_> {
     }
 
     /// Returns the backup's windows from the RFC 3339 time `since` onwards.
-    async fn windows(self, since: &str) -> Result<Vec<RecoveryWindow>, ApiError> {
+    async fn windows(&self, since: &str) -> Result<Vec<RecoveryWindow>, ApiError> {
         self.check_configured()?;
-        let status = self.handle.parts().backup.status().unwrap_or_default();
+        let status = self.backup.status().unwrap_or_default();
         let complete = rfc3339(now_ms().saturating_sub(status.age_ms));
-        let spans =
-            self.handle.backups().on_store(|store| Ok(Inventory::read(store).map_err(hide_store)?.spans())).await?;
+        let spans = self.backups.on_store(|store| Ok(Inventory::read(store).map_err(hide_store)?.spans())).await?;
         let windows = spans.into_iter().map(|span| {
             // An idle cluster writes no entries, but its last state remains valid.
             let is_newest = status.slot.is_some_and(|slot| (span.first_slot..=span.last_slot).contains(&slot));
@@ -188,11 +204,12 @@ impl BranchApi<'_> {
 
     /// Runs `attempt`, unless the request is a retry of one that has been executed.
     async fn once(
-        self,
+        &self,
         options: &WriteOptions,
+        deadline: Instant,
         attempt: impl Future<Output = Result<WriteResponse, ApiError>>,
     ) -> Result<WriteResponse, ApiError> {
-        if let Some(stored) = self.stored(options, self.read.deadline).await? {
+        if let Some(stored) = self.stored(options, deadline).await? {
             return Ok(stored);
         }
         match attempt.await {
@@ -205,40 +222,44 @@ impl BranchApi<'_> {
     }
 
     /// Returns the outcome of an earlier, identical request.
-    async fn stored(self, options: &WriteOptions, deadline: Instant) -> Result<Option<WriteResponse>, ApiError> {
+    async fn stored(&self, options: &WriteOptions, deadline: Instant) -> Result<Option<WriteResponse>, ApiError> {
         author_of(options)?;
         let Some(key) = options.key.clone() else { return Ok(None) };
-        let api = BranchApi { read: ReadOptions { deadline, ..self.read }, ..self };
         let stored =
-            api.on_catalogue(move |readers| Ok(readers.describe().request(&DatabaseName::catalogue(), &key)?));
+            self.on_catalogue(deadline, move |readers| readers.describe().request(&DatabaseName::catalogue(), &key));
         let Some(stored) = stored.await?.filter(|stored| stored.request == options.request) else { return Ok(None) };
         let result = stored.outcome?;
         if let OperationResult::Catalogue { name, .. } = &result {
-            self.handle.wait(Demand::All(Some(name)), stored.slot, options.deadline).await?;
+            self.reads.wait(Demand::All(Some(name)), stored.slot, options.deadline).await?;
         }
         Ok(Some(WriteResponse { result, slot: stored.slot, key: options.key.clone() }))
     }
 
     async fn on_catalogue<T: Send + 'static>(
-        self,
-        read: impl FnOnce(&Readers) -> Result<T, ApiError> + Send + 'static,
+        &self,
+        deadline: Instant,
+        read: impl FnOnce(&Readers) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let options = ReadOptions { level: Level::Linearizable, ..self.read };
-        self.handle.on_database(DatabaseName::catalogue(), options, move |readers, _, _| read(readers)).await
+        let options = ReadOptions::linearizable(deadline);
+        self.reads.on_database(DatabaseName::catalogue(), options, move |readers, _, _| read(readers)).await
     }
 
     /// Looks up the database, once this replica has all of its acknowledged writes.
-    async fn find_owned(self, author: &Author) -> Result<LiveDatabase, ApiError> {
-        let db = self.db;
+    async fn find_owned(
+        &self,
+        db: &DatabaseName,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<LiveDatabase, ApiError> {
         fence_catalogue(db)?;
-        let options = ReadOptions { level: Level::Linearizable, ..self.read };
-        let found = self.handle.on_database(db.clone(), options, |readers, db, _| Ok(LineageReader(readers).find(db)?));
+        let options = ReadOptions::linearizable(deadline);
+        let found = self.reads.on_database(db.clone(), options, |readers, db, _| LineageReader(readers).find(db));
         let Some(found) = found.await? else {
             return Err(
                 ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str())
             );
         };
-        if self.handle.databases().is_owner_or_admin(db, &found.owner, author).await? {
+        if self.reads.is_owner_or_admin(db, &found.owner, author).await? {
             return Ok(found);
         }
         let detail = format!("permission denied: only the owner or an admin of {db} may do this");
@@ -246,18 +267,18 @@ impl BranchApi<'_> {
     }
 
     /// Fails before the slow work if the catalogue would reject the name.
-    async fn check_unused(self, name: &DatabaseName) -> Result<(), ApiError> {
+    async fn check_unused(&self, name: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         fence_catalogue(name)?;
         let wanted = name.clone();
-        if self.on_catalogue(move |readers| Ok(LineageReader(readers).find(&wanted)?)).await?.is_none() {
+        if self.on_catalogue(deadline, move |readers| LineageReader(readers).find(&wanted)).await?.is_none() {
             return Ok(());
         }
         let error = ApiError::new(Code::Exists, format!("database {name} already exists"));
         Err(error.with_hint("nothing was changed; choose another name").with_db(name.as_str()))
     }
 
-    fn check_configured(self) -> Result<(), ApiError> {
-        if self.handle.parts().backup.settings.is_some() {
+    fn check_configured(&self) -> Result<(), ApiError> {
+        if self.backup.settings.is_some() {
             return Ok(());
         }
         Err(ApiError::new(
@@ -269,17 +290,17 @@ impl BranchApi<'_> {
 
     /// Runs work that copies a database on a blocking thread.
     async fn on_copy_thread<T: Send + 'static>(
-        self,
+        &self,
         deadline: Instant,
         work: impl FnOnce(&Readers, &BlobStore) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let permit = acquire_permit(&self.handle.inner.limits.exports, Some(deadline)).await?;
-        let readers = self.handle.parts().readers.clone();
-        let blobs = self.handle.parts().blobs.clone();
+        let permit = acquire_permit(&self.exports, Some(deadline)).await?;
+        let readers = self.reads.readers.clone();
+        let blobs = self.blobs.clone();
         blocking(move || (work(&readers, &blobs), permit).0).await?
     }
 
-    async fn copy_current(self, id: DatabaseId, deadline: Instant) -> Result<DatabaseCopy, ApiError> {
+    async fn copy_current(&self, id: DatabaseId, deadline: Instant) -> Result<DatabaseCopy, ApiError> {
         self.on_copy_thread(deadline, move |readers, blobs| {
             let time_ms = now_ms();
             let copy = TempFile::new(blobs);
@@ -300,13 +321,14 @@ impl BranchApi<'_> {
 
     /// Replays the database from the backup. Without a `lineage`, it is the one that had the name at `point`.
     async fn copy_past(
-        self,
+        &self,
+        db: &DatabaseName,
         lineage: Option<Lineage>,
         point: RestorePoint,
         deadline: Instant,
     ) -> Result<DatabaseCopy, ApiError> {
         self.check_configured()?;
-        let newest = self.handle.read_index(deadline).await?;
+        let newest = self.reads.read_index(deadline).await?;
         let is_future = match point {
             RestorePoint::End => false,
             RestorePoint::Slot(slot) => slot > newest.0,
@@ -318,25 +340,22 @@ impl BranchApi<'_> {
             );
         }
         // The backup lags by about a second.
-        let backup = &self.handle.parts().backup;
-        while backup.status().is_some_and(|it| !it.is_late() && it.slot < Some(newest.0)) && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let db = self.db.clone();
-        let backups = self.handle.backups();
-        let (name, plan) = backups
+        self.backup.wait_for(newest, deadline).await;
+        let current_name = db.clone();
+        let (name, plan) = self
+            .backups
             .on_store(move |store| {
                 let inventory = Inventory::read_around(store, point).map_err(hide_store)?;
-                plan_restore(&inventory, &db, lineage.as_ref(), point, newest)
+                plan_restore(&inventory, &current_name, lineage.as_ref(), point, newest)
             })
             .await?;
-        let unpacked = backups.download(plan).await.map_err(hide_store)?;
+        let unpacked = self.backups.download(plan).await.map_err(hide_store)?;
         let target =
             RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
         let restored = self.on_copy_thread(deadline, move |_, blobs| replay(&unpacked, &target, blobs)).await?;
         let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
             let problem = restored.left_out.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
-            let detail = format!("database {} cannot be restored to {}: {problem}", self.db, describe(point));
+            let detail = format!("database {db} cannot be restored to {}: {problem}", describe(point));
             return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was changed; try another time"));
         };
         let time_ms = if let RestorePoint::Time(time_ms) = point { time_ms } else { restored.time_ms };
@@ -344,7 +363,7 @@ impl BranchApi<'_> {
     }
 
     async fn install(
-        self,
+        &self,
         name: DatabaseName,
         owner: String,
         origin: RestoreOrigin,
@@ -365,26 +384,25 @@ impl BranchApi<'_> {
             media: copy.media.clone(),
             origin: Box::new(origin),
         };
-        self.handle.usage().check_file(&change, None, &mut options.deadline).await?;
-        self.handle.write(Operation::from(change), options).await
+        self.quotas.check_file(&change, None, &mut options.deadline).await?;
+        self.writes.write(Operation::from(change), options).await
     }
 
     /// Ensures that a media file outlives its deletion from the source. Replicas that have it only renew its grace period.
-    async fn retain_media(self, file: BlobReference, deadline: Instant) -> Result<(), ApiError> {
-        let parts = self.handle.parts();
-        if !parts.blobs.contains(&file.digest) {
-            if let Some(bucket) = parts.blobs.bucket().filter(|bucket| bucket.takes(&file))
+    async fn retain_media(&self, file: BlobReference, deadline: Instant) -> Result<(), ApiError> {
+        if !self.blobs.contains(&file.digest) {
+            if let Some(bucket) = self.blobs.bucket().filter(|bucket| bucket.takes(&file))
                 && on_own_thread(move || bucket.live_copy(&file)).await?.is_ok_and(|copy| copy.is_some())
             {
                 return Ok(());
             }
-            let others = parts.other_replicas();
-            parts.fetcher.fetch(file, &others).await.map_err(|error| {
+            let others = self.driver.other_replicas();
+            self.fetcher.fetch(file, &others).await.map_err(|error| {
                 ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
                     .with_hint("nothing was changed; retry")
             })?;
         }
-        self.handle.backups().hold(file, deadline).await
+        self.writes.hold(file, deadline).await
     }
 }
 

@@ -26,10 +26,10 @@ use d3b_paxos::types::{Ballot, Payload, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
+use super::api::Backups;
 use crate::backup::{self, BackupContext};
-use crate::error::io_error;
+use crate::error::{io_error, stopping};
 use crate::services::cluster::backup_status::{LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
-use crate::services::{Handle, stopping};
 use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
 use crate::storage::entry_blobs::blobs_needed_by;
@@ -50,27 +50,26 @@ const SHIPPER: usize = 0;
 const RETENTION: usize = 1;
 
 /// Runs on every replica. `held` prevents log compaction.
-pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
+pub(crate) async fn watch(backups: Arc<Backups>, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
     let mut led = None;
     let mut asked = Instant::now();
     let step = async move || {
-        let parts = handle.parts();
-        let Some(settings) = &parts.backup.settings else { return Ok(Next::Done) };
-        let status = Arc::clone(&parts.status.borrow());
+        let Some(settings) = &backups.backup.settings else { return Ok(Next::Done) };
+        let status = Arc::clone(&backups.driver.status.borrow());
         if asked.elapsed() >= TICK {
             asked = Instant::now();
-            if let Some(leader) = status.leader.filter(|leader| *leader != parts.replica)
-                && let Ok(Some(reported)) = tokio::time::timeout(TICK, ask(&handle, leader)).await
+            if let Some(leader) = status.leader.filter(|leader| *leader != backups.driver.replica)
+                && let Ok(Some(reported)) = tokio::time::timeout(TICK, ask(&backups, leader)).await
             {
-                parts.backup.learn(reported);
+                backups.backup.learn(reported);
             }
-            drop(std::mem::replace(&mut held, published.reserve(first_needed(&handle, settings))));
+            drop(std::mem::replace(&mut held, published.reserve(first_needed(&backups, settings))));
         }
         if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
             && led != Some(status.ballot)
         {
             let term = Arc::new(Term {
-                handle: handle.clone(),
+                backups: Arc::clone(&backups),
                 repository: settings.repository(cluster.to_string()),
                 settings: settings.clone(),
                 ballot: status.ballot,
@@ -90,33 +89,34 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
 }
 
 /// Fetches the leader's backup status. The inner `None` means that backups are not configured there.
-async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
-    serde_json::from_slice(&handle.parts().fetcher.get(leader, STATUS_PATH, 64 << 10).await?).ok()
+async fn ask(backups: &Backups, leader: ReplicaId) -> Option<Option<BackupStatus>> {
+    serde_json::from_slice(&backups.fetcher.peers.call(leader, STATUS_PATH, Bytes::new(), 64 << 10).await.ok()?).ok()
 }
 
 /// Asks all peers for the records starting at `slot`, and returns the first response that extends past it.
-async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
-    let handle = &handle;
+async fn borrow(backups: Arc<Backups>, slot: u64) -> Option<Vec<Record>> {
+    let backups = &backups;
     let path = &format!("{LOG_PATH}{slot}");
     let ask = |peer| async move {
-        let records: Vec<Record> =
-            postcard::from_bytes(&handle.parts().fetcher.get(peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
+        let records: Vec<Record> = postcard::from_bytes(
+            &backups.fetcher.peers.call(peer, path, Bytes::new(), LOG_BYTES_MAX as usize).await.ok()?,
+        )
+        .ok()?;
         let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
         (fits && records.last()?.slot.0 > slot).then_some(records)
     };
-    let responses: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
+    let responses: FuturesUnordered<_> = backups.driver.other_replicas().into_iter().map(ask).collect();
     tokio::time::timeout(PEER_FETCH_TIMEOUT, responses.filter_map(std::future::ready).next()).await.ok()?
 }
 
 /// Returns the first slot whose entry and files must be retained for the backup. Client writes take priority, so
 /// nothing is retained when disk space is low.
-fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
-    let parts = handle.parts();
-    let Some(space) = parts.blobs.space().ok().filter(|space| space.has_surplus()) else {
-        return Slot(parts.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
+fn first_needed(backups: &Backups, settings: &BackupSettings) -> Slot {
+    let Some(space) = backups.blobs.space().ok().filter(|space| space.has_surplus()) else {
+        return Slot(backups.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
     };
-    let bound = parts.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
-    Slot(parts.backup.status().map_or(0, |status| status.settled)).max(bound)
+    let bound = backups.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
+    Slot(backups.backup.status().map_or(0, |status| status.settled)).max(bound)
 }
 
 fn scope_of(record: &Record) -> EntryScope {
@@ -142,7 +142,7 @@ fn catalogue_scope(operation: &Operation) -> EntryScope {
 
 /// The continuous backup for one leadership term.
 struct Term {
-    handle: Handle,
+    backups: Arc<Backups>,
     repository: Repository,
     settings: BackupSettings,
     ballot: Ballot,
@@ -194,7 +194,7 @@ impl Term {
     }
 
     fn has_ended(&self) -> bool {
-        let status = self.handle.parts().status.borrow();
+        let status = self.backups.driver.status.borrow();
         self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
     }
 
@@ -221,19 +221,21 @@ impl Term {
     /// Uploads all entries that were chosen at `started_at`.
     fn ship(&self, shipper: &mut Option<Shipper>, started_at: Instant) -> Result<(), ApiError> {
         // This also confirms leadership, and waits until the entries are available locally.
-        let handle = self.handle.clone();
-        let chosen = self.call(async move { handle.read_index(started_at + 5 * TICK).await })??;
+        let backups = Arc::clone(&self.backups);
+        let chosen = self.call(async move { backups.reads.read_index(started_at + 5 * TICK).await })??;
         let shipper = match shipper {
             Some(shipper) => shipper,
             none => none.insert(Shipper::resume(&self.repository, self)?),
         };
         let upto = self.range().1;
         // A deferred entry has no fingerprint yet. A slow one is uploaded without it, and its database's next entry covers both.
-        let handle = self.handle.clone();
-        drop(self.call(async move { handle.wait(Demand::Quick(None), Slot(upto), Instant::now() + TICK).await })?);
+        let backups = Arc::clone(&self.backups);
+        drop(
+            self.call(async move { backups.reads.wait(Demand::Quick(None), Slot(upto), Instant::now() + TICK).await })?,
+        );
         while shipper.shipped < upto {
             let is_cut = shipper.shipped < last_unavailable(self);
-            let borrowed = is_cut.then(|| self.call(borrow(self.handle.clone(), shipper.shipped))).transpose()?;
+            let borrowed = is_cut.then(|| self.call(borrow(Arc::clone(&self.backups), shipper.shipped))).transpose()?;
             let done = match borrowed.flatten() {
                 Some(records) => shipper.ship(&self.repository, &BorrowedLog { term: self, records }, upto),
                 None => shipper.ship(&self.repository, self, upto),
@@ -251,7 +253,7 @@ impl Term {
 
     fn keep(self: Arc<Term>) {
         d3b_engine::ThreadPriority::of_this_thread().lower(10);
-        let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
+        let settled = self.backups.backup.status().map_or(0, |status| status.settled);
         let mut retention_task = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);
         let mut without_base = Backoff::new(2 * TICK, round);
@@ -293,9 +295,9 @@ impl Term {
         let is_whole =
             state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
         let reached = state.shipped.zip(state.complete).filter(|_| is_whole);
-        self.handle.parts().backup.learn(Some(BackupStatus {
+        self.backups.backup.learn(Some(BackupStatus {
             url: self.settings.url.clone(),
-            uploader: Some(self.handle.replica().0),
+            uploader: Some(self.backups.driver.replica.0),
             slot: reached.map(|(slot, _)| slot),
             age_ms: reached.map_or(0, |(_, complete)| complete.elapsed().as_millis() as u64),
             settled: state.settled,
@@ -305,12 +307,12 @@ impl Term {
 
     /// Ensures that a file is on the local disk. Returns `false` if no replica can provide it.
     fn fetch(&self, blob: BlobReference) -> Result<bool, ApiError> {
-        let parts = self.handle.parts();
-        if parts.blobs.contains(&blob.digest) {
+        let backups = &self.backups;
+        if backups.blobs.contains(&blob.digest) {
             return Ok(true);
         }
-        let fetcher = parts.fetcher.clone();
-        let others = parts.other_replicas();
+        let fetcher = backups.fetcher.clone();
+        let others = backups.driver.other_replicas();
         match self.call(async move { fetcher.fetch(blob, &others).await })? {
             Ok(()) => Ok(true),
             Err(error @ FetchError::Disk(_)) => Err(ApiError::new(Code::DiskFull, error.to_string())),
@@ -324,7 +326,7 @@ impl Term {
         if let Some(operation) = operation_on_files(&record) {
             // A restore's files are listed only in its manifest.
             operation.blob().filter(|_| operation.changes_accounts()).map(|blob| self.fetch(blob)).transpose()?;
-            for (needed, blob) in blobs_needed_by(&operation, &self.handle.parts().blobs) {
+            for (needed, blob) in blobs_needed_by(&operation, &self.backups.blobs) {
                 let is_media = needed == Needed::Later;
                 let db = (is_media && !operation.may_concern_any()).then(|| operation.subject().to_string());
                 files.push(BackupFile { blob, tag: record.slot.0, db, is_media });
@@ -333,21 +335,21 @@ impl Term {
         // Replicas may have accepted the entry at different ballots.
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
         let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
-        let recorded = self.handle.parts().readers.describe().recorded(record.slot);
+        let recorded = self.backups.reads.readers.describe().recorded(record.slot);
         Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope: scope_of(&record), recorded })
     }
 }
 
 impl LogSource for Term {
     fn range(&self) -> (u64, u64) {
-        (self.handle.parts().log.base().0, self.handle.newest_slot().0)
+        (self.backups.log.base().0, self.backups.reads.newest_slot().0)
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
         if self.has_ended() {
             return Err(stopping());
         }
-        let records = self.handle.parts().log.records(Slot(first), Slot(last), SEGMENT_BYTES);
+        let records = self.backups.log.records(Slot(first), Slot(last), SEGMENT_BYTES);
         let records =
             records.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
         records.into_iter().map(|record| self.logged(record)).collect()
@@ -357,7 +359,7 @@ impl LogSource for Term {
         if self.has_ended() {
             return Err(stopping());
         }
-        let blobs = &self.handle.parts().blobs;
+        let blobs = &self.backups.blobs;
         let _pin = blobs.pin(&blob.digest);
         // A locally corrupt file would block log shipping forever.
         if let Ok((_, false)) = blobs.check(&blob.digest, &mut |_| Ok(())) {
@@ -376,7 +378,7 @@ impl LogSource for Term {
     }
 
     fn voided(&self) -> Vec<u64> {
-        self.handle.parts().status.borrow().voided.slots().map(|slot| slot.0).collect()
+        self.backups.driver.status.borrow().voided.slots().map(|slot| slot.0).collect()
     }
 }
 
@@ -412,24 +414,23 @@ impl LogSource for BorrowedLog<'_> {
 
 impl DatabaseSource for Term {
     fn now_ms(&self) -> u64 {
-        self.handle.transactions().log_time_ms().unwrap_or(0)
+        self.backups.driver.log_time_ms().unwrap_or(0)
     }
 
     fn distrusts_snapshot(&self) -> bool {
-        self.handle.parts().status.borrow().incidents > self.incidents.load(Ordering::Relaxed)
+        self.backups.driver.status.borrow().incidents > self.incidents.load(Ordering::Relaxed)
     }
 
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
-        let incidents = self.handle.parts().status.borrow().incidents;
-        let handle = self.handle.clone();
+        let incidents = self.backups.driver.status.borrow().incidents;
+        let backups = Arc::clone(&self.backups);
         let whole = !self.found_corruption.load(Ordering::Relaxed);
-        let (mut source, request) =
-            self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
-        let parts = self.handle.parts();
+        let (mut source, request) = self.call(async move { backups.begin(whole, SystemTime::now()).await })??;
+        let backups = &self.backups;
         let context = BackupContext {
-            log: &parts.log,
-            blobs: &parts.blobs,
-            readers: &parts.readers,
+            log: &backups.log,
+            blobs: &backups.blobs,
+            readers: &backups.reads.readers,
             abandoned: &|| self.has_ended(),
         };
         let previous = upload.previous.into_iter().flat_map(|list| &list.header.databases);

@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b::{ApiError, Code, DiskId, ReplicaId};
+use d3b::{ApiError, Code, DiskId, ReplicaId, lock};
 use d3b_driver::{DiskState, JoinRequest, Phase};
+use tokio::sync::Semaphore;
 
 use super::client::MembershipClient;
 use super::protocol::Description;
-use crate::services::Handle;
+use crate::services::cluster::members::Members;
+use crate::services::cluster::status::ClusterView;
+use crate::services::driver::DriverClient;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::tasks::process::Stop;
 use crate::workers::{Next, StepFailure, Worker};
@@ -23,16 +26,21 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// How long a member keeps looking up unreachable peers. DNS caches are assumed to have expired by then.
 const LOOKUP_PERIOD: Duration = Duration::from_secs(60);
 
+/// Finds this replica's place in the cluster, and serves the membership requests of others.
 pub(crate) struct Enroller {
-    pub(super) handle: Handle,
-    pub(super) stop: Arc<Stop>,
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) cluster: Arc<ClusterView>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) stop: Arc<Stop>,
     /// This replica's peer address.
-    pub(super) address: String,
-    settings: ReplicaSettings,
-    disk: DiskId,
-    client: MembershipClient,
+    pub(crate) address: String,
+    pub(crate) settings: ReplicaSettings,
+    pub(crate) disk: DiskId,
+    pub(crate) client: MembershipClient,
     /// Whether a seed reported a cluster in the last round. True until the first round has finished.
-    sees_cluster: AtomicBool,
+    pub(crate) sees_cluster: AtomicBool,
+    /// Limits the membership requests in progress.
+    pub(crate) requests: Semaphore,
 }
 
 /// The state of [`Enroller::confirm_membership`].
@@ -43,20 +51,9 @@ struct MembershipCheck {
 }
 
 impl Enroller {
-    pub(crate) fn new(
-        handle: Handle,
-        stop: Arc<Stop>,
-        settings: ReplicaSettings,
-        address: String,
-        client: MembershipClient,
-    ) -> Enroller {
-        let disk = handle.status().disk;
-        Enroller { handle, stop, address, settings, disk, client, sees_cluster: AtomicBool::new(true) }
-    }
-
     pub(super) fn disk_state(&self) -> DiskState {
         match self.settings.enrollment {
-            _ if self.handle.members().cluster().is_some() || self.sees_cluster.load(Ordering::Acquire) => {
+            _ if self.driver.cluster_id().is_some() || self.sees_cluster.load(Ordering::Acquire) => {
                 DiskState::InCluster
             }
             Enrollment::Unassigned => DiskState::Empty(self.disk),
@@ -77,17 +74,16 @@ impl Enroller {
 
     async fn obtain_id(self: Arc<Enroller>) {
         let seeds = self.seeds();
-        let handle = self.handle.clone();
+        let cluster = Arc::clone(&self.cluster);
         let worker = Worker::new("join").backoff(RETRY_DELAY, RETRY_DELAY).on_status(move |failure| {
             // After a success, the replica restarts or the cluster forms. The last reason applies until then.
             if let Some(StepFailure { detail, hint, .. }) = failure {
-                handle
-                    .members()
-                    .set_join_error(ApiError { hint: hint.clone(), ..ApiError::new(Code::NotReady, detail) });
+                *lock(&cluster.join_error) =
+                    Some(ApiError { hint: hint.clone(), ..ApiError::new(Code::NotReady, detail) });
             }
         });
         let step = async move || {
-            if self.handle.members().cluster().is_some() {
+            if self.driver.cluster_id().is_some() {
                 return Ok(Next::Done);
             }
             self.try_join(&seeds).await?;
@@ -107,11 +103,11 @@ impl Enroller {
         let Some((seed, report)) = best else {
             return if is_static { Ok(()) } else { Err(no_cluster(&reports)) };
         };
-        reports.iter().flatten().for_each(|report| self.note_addresses(report));
+        reports.iter().flatten().for_each(|report| self.cluster.peers.suggest_addresses(&report.observed));
         if is_static {
             // A replica with an unused ID waits for `d3bctl cluster add`. After a crash during a join, the cluster lists
             // this disk under another ID.
-            let id = self.handle.replica();
+            let id = self.driver.replica;
             if report.disks.get(&id) != Some(&self.disk) && id.0 < report.cluster.next_id {
                 self.stop.request_enrollment(Enrollment::Unassigned);
             }
@@ -132,7 +128,7 @@ impl Enroller {
             hint: error.hint,
             ..ApiError::new(Code::NotReady, format!("cannot join the cluster at {}: {}", self.address, error.detail))
         })?;
-        if id == self.handle.replica() {
+        if id == self.driver.replica {
             return Ok(());
         }
         let members = &report.cluster.replicas;
@@ -150,11 +146,11 @@ impl Enroller {
     }
 
     async fn confirm_membership(&self, check: &mut MembershipCheck) -> Next {
-        let status = self.handle.status();
+        let status = self.driver.status();
         check.is_confirmed |= status.leader.is_some() && !matches!(status.phase, Phase::Evicted { .. });
         let is_early = check.started.elapsed() < LOOKUP_PERIOD;
         let may_rejoin = self.settings.rejoin && !check.is_confirmed;
-        let mut unreachable = self.handle.cluster().replicas.into_iter().filter(|member| !member.reachable);
+        let mut unreachable = self.cluster.describe().replicas.into_iter().filter(|member| !member.reachable);
         let needs_lookup = is_early && unreachable.any(|member| member.peer.parse::<SocketAddr>().is_err());
         if !may_rejoin && !needs_lookup {
             let is_done = (check.is_confirmed && status.leader.is_some()) || !is_early;
@@ -163,7 +159,7 @@ impl Enroller {
         let own = status.cluster.map(|cluster| cluster.to_string());
         for report in self.client.describe_all(&self.seeds()).await.iter().flatten().filter(|it| it.has_cluster()) {
             if own.as_ref() == Some(&report.cluster.cluster) {
-                self.note_addresses(report);
+                self.cluster.peers.suggest_addresses(&report.observed);
                 // A ready member proves that the cluster no longer needs this replica's vote.
                 if may_rejoin && report.is_ready && !report.lists(self.disk) {
                     self.stop.request_enrollment(Enrollment::Removed);
@@ -182,13 +178,9 @@ impl Enroller {
         Next::After(RETRY_DELAY)
     }
 
-    fn note_addresses(&self, report: &Description) {
-        self.handle.parts().peers.suggest_addresses(&report.observed);
-    }
-
     /// Returns the addresses of the other replicas that are known from the settings or the data directory.
     fn seeds(&self) -> Vec<String> {
-        let members = self.handle.cluster().replicas.into_iter().filter(|member| !member.is_reader());
+        let members = self.cluster.describe().replicas.into_iter().filter(|member| !member.is_reader());
         let mut seeds = self.settings.join.clone();
         seeds.extend(self.settings.given_addresses.values().cloned().chain(members.map(|member| member.peer)));
         seeds.retain(|seed| *seed != self.address);

@@ -4,11 +4,12 @@
 use std::error::Error;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use d3b::ReplicaId;
 use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::{Request, Response, Uri};
 use hyper_util::client::legacy::Client;
@@ -17,28 +18,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::peer::PeerStream;
-
-/// Opens an authenticated HTTP stream to a peer.
-pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
-
-/// Sends one request to a peer over a new connection. Dropping the future closes the connection.
-pub(crate) async fn send<B>(
-    connect: &Connect,
-    to: ReplicaId,
-    mut request: Request<B>,
-) -> Result<Response<Incoming>, String>
-where
-    B: Body<Data: Send, Error: Error + Send + Sync> + Send + Unpin + 'static,
-{
-    *request.uri_mut() = peer_uri(to, request.uri());
-    let (executor, guard) = ScopedExecutor::new();
-    let client = Client::builder(executor).pool_max_idle_per_host(0).build(PeerConnector(Connect::clone(connect)));
-    let response = client.request(request).await.map_err(|error| describe(&error))?;
-    // The connection must stay open for the response body.
-    guard.disarm();
-    Ok(response)
-}
+use super::peer::{Connect, PeerStream};
 
 /// Returns a URI with the path and query of `uri` that [`PeerConnector`] routes to replica `to`.
 #[must_use]
@@ -86,6 +66,32 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for ScopedE
 /// Connects to the replica named by a [`peer_uri`].
 #[derive(Clone)]
 pub struct PeerConnector(pub Connect);
+
+impl PeerConnector {
+    /// Sends one request to a peer over a new connection. Dropping the future closes the connection.
+    pub(crate) async fn send<B>(&self, to: ReplicaId, mut request: Request<B>) -> Result<Response<Incoming>, String>
+    where
+        B: Body<Data: Send, Error: Error + Send + Sync> + Send + Unpin + 'static,
+    {
+        *request.uri_mut() = peer_uri(to, request.uri());
+        let (executor, guard) = ScopedExecutor::new();
+        let client = Client::builder(executor).pool_max_idle_per_host(0).build(self.clone());
+        let response = client.request(request).await.map_err(|error| describe(&error))?;
+        // The connection must stay open for the response body.
+        guard.disarm();
+        Ok(response)
+    }
+
+    /// Posts `body` to a peer and returns the response body, of at most `bytes_max` bytes. The caller must set a timeout.
+    pub(crate) async fn call(&self, to: ReplicaId, path: &str, body: Bytes, bytes_max: usize) -> io::Result<Bytes> {
+        let request = Request::post(path).body(Full::new(body)).map_err(io::Error::other)?;
+        let response = self.send(to, request).await.map_err(io::Error::other)?;
+        if !response.status().is_success() {
+            return Err(io::Error::other(format!("unexpected HTTP status {}", response.status())));
+        }
+        Ok(Limited::new(response.into_body(), bytes_max).collect().await.map_err(io::Error::other)?.to_bytes())
+    }
+}
 
 impl tower_service::Service<Uri> for PeerConnector {
     type Response = TokioIo<PeerConnection>;

@@ -6,7 +6,7 @@ use std::path::Path;
 use d3b::Slot;
 use d3b_paxos::{Storage, StorageError};
 
-use crate::services::log::describe;
+use crate::services::request::describe;
 use crate::storage::log::{self, LogError};
 
 /// Number of bytes of records to read at a time.

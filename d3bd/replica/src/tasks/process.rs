@@ -91,8 +91,12 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
+    /// Converts an instant to driver ticks (milliseconds since the replica started).
+    pub(crate) fn ticks(&self, moment: Instant) -> Ticks {
+        Ticks(u64::try_from(moment.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX))
+    }
+
     pub(crate) fn now(&self) -> Now {
-        let ticks = Ticks(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX));
-        Now { ticks, clock_ms: d3b::time::now_ms() }
+        Now { ticks: self.ticks(Instant::now()), clock_ms: d3b::time::now_ms() }
     }
 }

@@ -14,9 +14,10 @@ use d3b::{ApiError, BlobReference, Code, Digest};
 use d3b_backup::media::{MediaCopy, MediaFolder};
 use d3b_driver::Phase;
 
+use crate::error::stopping;
 use crate::fatal::ReplicaError;
-use crate::services::{Handle, Inner, stopping};
-use crate::storage::blobs::{Census, MediaBucket};
+use crate::services::reads::Reads;
+use crate::storage::blobs::{BlobStore, Census, MediaBucket};
 use crate::tasks::blocking::lower_priority;
 use crate::tasks::process::Stop;
 use crate::workers::{Next, Step, Worker};
@@ -30,7 +31,8 @@ const FAILURES_MAX: u32 = 8;
 
 struct MediaMover {
     /// Weak, so that a hung store cannot keep databases open across a replica restart.
-    replica: Weak<Inner>,
+    reads: Weak<Reads>,
+    blobs: BlobStore,
     bucket: Arc<MediaBucket>,
     stop: Arc<Stop>,
     runtime: tokio::runtime::Handle,
@@ -43,16 +45,21 @@ struct MediaMover {
 }
 
 /// Spawns the thread if a media bucket is configured. It is never joined, because a store can hang.
-pub(crate) fn spawn(handle: &Handle, stop: &Arc<Stop>, runtime: &tokio::runtime::Handle) -> Result<(), ReplicaError> {
-    let Some(bucket) = handle.parts().blobs.bucket() else { return Ok(()) };
-    let replica = Arc::downgrade(&handle.inner);
+pub(crate) fn spawn(
+    reads: &Arc<Reads>,
+    blobs: BlobStore,
+    stop: &Arc<Stop>,
+    runtime: &tokio::runtime::Handle,
+) -> Result<(), ReplicaError> {
+    let Some(bucket) = blobs.bucket() else { return Ok(()) };
+    let reads = Arc::downgrade(reads);
     let interval = (bucket.grace / 3).clamp(POLL_INTERVAL, ROUND_MAX);
     let reported = Arc::clone(&bucket);
     let worker = Worker::new("media").backoff(interval, interval).quiet();
     let worker = worker.on_status(move |failure| *reported.last_error() = failure.map(ToString::to_string));
     let runtime = runtime.clone();
     let (absent, condemned, due) = Default::default();
-    let mut mover = MediaMover { replica, bucket, stop: Arc::clone(stop), runtime, absent, condemned, due };
+    let mut mover = MediaMover { reads, blobs, bucket, stop: Arc::clone(stop), runtime, absent, condemned, due };
     worker.spawn(stop, move || mover.step(interval)).map(drop).map_err(ReplicaError::no_thread)
 }
 
@@ -67,18 +74,18 @@ impl MediaMover {
         }
     }
 
-    fn handle(&self) -> Result<Handle, ApiError> {
-        self.replica.upgrade().map(|inner| Handle { inner }).ok_or_else(stopping)
+    fn reads(&self) -> Result<Arc<Reads>, ApiError> {
+        self.reads.upgrade().ok_or_else(stopping)
     }
 
     /// Waits for a sweep that sees every row chosen so far. Returns `None` if this replica cannot catch up.
     fn census(&self) -> Option<Census> {
-        let handle = self.handle().ok()?;
+        let reads = self.reads().ok()?;
         let bucket = Arc::clone(&self.bucket);
         let (reply, census) = mpsc::channel();
         self.runtime.spawn(async move {
-            let chosen = handle.read_index(Instant::now() + Duration::from_secs(5)).await.ok()?;
-            handle.progress().wait_for(|applied| *applied >= chosen).await.ok()?;
+            let chosen = reads.read_index(Instant::now() + Duration::from_secs(5)).await.ok()?;
+            reads.progress.clone().wait_for(|applied| *applied >= chosen).await.ok()?;
             bucket.census().replace(reply)
         });
         loop {
@@ -91,13 +98,13 @@ impl MediaMover {
 
     fn round(&mut self, census: &Census, started_at: SystemTime) -> Result<(), ApiError> {
         let folder = self.bucket.folder()?;
-        let status = self.handle()?.status();
+        let status = self.reads()?.driver.status();
         folder.check_key()?;
         let ids: HashSet<_> = folder.ids()?.into_iter().collect();
         let leads = status.phase == Phase::Leader;
         let listed: HashSet<_> = census.large.keys().filter(|digest| ids.contains(&folder.id(digest))).collect();
         self.bucket.known().retain(|digest, _| listed.contains(digest));
-        let blobs = self.handle()?.parts().blobs.clone();
+        let blobs = self.blobs.clone();
         let mut here = Vec::new();
         let mut absent: HashSet<Digest> = census.large.keys().filter(|it| !listed.contains(it)).copied().collect();
         for (&digest, &size) in &census.large {
@@ -136,7 +143,7 @@ impl MediaMover {
         });
         self.bucket.cache_space.store(bound.saturating_sub(held), Ordering::Relaxed);
 
-        let is_intact = self.handle()?.parts().readers.corrupt().is_empty() && status.divergences.is_empty();
+        let is_intact = self.reads()?.readers.corrupt().is_empty() && status.divergences.is_empty();
         let referenced = census.referenced.as_ref().filter(|_| leads && is_intact);
         uploaded.and(evicted).and(referenced.map_or(Ok(()), |referenced| self.collect(&folder, ids, referenced)))
     }

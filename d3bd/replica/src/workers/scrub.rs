@@ -15,22 +15,20 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::access::Proof;
-use d3b::{
-    Author, BlobReference, Counters, DatabaseId, DatabaseName, DatabaseOperation, Digest, Identity, ReplicaId, Slot,
-    lock,
-};
+use d3b::{Author, BlobReference, DatabaseId, DatabaseName, DatabaseOperation, Digest, Identity, Slot, lock};
+use d3b_driver::{ComparisonPlanner, Event, Phase, ScrubAction};
 use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
-use tokio::sync::{oneshot, watch};
 
 use crate::apply::{ApplierRequest, ApplierRequests};
-use crate::services::{Handle, WriteOptions};
+use crate::services::driver::DriverClient;
+use crate::services::request::options::WriteOptions;
+use crate::services::writes::Writes;
 use crate::storage::blobs::{BlobStore, FetchError, Fetcher};
 use crate::storage::events::Events;
 use crate::storage::log::{LogCheck, LogReader};
 use crate::tasks::process::Stop;
 use crate::workers::{Next, Worker};
-use d3b_driver::{ComparisonPlanner, DriverStatus, Event, Phase, ScrubAction};
 
 /// Minimum cost of a round in bytes, so that a replica with little data does not reread it constantly.
 const ROUND_BYTES_MIN: u64 = 480 << 20;
@@ -59,17 +57,15 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The components that the scrubber uses.
 pub(crate) struct Scrubber {
-    pub(crate) replica: ReplicaId,
+    pub(crate) driver: Arc<DriverClient>,
     /// Proposes comparisons.
-    pub(crate) handle: Handle,
+    pub(crate) writes: Arc<Writes>,
     pub(crate) bytes_per_second: u64,
     pub(crate) log: LogReader,
     pub(crate) readers: Readers,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) runtime: tokio::runtime::Handle,
-    pub(crate) events: Events,
-    pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
     pub(crate) applier_requests: ApplierRequests,
     pub(crate) stop: Arc<Stop>,
 }
@@ -83,7 +79,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
     let stop = Arc::clone(&scrubber.stop);
     let new_speed = || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&stop) });
     let readers = scrubber.readers.clone();
-    let events = scrubber.events.clone();
+    let events = scrubber.driver.events.clone();
     let speed = new_speed();
     // A round can take hours, so databases in which a read hit corruption are checked immediately.
     let check_suspects = move || {
@@ -97,7 +93,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
     let comparer = Comparer {
         snapshots: round.scrubber.readers.comparisons.subscribe(),
         readers: round.scrubber.readers.clone(),
-        events: round.scrubber.events.clone(),
+        events: round.scrubber.driver.events.clone(),
         speed: Arc::clone(&round.speed),
         planner: Arc::clone(&round.planner),
     };
@@ -240,15 +236,15 @@ impl ScrubRound {
     /// Returns whether this replica is an active member. If not, its data may be replaced at any moment and is not
     /// worth checking.
     fn is_active_member(&self) -> bool {
-        match self.scrubber.status.borrow().phase {
+        match self.scrubber.driver.status.borrow().phase {
             Phase::Follower | Phase::Candidate | Phase::Leader => true,
             Phase::Forming { .. } | Phase::Evicted { .. } | Phase::Quarantined { .. } => false,
         }
     }
 
     fn log(&mut self) {
-        let Scrubber { log, status, .. } = &self.scrubber;
-        let mut next = status.borrow().base.max(self.cut);
+        let Scrubber { log, driver, .. } = &self.scrubber;
+        let mut next = driver.status.borrow().base.max(self.cut);
         loop {
             let end = log.last();
             if next > end {
@@ -264,7 +260,7 @@ impl ScrubRound {
                 }
                 LogCheck::Corrupt { slot, reason } => {
                     // The record may have been compacted concurrently, in which case it is not corrupt.
-                    let base = status.borrow().base;
+                    let base = driver.status.borrow().base;
                     if slot >= base {
                         return self.log_corrupt(slot, &reason);
                     }
@@ -279,11 +275,9 @@ impl ScrubRound {
 
     fn log_corrupt(&mut self, slot: Slot, reason: &str) {
         // The applier checks whether the databases, a published snapshot or a running backup still need the record.
-        let (reply, done) = oneshot::channel();
-        if self.scrubber.applier_requests.try_send(ApplierRequest::Cut { upto: slot.next(), reply }).is_err() {
-            return; // The next round retries.
-        }
-        let Ok(base) = done.blocking_recv() else { return };
+        let cut = self.scrubber.applier_requests.ask(|reply| ApplierRequest::Cut { upto: slot.next(), reply });
+        // After a failure, the next round retries.
+        let Ok(base) = self.scrubber.runtime.block_on(cut) else { return };
         self.cut = base;
         if base > slot {
             tracing::error!(%slot, reason, "corrupt log entry is no longer needed; compacting the log past it");
@@ -305,7 +299,7 @@ impl ScrubRound {
         while !ids.is_empty() {
             for id in ids {
                 if !self.is_compared_through_log(id) {
-                    report(&self.scrubber.events, id, self.scrubber.readers.scrub(id, &pace));
+                    report(&self.scrubber.driver.events, id, self.scrubber.readers.scrub(id, &pace));
                 }
                 if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
                     return;
@@ -323,7 +317,7 @@ impl ScrubRound {
     fn is_compared_through_log(&self, id: DatabaseId) -> bool {
         let Some((name, last_write)) = self.scrubber.readers.describe().last_write(id) else { return false };
         let may_propose = {
-            let status = self.scrubber.status.borrow();
+            let status = self.scrubber.driver.status.borrow();
             status.phase == Phase::Leader && status.members.len() > 1
         };
         let action = lock(&self.planner).plan(id, last_write, may_propose);
@@ -336,18 +330,10 @@ impl ScrubRound {
 
     /// Proposes a comparison, and waits until this replica has scrubbed its snapshot. Returns false if the proposal fails.
     fn compare(&self, db: DatabaseName) -> bool {
-        let Scrubber { handle, runtime, readers, stop, .. } = &self.scrubber;
+        let Scrubber { writes, runtime, readers, stop, .. } = &self.scrubber;
         let author = Author { identity: Identity::Operator, address: None, proof: Proof::None, checked_at: Slot::ZERO };
-        let options = WriteOptions {
-            extension: Duration::ZERO,
-            busy_timeout: None,
-            key: None,
-            request: Digest([0; 32]),
-            author: Ok(author),
-            deadline: Instant::now() + COMPARE_TIMEOUT,
-            counters: Counters::default(),
-        };
-        if let Err(error) = runtime.block_on(handle.write(DatabaseOperation::Compare.on(db), options)) {
+        let options = WriteOptions::new(author, Instant::now() + COMPARE_TIMEOUT);
+        if let Err(error) = runtime.block_on(writes.write(DatabaseOperation::Compare.on(db), options)) {
             tracing::debug!(error = error.detail, "cannot propose a content comparison");
             return false;
         }
@@ -401,7 +387,7 @@ impl ScrubRound {
         if self.scrubber.blobs.is_in_bucket(&digest) {
             return;
         }
-        let sources = self.sources();
+        let sources = self.scrubber.driver.other_replicas();
         let Scrubber { fetcher, runtime, stop, .. } = &self.scrubber;
         let fetched = async {
             // The corrupt file's size may be wrong, so use it only if no peer reports one.
@@ -418,10 +404,5 @@ impl ScrubRound {
                 }
             }
         }
-    }
-
-    /// Returns the other members, reachable ones first.
-    fn sources(&self) -> Vec<ReplicaId> {
-        self.scrubber.status.borrow().others(self.scrubber.replica)
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 async fn list_accounts(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     let is_visible = |name: &AccountName| ctx.caller.is_admin() || ctx.caller.account() == Some(name);
     let visible = known.by_name.iter().filter(|(name, _)| is_visible(name));
     let mut accounts: Vec<AccountInfo> = visible.map(|(name, account)| AccountInfo::new(name, account)).collect();
@@ -90,7 +90,7 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response> {
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
     let AccountChanges { password, role, databases, keep_tokens } = ctx.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
-        let known = ctx.handle().accounts().await?;
+        let known = ctx.services().reads.accounts().await?;
         let before = known.by_name.get(&name).map(|account| account.rights.clone());
         let before = before.ok_or_else(|| ApiError::new(Code::NotFound, format!("account {name} does not exist")))?;
         Some(Rights { role: role.unwrap_or(before.role), databases: databases.unwrap_or(before.databases) })
@@ -114,7 +114,7 @@ async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
 }
 
 async fn list_tokens(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(ctx, token)).collect();
     visible.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
     Ok(json(&TokenList { tokens: visible.into_iter().map(TokenInfo::from).collect() }))
@@ -171,7 +171,7 @@ async fn check_tenant_grant(ctx: &RequestContext, account: &AccountName, role: R
         return Err(bad_request(format!("a tenant token cannot grant access to the catalogue, {db}")));
     }
     ctx.caller.check(role, db)?;
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     // Only an admin may learn the rights of another account.
     let visible = known.by_name.get(account).filter(|_| ctx.caller.is_admin());
     visible.map_or(Ok(()), |found| check_signer(account, &found.rights, role, db))
@@ -196,7 +196,7 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
 /// Creates a signing key with the same account, note and lifetime as `id`, and then deletes `id`.
 async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let KeyRotation { public_key } = ctx.read_json().await?;
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     let old = known.token_by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
     let old = old.ok_or_else(|| {
         ApiError::new(Code::NotFound, format!("signing key {id} does not exist"))
@@ -235,11 +235,11 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
             .with_hint("each request generates a new secret; if a response was lost, delete that token"));
     }
     let options = WriteOptions { author: Ok(author), ..options(ctx, &["token", &new.id])? };
-    Ok(ctx.handle().change_access(AccessChange::CreateToken(new), options).await?.0)
+    Ok(ctx.services().writes.change_access(AccessChange::CreateToken(new), options).await?.0)
 }
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     let token = known.tokens.by_id(&id).filter(|token| may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
     remove(ctx, &known, token).await
@@ -270,12 +270,12 @@ async fn session(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 fn cluster_id(ctx: &RequestContext) -> String {
-    ctx.handle().members().cluster().map(|id| id.to_string()).unwrap_or_default()
+    ctx.services().driver.cluster_id().map(|id| id.to_string()).unwrap_or_default()
 }
 
 async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     let Login { account, password } = ctx.read_json().await?;
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     if known.by_name.is_empty() {
         return Err(ApiError::new(
             Code::Precondition,
@@ -295,7 +295,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.handle().accounts().await?;
+    let known = ctx.services().reads.accounts().await?;
     if let Some(token) =
         session_secret(&ctx.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes())))
     {
@@ -326,6 +326,6 @@ fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions> {
 
 /// Applies `change` and reports its slot and the number of tokens that it revoked.
 async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
-    let (slot, tokens_ended) = ctx.handle().change_access(change, options).await?;
+    let (slot, tokens_ended) = ctx.services().writes.change_access(change, options).await?;
     Ok(with_slot(json(&AccessChanged { slot: slot.0, tokens_ended }), slot))
 }

@@ -2,7 +2,7 @@
 
 use d3b::api::{ClusterInfo, Compacted, DebugInfo, Rebuild, Snapshotted, Verified};
 use d3b::{DatabaseName, Slot};
-use d3b_replica::{Level, PositionApi, ReadOptions};
+use d3b_replica::{Level, ReadOptions};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -40,8 +40,8 @@ async fn debug(ctx: &mut RequestContext) -> Result<Response> {
 
 /// Makes all applied entries durable.
 async fn snapshot(ctx: &mut RequestContext) -> Result<Response> {
-    let slot = ctx.handle().admin().checkpoint(ctx.deadline()).await?;
-    Ok(json(&Snapshotted { replica: ctx.handle().replica().0, slot: slot.0 }))
+    let slot = ctx.services().maintenance.checkpoint(ctx.deadline()).await?;
+    Ok(json(&Snapshotted { replica: ctx.services().driver.replica.0, slot: slot.0 }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -63,15 +63,15 @@ async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Respon
         (Some(slot), None) => check_in_log(Slot(slot), ctx).await?,
         (Some(position), Some(db)) => slot_of(position, &DatabaseName::new(db)?, ctx).await?,
     };
-    let base = ctx.handle().admin().compact(upto, query.erase.0, ctx.deadline()).await?;
-    Ok(json(&Compacted { replica: ctx.handle().replica().0, base: base.0 }))
+    let base = ctx.services().maintenance.compact(upto, query.erase.0, ctx.deadline()).await?;
+    Ok(json(&Compacted { replica: ctx.services().driver.replica.0, base: base.0 }))
 }
 
 async fn check_in_log(slot: Slot, ctx: &RequestContext) -> Result<Slot> {
     if slot > ctx.newest_slot().next() {
         // This replica may be lagging.
         let options = ReadOptions { level: Level::Linearizable, deadline: ctx.deadline(), result_bytes_max: None };
-        ctx.handle().wait_until_fresh(options, None).await?;
+        ctx.services().reads.wait_until_fresh(options, None).await?;
     }
     let newest = ctx.newest_slot();
     if slot > newest.next() {
@@ -82,8 +82,7 @@ async fn check_in_log(slot: Slot, ctx: &RequestContext) -> Result<Slot> {
 }
 
 async fn slot_of(position: u64, db: &DatabaseName, ctx: &RequestContext) -> Result<Slot> {
-    let positions = PositionApi { handle: ctx.handle(), db };
-    let (history, slot) = positions.locate(client_position(position, None)?, 1, ctx.deadline()).await?;
+    let (history, slot) = ctx.services().reads.locate(db, client_position(position, None)?, 1, ctx.deadline()).await?;
     // A position from before a restore would become slot 0, and nothing would be erased.
     if slot < history.start {
         return Err(bad_request(format!("to_slot {position} precedes the current history of database {db}"))
@@ -100,7 +99,7 @@ struct VerifyQuery {
 }
 
 async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response> {
-    Ok(json(&ctx.handle().admin().verify(query.log.0).await?))
+    Ok(json(&ctx.services().maintenance.verify(query.log.0).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -110,7 +109,7 @@ struct VoidQuery {
 }
 
 async fn void(VoidQuery { slot }: VoidQuery, ctx: &mut RequestContext) -> Result<Response> {
-    Ok(json(&ctx.handle().members().void(Slot(slot), ctx.deadline()).await?))
+    Ok(json(&ctx.services().members.void(Slot(slot), ctx.deadline()).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -121,6 +120,6 @@ struct RebuildQuery {
 }
 
 async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.handle().admin().rebuild(query.force.0)?;
-    Ok(with_status(json(&Rebuild { replica: ctx.handle().replica().0, begun: true }), StatusCode::ACCEPTED))
+    ctx.services().maintenance.rebuild(query.force.0)?;
+    Ok(with_status(json(&Rebuild { replica: ctx.services().driver.replica.0, begun: true }), StatusCode::ACCEPTED))
 }

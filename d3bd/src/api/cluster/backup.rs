@@ -1,5 +1,6 @@
 //! `/v1/backup` and `/v1/restore`: cluster backup and restore.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::api::Restore;
@@ -63,7 +64,7 @@ struct BackupQuery {
 }
 
 async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let backup = ctx.handle().backups().take(query.whole.0, ctx.deadline()).await?;
+    let backup = ctx.services().backups.take(query.whole.0, ctx.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
     let name = format!("d3b-{slot}.d3b");
     let mut response = streams::response(backup.into_stream());
@@ -73,11 +74,11 @@ async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response
 }
 
 async fn check(ctx: &mut RequestContext) -> Result<Response> {
-    Ok(json(&ctx.handle().backups().on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
+    Ok(json(&ctx.services().backups.on_store(|it| Ok(d3b_backup::store::check(&*it.store))).await?))
 }
 
 async fn list(ctx: &mut RequestContext) -> Result<Response> {
-    Ok(json(&ctx.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
+    Ok(json(&ctx.services().backups.on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -90,7 +91,7 @@ struct VerifyQuery {
 async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response> {
     let all = query.all.0;
     let verified =
-        ctx.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
+        ctx.services().backups.on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
     Ok(json(&verified.await?))
 }
 
@@ -98,7 +99,7 @@ async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> 
     check_encoding(&ctx.headers)?;
     // A database may have outgrown the upload limit, so only free disk space limits the size.
     let mut body = ctx.take_body();
-    let mut upload = ctx.handle().begin_blob(u64::MAX).await?;
+    let mut upload = ctx.services().uploads.begin(u64::MAX).await?;
     while let Some(chunk) = body.next().await? {
         upload.write(chunk).await?;
     }
@@ -107,7 +108,7 @@ async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> 
 }
 
 async fn keep_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> {
-    let staged = ctx.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
+    let staged = ctx.services().restores.stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
     staged
         .ok_or_else(|| ApiError::new(Code::NotFound, "file not found on this replica").with_hint("upload it with PUT"))
 }
@@ -159,7 +160,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
     };
     let target = RestoreTarget { point: restore_point, database, accepts_mismatch: query.accept_mismatch.0 };
     let key = ctx.idempotency_key()?;
-    let mut writer = ctx.handle().backups().begin_restore(target, source, key.as_ref(), ctx.deadline()).await?;
+    let mut writer = ctx.services().restores.begin_restore(target, source, key.as_ref(), ctx.deadline()).await?;
     let mut body = ctx.take_body();
     while let Some(chunk) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
@@ -167,13 +168,13 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
             break;
         }
     }
-    let handle = ctx.handle().clone();
+    let services = Arc::clone(ctx.services());
     let options = |manifest: &d3b::Digest| {
         let mut options = ctx.write_options(&DatabaseName::catalogue(), &[b"restore", &manifest.0])?;
         options.deadline = ctx.options.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
-    let restored = handle.backups().finish_restore(writer, options).await?;
+    let restored = services.restores.finish_restore(writer, options).await?;
     let body = Restore {
         slot: restored.write.slot.0,
         cluster: restored.cluster,

@@ -118,12 +118,12 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
-    Ok(json(&ctx.handle().log().page(query, filter.selection(ctx.caller.clone())).await?))
+    Ok(json(&ctx.services().log.page(query, filter.selection(ctx.caller.clone())).await?))
 }
 
 async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response> {
     let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
-    let mut entry = ctx.handle().log().entry(slot).await?;
+    let mut entry = ctx.services().log.entry(slot).await?;
     ctx.caller.redact(&mut entry);
     Ok(json(&entry))
 }
@@ -141,7 +141,7 @@ async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response
     let next = query.from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
     // Read once before streaming starts, so that a compacted first slot results in an error status.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
-    ctx.handle().log().page(first, |_| true).await?;
+    ctx.services().log.page(first, |_| true).await?;
     let shared = Arc::clone(&ctx.shared);
     let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
     set_header(&mut response, "content-type", NDJSON);
@@ -160,7 +160,7 @@ impl Lines for LogSubscription {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
-            let page = self.shared.handle.log().page(query, self.filter.clone().selection(caller.clone())).await?;
+            let page = self.shared.services.log.page(query, self.filter.clone().selection(caller.clone())).await?;
             lines.extend(page.entries.iter().flat_map(json_line));
             let Some(next) = page.next.filter(|next| *next > self.next) else { break };
             self.next = next;

@@ -39,7 +39,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 pub(crate) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
-    let cluster = ctx.handle().cluster();
+    let cluster = ctx.services().cluster.describe();
     ClusterInfo { sinks: sinks::summary(&ctx.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
 }
 
@@ -71,31 +71,31 @@ struct HistoryQuery {
 /// Any account may read the history: it names no databases and reveals no more than `/metrics`.
 async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response> {
     let since_ms = query.since.map_or(0, |since| since.0);
-    Ok(json(&ctx.handle().admin().history(since_ms)))
+    Ok(json(&ctx.services().monitor.history.since(since_ms)))
 }
 
 async fn requests(ctx: &mut RequestContext) -> Result<Response> {
-    let requests = ctx.handle().admin().requests(|identity| ctx.caller.may_see_requests_of(identity));
+    let requests = ctx.services().statements.requests(|identity| ctx.caller.may_see_requests_of(identity));
     Ok(json(&requests))
 }
 
 async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.handle().admin().cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
+    ctx.services().statements.cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
     Ok(json(&Cancelled { cancelled: id }))
 }
 
 async fn add(ctx: &mut RequestContext) -> Result<Response> {
     let request: AddReplica = ctx.read_json().await?;
-    Ok(json(&ctx.handle().members().add_replica(request, ctx.deadline()).await?))
+    Ok(json(&ctx.services().members.add_replica(request, ctx.deadline()).await?))
 }
 
 async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
     let id = id.parse().map(ReplicaId).map_err(invalid)?;
-    Ok(json(&ctx.handle().members().remove_replica(id, ctx.deadline()).await?))
+    Ok(json(&ctx.services().members.remove_replica(id, ctx.deadline()).await?))
 }
 
 async fn transfer(ctx: &mut RequestContext) -> Result<Response> {
     let TransferRequest { to } = ctx.read_json().await?;
-    Ok(json(&ctx.handle().members().transfer(to.map(ReplicaId), ctx.deadline()).await?))
+    Ok(json(&ctx.services().members.transfer(to.map(ReplicaId), ctx.deadline()).await?))
 }

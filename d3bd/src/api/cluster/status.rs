@@ -23,7 +23,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 async fn version(ctx: &mut RequestContext) -> Result<Response> {
-    Ok(json(&ctx.handle().admin().version()))
+    Ok(json(&ctx.services().version))
 }
 
 async fn livez(_ctx: &mut RequestContext) -> Result<Response> {
@@ -31,9 +31,9 @@ async fn livez(_ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn metrics(ctx: &mut RequestContext) -> Result<Response> {
-    let mut busiest = ctx.handle().usage().busiest().await;
+    let mut busiest = ctx.services().quotas.busiest().await;
     busiest.retain(|(db, _)| ctx.caller.rights().include(Role::Reader, db));
-    let text = text(&cluster_with_sinks(ctx), &ctx.handle().admin().measurements(), &ctx.shared.requests, &busiest);
+    let text = text(&cluster_with_sinks(ctx), &ctx.services().monitor.measurements(), &ctx.shared.requests, &busiest);
     Ok(respond("text/plain; version=0.0.4; charset=utf-8", text))
 }
 
@@ -48,12 +48,12 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response>
     if *ctx.shared.lame_duck.borrow() {
         return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
     }
-    let slot = ctx.handle().ready().await?;
-    ctx.shared.authenticator.check_initial_admin(&*ctx.handle().accounts().await?)?;
+    let slot = ctx.services().cluster.ready().await?;
+    ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.accounts().await?)?;
     if !query.verbose.0 {
         return Ok(with_slot(respond("text/plain", "ok\n"), slot));
     }
-    let mut cluster = ctx.handle().cluster();
+    let mut cluster = ctx.services().cluster.describe();
     cluster.replicas.retain(|replica| !replica.is_reader());
     let leader = cluster.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let reachable = cluster.replicas.iter().filter(|replica| replica.reachable).count();

@@ -6,7 +6,7 @@ use d3b::api::DatabaseChange;
 use d3b::api::branches::{LineageInfo, NewBranch, Rename, Rollback};
 use d3b::restore::RestorePoint;
 use d3b::{DatabaseName, Role};
-use d3b_replica::{BranchApi, WriteOptions};
+use d3b_replica::WriteOptions;
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -51,7 +51,7 @@ async fn branch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let name = DatabaseName::new(body.name.clone())?;
     let options = write_options(ctx, "branch", &db, &name, &body)?;
     let location = format!("/v1/db/{}", name.in_path());
-    let write = api(&db, ctx).branch(name, point, options).await?;
+    let write = ctx.services().branches.branch(&db, name, point, ctx.deadline(), options).await?;
     let mut response = with_status(changed(&write, ctx), StatusCode::CREATED);
     set_header(&mut response, "location", &location);
     Ok(response)
@@ -64,7 +64,7 @@ async fn roll_back(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respons
         return Err(bad_request("a rollback requires \"at\" or \"slot\""));
     }
     let options = write_options(ctx, "rollback", &db, &db, &body)?;
-    let write = api(&db, ctx).roll_back(point, options).await?;
+    let write = ctx.services().branches.roll_back(&db, point, ctx.deadline(), options).await?;
     Ok(changed(&write, ctx))
 }
 
@@ -72,19 +72,19 @@ async fn rename(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let body: Rename = ctx.read_json().await?;
     let to = DatabaseName::new(body.name.clone())?;
     let options = write_options(ctx, "rename", &db, &to, &body)?;
-    let write = api(&db, ctx).rename(to, options).await?;
+    let write = ctx.services().branches.rename(&db, to, ctx.deadline(), options).await?;
     Ok(changed(&write, ctx))
 }
 
 async fn lineage(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author();
     let rights = ctx.caller.rights().clone();
-    let lineage = api(&db, ctx).lineage(&author, |branch| rights.include(Role::Reader, branch)).await?;
+    let lineage = ctx
+        .services()
+        .branches
+        .lineage(&db, &author, ctx.deadline(), |branch| rights.include(Role::Reader, branch))
+        .await?;
     Ok(ctx.read_response(&db, lineage).await)
-}
-
-fn api<'a>(db: &'a DatabaseName, ctx: &'a RequestContext) -> BranchApi<'a> {
-    BranchApi { handle: ctx.handle(), db, read: ctx.read_options() }
 }
 
 /// Returns the options for a request that reads `db` and writes `target`.

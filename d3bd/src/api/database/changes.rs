@@ -1,5 +1,6 @@
 //! `/v1/db/{db}/changes`: change data capture.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, Slot, Value};
-use d3b_replica::{ChangedEntry, ChangesPage, Handle, Level, PermitPool, PositionApi, ReadOptions, WriteOptions};
+use d3b_replica::{ChangedEntry, ChangesPage, Level, PermitPool, ReadOptions, Services, WriteOptions};
 use hyper::Method;
 use hyper::header::HeaderName;
 use schemars::JsonSchema;
@@ -54,7 +55,7 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
         )
         .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
     }
-    let slot = ctx.handle().databases().keep_changes(db.clone(), keep, options).await?;
+    let slot = ctx.services().databases.keep_changes(db.clone(), keep, options).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json_response(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
@@ -65,7 +66,7 @@ pub(crate) fn write_options(db: &DatabaseName, keep: bool, ctx: &RequestContext)
 }
 
 async fn has_sinks(db: &DatabaseName, ctx: &RequestContext) -> Result<bool> {
-    let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
+    let sinks = ctx.services().sinks.list(ctx.read_options()).await?;
     Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
 
@@ -97,29 +98,28 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
             Some(client_position(from.parse().map_err(invalid)?, history)?)
         }
     };
-    let handle = ctx.handle().clone();
+    let services = Arc::clone(ctx.services());
     let deadline = Instant::now() + READ_TIMEOUT;
-    let positions = PositionApi { handle: &handle, db: &db };
     let (history, next) = match from {
-        Some(from) => positions.locate(from, 1, deadline).await?,
+        Some(from) => services.reads.locate(&db, from, 1, deadline).await?,
         None => {
-            let next = handle.newest_slot().next();
+            let next = services.reads.newest_slot().next();
             let recent = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
-            handle.wait_until_fresh(recent, Some(&db)).await?;
-            (positions.history().await?, next)
+            services.reads.wait_until_fresh(recent, Some(&db)).await?;
+            (services.reads.history(&db).await?, next)
         }
     };
     let to = to.map(|to| history.offset.slot(Position(to)));
     // Read once before streaming starts, so that unavailable changes result in an error status.
-    handle.databases().changes(db.clone(), next, deadline).await?;
+    services.databases.changes(db.clone(), next, deadline).await?;
     // A renamed database retains earlier changes, but the client may have been following another one under this name.
     if let Some(from) = from.filter(|from| from.history.is_none() && next <= history.start) {
-        return Err(positions.foreign(from, history));
+        return Err(services.reads.foreign(&db, from, history));
     }
     // The database may have been created since the lookup.
-    let history = if history.id.is_some() { history } else { positions.history().await? };
+    let history = if history.id.is_some() { history } else { services.reads.history(&db).await? };
     let memory = ctx.shared.result_memory.clone();
-    let feed = Feed { handle, memory, db, history, table, integers, next, to, as_events, unsent: None };
+    let feed = Feed { services, memory, db, history, table, integers, next, to, as_events, unsent: None };
     let mut response = follow::response(ctx, READ, feed)?;
     set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
     set_header(&mut response, "cache-control", "no-store");
@@ -128,7 +128,7 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
 
 /// A subscriber's position in the change stream.
 struct Feed {
-    handle: Handle,
+    services: Arc<Services>,
     memory: PermitPool,
     db: DatabaseName,
     history: History,
@@ -162,7 +162,7 @@ impl Lines for Feed {
                 Some(unsent) => unsent,
                 None => {
                     let deadline = Instant::now() + READ_TIMEOUT;
-                    let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
+                    let page = self.services.databases.changes(self.db.clone(), self.next, deadline).await?;
                     self.check_history().await?;
                     // A deferred entry is reported as applied, but may still take a long time to execute.
                     if page.next <= self.next {
@@ -208,7 +208,7 @@ impl Lines for Feed {
 impl Feed {
     /// Fails if the database has been replaced or renamed since the stream started.
     async fn check_history(&self) -> Result<()> {
-        if (PositionApi { handle: &self.handle, db: &self.db }).history().await? == self.history {
+        if self.services.reads.history(&self.db).await? == self.history {
             return Ok(());
         }
         Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced or renamed", self.db))

@@ -97,7 +97,7 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, PAGE_MAX)?;
     let page_limit = limit.filter(|_| query.sort.is_none());
     let page = DatabasePage { after, find, limit: page_limit, only: ctx.caller.rights().databases.clone() };
-    let databases = ctx.handle().databases();
+    let databases = &ctx.services().databases;
     let options = ctx.read_options();
     let mut list = match ctx.options.level {
         Some(_) => databases.list(page, options).await?,
@@ -111,20 +111,20 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn info(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let info = ctx.handle().databases().full_info(db.clone(), ctx.read_options()).await?;
+    let info = ctx.services().databases.full_info(db.clone(), ctx.read_options()).await?;
     Ok(ctx.read_response(&db, info).await)
 }
 
 async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
     let options = ctx.write_options(&db, &[b"drop", db.as_str().as_bytes()])?;
-    let write = ctx.handle().databases().delete(db, options).await?;
+    let write = ctx.services().databases.delete(db, options).await?;
     Ok(changed(&write, ctx))
 }
 
 /// Returns the history of the database that a write created or dropped.
 fn catalogue_history(write: &WriteResponse, ctx: &RequestContext) -> History {
-    match (&write.result, ctx.handle().members().cluster()) {
+    match (&write.result, ctx.services().driver.cluster_id()) {
         (OperationResult::Catalogue { id, .. }, Some(cluster)) => History::new(cluster, *id, write.slot),
         _ => History::default(),
     }
@@ -137,13 +137,13 @@ pub(crate) fn changed(write: &WriteResponse, ctx: &RequestContext) -> Response {
 }
 
 async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let schema = ctx.handle().databases().schema(db.clone(), ctx.read_options()).await?;
+    let schema = ctx.services().databases.schema(db.clone(), ctx.read_options()).await?;
     Ok(ctx.read_response(&db, schema).await)
 }
 
 pub(super) async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
     let StoredRequest { key, slot, time, outcome } =
-        ctx.handle().databases().request_outcome(db.clone(), key, ctx.read_options()).await?;
+        ctx.services().databases.request_outcome(db.clone(), key, ctx.read_options()).await?;
     let slot = ctx.history(&db).await.position(slot);
     let (outcome, answer) = match outcome {
         Ok(result) => (
@@ -158,7 +158,7 @@ pub(super) async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut Req
 
 async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     // Wait for the consistency level under the normal timeout. The export may take longer and does not need a leader.
-    ctx.handle().databases().info(db.clone(), ctx.read_options()).await?;
+    ctx.services().reads.info(db.clone(), ctx.read_options()).await?;
     send_copy(ctx, db).await
 }
 
@@ -166,7 +166,7 @@ async fn download(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response
 pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<Response> {
     let deadline = ctx.options.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(ctx.newest_slot()), deadline, result_bytes_max: None };
-    let exported = ctx.handle().databases().export(db.clone(), options).await?;
+    let exported = ctx.services().databases.export(db.clone(), options).await?;
     let size = exported.size;
     let slot = exported.slot;
     let suspended = exported.suspended_indexes.len();
@@ -214,14 +214,14 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     let mode = insert_mode(ctx)?;
     reject_existing(ctx, &db, mode).await?;
     let body = ctx.take_body();
-    let blob = body.store(&ctx.headers, ctx.handle(), ctx.shared.upload_max, false).await?;
+    let blob = body.store(&ctx.headers, ctx.services(), ctx.shared.upload_max, false).await?;
     let digest = blob.map_or([0; 32], |blob| blob.digest.0);
     let mode_name = match mode {
         InsertMode::Replace => &b"replace"[..],
         InsertMode::CreateOnly => b"create",
     };
     let options = ctx.write_options(&db, &[b"upload", db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest])?;
-    let (write, notices) = ctx.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
+    let (write, notices) = ctx.services().databases.upload(db.clone(), owner, blob, mode, options).await?;
     let OperationResult::Catalogue { id, name, replaced } = &write.result else { return Ok(changed(&write, ctx)) };
     let replaced = *replaced;
     let history = catalogue_history(&write, ctx);
@@ -253,12 +253,7 @@ async fn reject_existing(ctx: &RequestContext, db: &DatabaseName, mode: InsertMo
     let deadline = Instant::now() + Duration::from_secs(1);
     // Local state may be stale, so confirm with a linearizable read.
     for level in [Level::Stale { max_staleness: None }, Level::Linearizable] {
-        if ctx
-            .handle()
-            .databases()
-            .info(db.clone(), ReadOptions { level, deadline, result_bytes_max: None })
-            .await
-            .is_err()
+        if ctx.services().reads.info(db.clone(), ReadOptions { level, deadline, result_bytes_max: None }).await.is_err()
         {
             return Ok(());
         }

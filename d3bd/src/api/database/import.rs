@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::api::RequestOutcome;
@@ -11,7 +12,7 @@ use d3b::json::{Style, write_array};
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
 use d3b::{ApiError, Code, Counters, DatabaseName, IdempotencyKey, Value, ValueRef};
 use d3b_import::{Batch, Diagnostic, ImportFile, ImportOptions, Insert, Plan, ScriptPart, Source, TableColumn};
-use d3b_replica::{Handle, blocking};
+use d3b_replica::{Services, blocking};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -59,7 +60,7 @@ struct CheckpointQuery {
 async fn checkpoint(db: DatabaseName, query: CheckpointQuery, ctx: &mut RequestContext) -> Result<Response> {
     // Padding keeps a short prefix from finding the keys of other clients.
     let prefix = format!("{IMPORT_KEY}{:0<IMPORT_FILE_ID_BYTES$}", query.file);
-    let key = ctx.handle().databases().latest_key(db.clone(), prefix, ctx.read_options()).await?;
+    let key = ctx.services().databases.latest_key(db.clone(), prefix, ctx.read_options()).await?;
     let key = key.ok_or_else(|| ApiError::new(Code::NotFound, "this file was not imported in the last 24 hours"))?;
     db::outcome(db, IdempotencyKey::new(key)?, ctx).await
 }
@@ -82,7 +83,7 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     check_encoding(&ctx.headers)?;
     let upload_max = ctx.shared.upload_max;
     let mut body = ctx.take_body();
-    let mut spool = ctx.handle().begin_blob(FILE_BYTES_MAX.min(upload_max)).await?;
+    let mut spool = ctx.services().uploads.begin(FILE_BYTES_MAX.min(upload_max)).await?;
     let mut size = 0;
     while let Some(chunk) = body.next().await? {
         size += chunk.len();
@@ -101,8 +102,8 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
         return blocking(move || import.preview(notes)).await?;
     }
     notes.map_err(invalid)?;
-    let handle = ctx.handle().clone();
-    let (text, import) = blocking(move || (import.script(&handle, SCRIPT_BYTES_MAX.min(upload_max)), import)).await?;
+    let services = Arc::clone(ctx.services());
+    let (text, import) = blocking(move || (import.script(&services, SCRIPT_BYTES_MAX.min(upload_max)), import)).await?;
     match query::run_script(db, text?, Counters::default(), ctx).await {
         Err(error) => Err(blocking(move || import.locate(error)).await?),
         response => response,
@@ -199,7 +200,7 @@ impl Import {
     }
 
     /// Builds the script, in the blob store if it is too long for the log.
-    fn script(&self, handle: &Handle, bytes_max: u64) -> Result<ScriptText> {
+    fn script(&self, services: &Services, bytes_max: u64) -> Result<ScriptText> {
         let mut start: String = self.preamble().map(|sql| sql + ";\n").collect();
         let inserts = self.batches()?.map(|batch| Ok(batch?.into_iter().map(|part| part.sql + ";\n").collect()));
         let mut rest = inserts.chain([Result::<String>::Ok("COMMIT;\n".to_owned())]);
@@ -209,7 +210,7 @@ impl Import {
         }
         let chunks =
             futures_util::stream::iter(std::iter::once(Ok(start)).chain(rest).map(|text| text.map(Into::into)));
-        let store = async { upload(chunks, handle, bytes_max).await?.finish().await };
+        let store = async { upload(chunks, services, bytes_max).await?.finish().await };
         tokio::runtime::Handle::current().block_on(store).map(ScriptText::Blob)
     }
 

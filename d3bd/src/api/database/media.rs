@@ -65,7 +65,7 @@ struct ListQuery {
 
 async fn list(db: DatabaseName, query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
-    let list = ctx.handle().media().list(db.clone(), query.after, limit, ctx.read_options()).await?;
+    let list = ctx.services().media.list(db.clone(), query.after, limit, ctx.read_options()).await?;
     Ok(ctx.read_response(&db, list).await)
 }
 
@@ -79,8 +79,8 @@ struct GetQuery {
 /// Without `level`, the file is served from local state.
 async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut RequestContext) -> Result<Response> {
     let media = match ctx.options.level {
-        Some(_) => ctx.handle().media().info(db, file_id, ctx.read_options()).await?,
-        None => ctx.handle().media().open(db, file_id).await?,
+        Some(_) => ctx.services().media.info(db, file_id, ctx.read_options()).await?,
+        None => ctx.services().media.open(db, file_id).await?,
     };
     serve(ctx, &media, query.redirect.0).await
 }
@@ -116,7 +116,7 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
         let disposition = if is_inline(&media.info.r#type) { "inline" } else { "attachment" };
         let headers =
             vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];
-        if let Some(url) = ctx.handle().media().signed_url(media, headers).await {
+        if let Some(url) = ctx.services().media.signed_url(media, headers).await {
             let mut response = StatusCode::TEMPORARY_REDIRECT.into_response();
             set_header(&mut response, "location", &url);
             set_header(&mut response, "cache-control", "no-store");
@@ -126,7 +126,7 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
     let mut response = if ctx.method == Method::HEAD || length == 0 {
         status.into_response()
     } else {
-        streams::response(ctx.handle().media().bytes(media, offset, length).await?)
+        streams::response(ctx.services().media.bytes(media, offset, length).await?)
     };
     *response.status_mut() = status;
     if status == StatusCode::PARTIAL_CONTENT {
@@ -167,14 +167,14 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     let media_type = media_type(&ctx.headers)?;
     let existed = existed(ctx, &db, &file_id).await?;
     let body = ctx.take_body();
-    let blob = body.store(&ctx.headers, ctx.handle(), ctx.shared.upload_max, true).await?;
+    let blob = body.store(&ctx.headers, ctx.services(), ctx.shared.upload_max, true).await?;
     let blob = blob.expect("empty bodies are stored when keep_empty is set");
     let options = ctx.write_options(
         &db,
         &[b"media", db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0],
     )?;
     let stored = StoredFile { db, file_id, blob, media_type };
-    let write = ctx.handle().write(stored.operation(Vec::new()), options).await?;
+    let write = ctx.services().writes.write(stored.operation(Vec::new()), options).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
     let history = ctx.history(&stored.db).await;
     Ok(with_status(stored.respond(json(&stored.info(history.position(write.slot))), &write, history), status))
@@ -183,11 +183,11 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
 /// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
 /// uploading.
 async fn existed(ctx: &RequestContext, db: &DatabaseName, file_id: &FileId) -> Result<bool> {
-    match ctx.handle().media().open(db.clone(), file_id.clone()).await {
+    match ctx.services().media.open(db.clone(), file_id.clone()).await {
         Ok(_) => Ok(true),
         Err(error) if error.code == Code::DatabaseNotFound => {
             // The database may have just been created through another replica.
-            ctx.handle().databases().info(db.clone(), ctx.read_options()).await.map(|_| false)
+            ctx.services().reads.info(db.clone(), ctx.read_options()).await.map(|_| false)
         }
         Err(error) if error.code == Code::MediaNotFound => Ok(false),
         Err(error) => Err(error),
@@ -227,7 +227,7 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let options =
         ctx.write_options(&db, &[b"media", db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest])?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
-    let write = ctx.handle().write(stored.operation(statements), options).await?;
+    let write = ctx.services().writes.write(stored.operation(statements), options).await?;
     let history = ctx.history(&stored.db).await;
     let body = stored.info_with_results(&write, history, ctx.json_form());
     Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
@@ -249,7 +249,7 @@ async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> 
     let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
     let operation = Batch { statements: Vec::new(), media, ..Batch::default() }.on(db.clone());
-    let write = ctx.handle().write(operation, options).await?;
+    let write = ctx.services().writes.write(operation, options).await?;
     let history = ctx.history(&db).await;
     body["slot"] = history.position(write.slot).0.into();
     Ok(with_write_headers(json(&body), &write, history))

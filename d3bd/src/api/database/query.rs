@@ -91,7 +91,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
         if statements.iter().any(|statement| statement.expect.is_some()) {
             return Err(bad_request("expect is not supported in a read_only batch"));
         }
-        let (results, slot) = ctx.handle().databases().read_batch(db.clone(), statements, ctx.read_options()).await?;
+        let (results, slot) = ctx.services().queries.read_batch(db.clone(), statements, ctx.read_options()).await?;
         let history = ctx.history(&db).await;
         let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), history.position(slot));
         return Ok(with_position(respond("application/json", out), history, slot));
@@ -102,7 +102,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Batch { statements, deferred_foreign_keys, ..Batch::default() }.on(db.clone());
-    let response = ctx.handle().write(operation, options).await?;
+    let response = ctx.services().writes.write(operation, options).await?;
     let history = ctx.history(&db).await;
     let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
     Ok(with_write_headers(respond("application/json", out), &response, history))
@@ -127,7 +127,7 @@ async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) 
     let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
         ScriptText::Inline(body.collect(&ctx.head.headers, INLINE_BYTES_MAX, &mut ctx.body_memory).await?.into())
     } else {
-        let blob = body.store(&ctx.headers, ctx.handle(), upload_max, false).await?;
+        let blob = body.store(&ctx.headers, ctx.services(), upload_max, false).await?;
         blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
     };
     run_script(db, text, counters, ctx).await
@@ -146,7 +146,7 @@ pub(super) async fn run_script(
     let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
     options.counters = counters;
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
-    let response = ctx.handle().write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
+    let response = ctx.services().writes.write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
     let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];

@@ -30,7 +30,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 async fn get(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let quota = ctx.handle().usage().quota(db.clone(), ctx.read_options()).await?;
+    let quota = ctx.services().quotas.quota(db.clone(), ctx.read_options()).await?;
     Ok(ctx.read_response(&db, quota).await)
 }
 
@@ -46,7 +46,7 @@ async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
 async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) -> Result<Response> {
     let request = format!("quota {db} {setting}");
     let options = ctx.write_options(&DatabaseName::catalogue(), &[request.as_bytes()])?;
-    let usage = ctx.handle().usage();
+    let usage = &ctx.services().quotas;
     usage.set_quota(Some(db.clone()), setting, options).await?;
     // The change has taken effect, so its response must not wait for a long write to the database.
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
@@ -55,7 +55,7 @@ async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) 
 }
 
 async fn get_default(ctx: &mut RequestContext) -> Result<Response> {
-    let size = ctx.handle().usage().default_quota(ctx.read_options()).await?;
+    let size = ctx.services().quotas.default_quota(ctx.read_options()).await?;
     Ok(ctx.read_response(&DatabaseName::catalogue(), Quota { size }).await)
 }
 
@@ -63,6 +63,6 @@ async fn put_default(ctx: &mut RequestContext) -> Result<Response> {
     let quota: Quota = ctx.read_json().await?;
     let setting = QuotaSetting::from(quota);
     let options = ctx.write_options(&DatabaseName::catalogue(), &[format!("default quota {setting}").as_bytes()])?;
-    let slot = ctx.handle().usage().set_quota(None, setting, options).await?;
+    let slot = ctx.services().quotas.set_quota(None, setting, options).await?;
     Ok(with_slot(json(&quota), slot))
 }

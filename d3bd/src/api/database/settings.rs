@@ -17,7 +17,7 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
 }
 
 async fn get(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let settings = ctx.handle().databases().settings(db.clone(), ctx.read_options()).await?;
+    let settings = ctx.services().databases.settings(db.clone(), ctx.read_options()).await?;
     Ok(ctx.read_response(&db, settings).await)
 }
 
@@ -25,6 +25,6 @@ async fn put(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let settings: DatabaseSettings = ctx.read_json().await?;
     let options =
         ctx.write_options(&db, &[b"settings", db.as_str().as_bytes(), &[settings.begin_concurrent.into()]])?;
-    let slot = ctx.handle().databases().set_settings(db.clone(), settings, options).await?;
+    let slot = ctx.services().databases.set_settings(db.clone(), settings, options).await?;
     Ok(with_position(json(&settings), ctx.history(&db).await, slot))
 }

@@ -59,7 +59,7 @@ struct ListQuery {
 }
 
 async fn list(ListQuery { db }: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let sinks = ctx.handle().sinks().list(ctx.read_options()).await?;
+    let sinks = ctx.services().sinks.list(ctx.read_options()).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
     Ok(json(&SinkList { sinks: sinks.map(info).collect() }))
 }
@@ -113,7 +113,7 @@ fn parse_id(id: &str) -> Result<u64> {
 async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Result<Response> {
     let options = ctx.write_options(&DatabaseName::catalogue(), &[b"sink", request.as_bytes()])?;
     let db = if let SinkChange::Add { db, .. } = &change { db.clone() } else { DatabaseName::catalogue() };
-    let SinkChanged { id, slot } = ctx.handle().sinks().change(change, options).await?;
+    let SinkChanged { id, slot } = ctx.services().sinks.change(change, options).await?;
     let history = ctx.history(&db).await;
     let slot = d3b::Slot(slot);
     Ok(with_position(json(&SinkChanged { id, slot: history.position(slot).0 }), history, slot))

@@ -55,7 +55,7 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let extension = ctx.options.timeout.extension();
     let options =
         BeginOptions { mode, foreign_keys, counters, author, client, busy_timeout: None, deadline, extension };
-    let id = ctx.handle().transactions().begin(db.clone(), options).await?;
+    let id = ctx.services().transactions.begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
     let mut response =
         with_status(json(&OpenedTransaction { transaction: id.to_string(), expires }), StatusCode::CREATED);
@@ -65,7 +65,7 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let id = id.parse()?;
-    let transactions = ctx.handle().transactions();
+    let transactions = &ctx.services().transactions;
     if transactions.roll_back(db.clone(), &id, ctx.deadline()).await? {
         let author = ctx.caller.author_for(&db);
         match transactions.commit(db, &id, author, None, ctx.deadline(), ctx.options.timeout.extension()).await {
@@ -81,7 +81,7 @@ async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Resul
     let author = ctx.caller.author_for(&db);
     let extension = ctx.options.timeout.extension();
     let slot =
-        ctx.handle().transactions().commit(db.clone(), &id.parse()?, author, None, ctx.deadline(), extension).await?;
+        ctx.services().transactions.commit(db.clone(), &id.parse()?, author, None, ctx.deadline(), extension).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }
@@ -111,7 +111,7 @@ pub(crate) async fn query(
         extension,
     };
     let StepResult { result, open } =
-        ctx.handle().transactions().run(db.clone(), &id.parse()?, request, deadline).await?.complete()?;
+        ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.complete()?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open || error.effect == Effect::RolledBack {

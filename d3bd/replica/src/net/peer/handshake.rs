@@ -20,7 +20,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const MAGIC: [u8; 3] = *b"d3b";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ConnectionPurpose {
+pub(crate) enum ConnectionPurpose {
     /// Messages from the dialer.
     Messages,
     /// HTTP requests from the dialer, such as blob fetches.

@@ -21,6 +21,7 @@ use std::time::Duration;
 use d3b::{ClusterId, ReplicaId};
 use d3b_driver::{DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use rustix::net::sockopt;
 use tokio::io::AsyncRead;
@@ -34,7 +35,8 @@ use crate::net::handshakes::Handshakes;
 use crate::net::tls::Certificates;
 pub(crate) use call::{call, respond};
 use frame::FrameVersion;
-use handshake::{ConnectionPurpose, HandshakeError, LocalIdentity, VerifiedPeer};
+pub(crate) use handshake::ConnectionPurpose;
+use handshake::{HandshakeError, LocalIdentity, VerifiedPeer};
 pub use key::{ClusterKey, KeyTooShort};
 use rejections::{Subject, warn};
 
@@ -58,10 +60,6 @@ pub struct PeerConfig {
     pub replica: ReplicaId,
     /// The highest protocol version to use. Always [`VERSION`], except in upgrade tests.
     pub version: u8,
-    /// A non-blocking listener for peer connections.
-    pub listener: TcpListener,
-    /// The peer address of every replica. This replica's own entry is ignored.
-    pub peers: BTreeMap<ReplicaId, String>,
     /// The secret that all replicas of the cluster share.
     pub key: ClusterKey,
     /// `None` for plain TCP.
@@ -71,12 +69,6 @@ pub struct PeerConfig {
     /// The cluster ID, or `None` until it is known.
     pub cluster: watch::Receiver<Option<ClusterId>>,
     pub timeouts: Timeouts,
-    /// Serves the streams on which peers fetch blobs.
-    pub on_stream: OnStream,
-    /// Receives the streams on which peers relay client requests.
-    pub relays: mpsc::Sender<PeerStream>,
-    /// Receives the streams that carry a membership request.
-    pub membership: mpsc::Sender<PeerStream>,
 }
 
 /// Timeouts after which a connection to an unresponsive peer is replaced.
@@ -129,16 +121,11 @@ pub enum PeerEvent {
 /// A peer connection: plain TCP (`Left`) or TLS (`Right`).
 pub type PeerStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Serves a stream on which a peer fetches blobs, until the stream ends.
-pub type OnStream = Arc<dyn Fn(PeerStream) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Serves an incoming stream that does not carry messages, until the stream ends.
+pub(crate) type OnStream = Arc<dyn Fn(ConnectionPurpose, PeerStream) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Handlers for incoming streams that do not carry messages.
-#[derive(Clone)]
-struct StreamHandlers {
-    on_stream: OnStream,
-    relays: mpsc::Sender<PeerStream>,
-    membership: mpsc::Sender<PeerStream>,
-}
+/// Opens an authenticated HTTP stream to a peer.
+pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, std::io::Result<PeerStream>> + Send + Sync>;
 
 /// An event callback. Must not block.
 pub type OnEvent = Arc<dyn Fn(PeerEvent) + Send + Sync>;
@@ -150,13 +137,7 @@ pub struct PeerNetwork {
 }
 
 struct NetworkState {
-    replica: ReplicaId,
-    version: u8,
-    key: ClusterKey,
-    tls: Option<Arc<Certificates>>,
-    http_address: String,
-    cluster: watch::Receiver<Option<ClusterId>>,
-    timeouts: Timeouts,
+    config: PeerConfig,
     /// Links to all other members, and to the replicas configured at startup.
     outgoing: Mutex<BTreeMap<ReplicaId, Arc<Outgoing>>>,
     runtime: tokio::runtime::Handle,
@@ -243,30 +224,10 @@ impl Outgoing {
     }
 }
 
-/// Starts accepting connections and dialing the peers.
+/// Creates the transport. See [`PeerNetwork::connect_with`] and [`PeerNetwork::listen`].
 pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
-    let PeerConfig {
-        replica,
-        version,
-        listener,
-        peers,
-        key,
-        tls,
-        http_address,
-        cluster,
-        timeouts,
-        on_stream,
-        relays,
-        membership,
-    } = config;
     let shared = Arc::new(NetworkState {
-        replica,
-        version,
-        key,
-        tls,
-        http_address,
-        cluster,
-        timeouts,
+        config,
         outgoing: Mutex::default(),
         runtime: runtime.clone(),
         https: Mutex::default(),
@@ -275,15 +236,12 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         configuration: watch::Sender::new(None),
         events,
     });
-    runtime.spawn(accept_all(Arc::clone(&shared), listener, StreamHandlers { on_stream, relays, membership }));
-    let transport = PeerNetwork { shared };
-    transport.connect_with(&peers);
-    transport
+    PeerNetwork { shared }
 }
 
 impl PeerNetwork {
     pub(crate) fn replica(&self) -> ReplicaId {
-        self.shared.replica
+        self.shared.config.replica
     }
 
     /// Returns the IP address from which each peer last connected.
@@ -305,7 +263,7 @@ impl PeerNetwork {
         let mut outgoing = self.shared.outgoing.lock().expect("mutex poisoned");
         // Dropping the queue ends the link's task.
         outgoing.retain(|id, link| peers.get(id) == Some(&link.address));
-        for (id, address) in peers.iter().filter(|(id, _)| **id != self.shared.replica) {
+        for (id, address) in peers.iter().filter(|(id, _)| **id != self.shared.config.replica) {
             if outgoing.contains_key(id) {
                 continue;
             }
@@ -313,7 +271,7 @@ impl PeerNetwork {
             let link = Outgoing {
                 address: address.clone(),
                 prefers_observed: AtomicBool::new(false),
-                version: AtomicU8::new(self.shared.version),
+                version: AtomicU8::new(self.shared.config.version),
                 queue,
                 bytes: Arc::default(),
                 line: Arc::default(),
@@ -364,42 +322,41 @@ impl PeerNetwork {
         }
     }
 
-    /// Returns the HTTP address that a peer advertised in its latest handshake.
+    /// Returns the HTTP address that a replica advertised in its latest handshake.
     #[must_use]
     pub fn http_of(&self, replica: ReplicaId) -> Option<String> {
+        if replica == self.replica() {
+            return Some(self.shared.config.http_address.clone());
+        }
         self.shared.https.lock().expect("mutex poisoned").get(&replica).cloned()
     }
 
-    /// Opens a stream on which the peer serves blobs over HTTP.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the peer is unreachable or the handshake fails.
-    pub async fn open_stream(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
-        self.shared.connect(to, ConnectionPurpose::Http).await.map_err(|error| std::io::Error::other(error.to_string()))
+    /// Starts accepting connections on a non-blocking listener.
+    pub(crate) fn listen(&self, listener: TcpListener, on_stream: OnStream) {
+        self.shared.runtime.spawn(accept_all(Arc::clone(&self.shared), listener, on_stream));
     }
 
-    /// Opens a stream for relaying client requests to the peer.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the peer is unreachable or the handshake fails.
-    pub async fn open_relay(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
-        self.shared
-            .connect(to, ConnectionPurpose::Relay)
-            .await
-            .map_err(|error| std::io::Error::other(error.to_string()))
+    /// Returns a function that opens streams for `purpose`.
+    pub(crate) fn connector(&self, purpose: ConnectionPurpose) -> Connect {
+        debug_assert!(purpose != ConnectionPurpose::Messages, "a peer only uses the latest message connection");
+        let shared = Arc::clone(&self.shared);
+        Arc::new(move |to| {
+            let shared = Arc::clone(&shared);
+            Box::pin(async move {
+                shared.connect(to, purpose).await.map_err(|error| std::io::Error::other(error.to_string()))
+            })
+        })
     }
 }
 
 impl NetworkState {
     fn myself(&self) -> LocalIdentity {
         LocalIdentity {
-            replica: self.replica,
-            version: self.version,
-            cluster: *self.cluster.borrow(),
-            http: self.http_address.clone(),
-            key: self.key.clone(),
+            replica: self.config.replica,
+            version: self.config.version,
+            cluster: *self.config.cluster.borrow(),
+            http: self.config.http_address.clone(),
+            key: self.config.key.clone(),
         }
     }
 
@@ -436,7 +393,7 @@ impl NetworkState {
         link: &Outgoing,
         target: &str,
     ) -> Result<PeerStream, HandshakeError> {
-        let Timeouts { dial, silence } = self.timeouts;
+        let Timeouts { dial, silence } = self.config.timeouts;
         let stream = loop {
             tokio::select! {
                 // If both are ready, prefer the established connection.
@@ -452,7 +409,7 @@ impl NetworkState {
         // The handshake takes two round trips, and up to two more with TLS.
         let unacknowledged_max = if purpose == ConnectionPurpose::Messages { silence } else { UNACKNOWLEDGED_MAX };
         prepare(&stream, unacknowledged_max)?;
-        let mut stream = match &self.tls {
+        let mut stream = match &self.config.tls {
             None => Either::Left(stream),
             Some(tls) => {
                 let secured = async { Ok(tls.connect_peer(stream, &link.address).await?) };
@@ -464,7 +421,7 @@ impl NetworkState {
         let result = handshake::connect(&mut stream, &myself, version, purpose, Some(to), silence * 2).await;
         if let Err(HandshakeError::Version { theirs, .. }) = &result {
             // Use a mutually supported version for the next attempt.
-            link.version.store(self.version.min(*theirs), Ordering::Relaxed);
+            link.version.store(self.config.version.min(*theirs), Ordering::Relaxed);
         }
         let peer = result?;
         // A replica without a cluster is joining, and may still change its ID.
@@ -492,7 +449,7 @@ impl NetworkState {
     /// Resets the negotiated version, so that the next connection tries the highest one first.
     fn forget_version(&self, peer: ReplicaId) {
         if let Some(link) = self.link(peer) {
-            link.version.store(self.version, Ordering::Relaxed);
+            link.version.store(self.config.version, Ordering::Relaxed);
         }
     }
 
@@ -533,7 +490,7 @@ fn set_user_timeout(stream: &TcpStream, unacknowledged: Duration) -> std::io::Re
     Ok(())
 }
 
-async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, handlers: StreamHandlers) {
+async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream: OnStream) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "cannot listen for peer connections"),
@@ -547,8 +504,8 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, handlers: 
                     warn(Subject::Unauthenticated(gone.ip()), &HandshakeError::Evicted);
                 }
                 let shared = Arc::clone(&shared);
-                let handlers = handlers.clone();
-                let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&permits), handlers));
+                let on_stream = Arc::clone(&on_stream);
+                let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&permits), on_stream));
                 handshakes.add(address, accepting.abort_handle());
             }
             Err(error) => {
@@ -566,7 +523,7 @@ async fn accept_one(
     stream: TcpStream,
     address: SocketAddr,
     permits: Arc<Semaphore>,
-    handlers: StreamHandlers,
+    on_stream: OnStream,
 ) {
     let remote = Subject::Unauthenticated(address.ip());
     if let Err(error) = prepare(&stream, UNACKNOWLEDGED_MAX) {
@@ -574,9 +531,9 @@ async fn accept_one(
     }
     // A caller that came through a load balancer learns this replica's own IP address from the response.
     if let Ok(local) = stream.local_addr() {
-        shared.observed.lock().expect("mutex poisoned").insert(shared.replica, local.ip().to_canonical());
+        shared.observed.lock().expect("mutex poisoned").insert(shared.config.replica, local.ip().to_canonical());
     }
-    let secured = match &shared.tls {
+    let secured = match &shared.config.tls {
         None => Ok(Either::Left(stream)),
         Some(tls) => {
             let secured = async { Ok(Either::Right(Box::new(tls.accept_peer(stream).await?))) };
@@ -589,9 +546,9 @@ async fn accept_one(
     };
     // Admit members that this replica has not learned about yet, and joining replicas that have no cluster. The driver
     // decides which of their messages to honor.
-    let ours = *shared.cluster.borrow();
+    let ours = *shared.config.cluster.borrow();
     let expected = |id: ReplicaId, theirs: Option<ClusterId>| {
-        id != shared.replica
+        id != shared.config.replica
             && (shared.link(id).is_some() || (ours.is_some() && theirs.is_none_or(|it| ours == Some(it))))
     };
     let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
@@ -604,25 +561,24 @@ async fn accept_one(
         Err(error) => return warn(remote, &error),
     };
     let subject = Subject::Replica(peer.replica);
-    if purpose == ConnectionPurpose::Messages {
-        shared.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
-    }
-    let permit = match purpose {
+    match purpose {
         // Message connections are exempt from the limit, so that client load cannot block consensus.
-        ConnectionPurpose::Messages => None,
-        // If the queue is full, the stream is closed and the client retries.
-        ConnectionPurpose::Membership => return drop(handlers.membership.try_send(stream)),
-        ConnectionPurpose::Http | ConnectionPurpose::Relay => match permits.try_acquire_owned() {
-            Ok(permit) => Some(permit),
-            Err(_) => return warn(subject, &HandshakeError::TooManyConnections),
-        },
-    };
-    tokio::spawn(async move {
-        if let Err(error) = serve_connection(&shared, stream, peer, purpose, &handlers).await {
-            warn(subject, &error);
+        ConnectionPurpose::Messages => {
+            shared.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
+            tokio::spawn(
+                async move { serve_messages(&shared, stream, peer).await.map_err(|error| warn(subject, &error)) },
+            );
         }
-        drop(permit);
-    });
+        // These have their own limit.
+        ConnectionPurpose::Membership => drop(tokio::spawn(on_stream(purpose, stream))),
+        ConnectionPurpose::Http | ConnectionPurpose::Relay => {
+            let Ok(permit) = permits.try_acquire_owned() else {
+                return warn(subject, &HandshakeError::TooManyConnections);
+            };
+            shared.note_claimed_address(peer.replica, peer.http);
+            tokio::spawn(on_stream(purpose, stream).map(|()| drop(permit)));
+        }
+    }
 }
 
 /// IDs are never reused, so a non-member ID below `next_id` can never become a member.
@@ -630,52 +586,26 @@ fn was_removed(configuration: Option<&Configuration>, id: ReplicaId) -> bool {
     configuration.is_some_and(|it| id < it.next_id && !it.members.contains_key(&id))
 }
 
-/// Serves an authenticated connection until it closes.
-async fn serve_connection(
-    shared: &NetworkState,
-    stream: PeerStream,
-    peer: VerifiedPeer,
-    purpose: ConnectionPurpose,
-    StreamHandlers { on_stream, relays, .. }: &StreamHandlers,
-) -> Result<(), HandshakeError> {
+/// Serves an authenticated message connection until it closes.
+async fn serve_messages(shared: &NetworkState, stream: PeerStream, peer: VerifiedPeer) -> Result<(), HandshakeError> {
     shared.note_claimed_address(peer.replica, peer.http);
-    match purpose {
-        ConnectionPurpose::Http => {
-            on_stream(stream).await;
-            Ok(())
-        }
-        // If the queue is full, the stream is closed and the peer tries another replica.
-        ConnectionPurpose::Relay => {
-            let _ = relays.try_send(stream);
-            Ok(())
-        }
-        ConnectionPurpose::Membership => Ok(()),
-        ConnectionPurpose::Messages => {
-            let number = shared.count_connection(peer.replica);
-            if let Some(outgoing) = shared.link(peer.replica) {
-                outgoing.came.notify_waiters();
-            }
-            let receiving = async {
-                match stream {
-                    Either::Left(stream) => receive_messages(shared, peer.replica, stream).await,
-                    Either::Right(stream) => receive_messages(shared, peer.replica, stream).await,
-                }
-            };
-            let mut configuration = shared.configuration.subscribe();
-            let removed = async { configuration.wait_for(|it| was_removed(it.as_ref(), peer.replica)).await.is_ok() };
-            let result = tokio::select! {
-                biased;
-                result = receiving => result,
-                // Close the connection, so that the peer reconnects and learns of its removal in the handshake.
-                _ = removed, if !peer.dialer_removed => Ok(()),
-            };
-            // If the peer has already opened a newer connection, the end of this one does not indicate a failure.
-            if shared.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
-                (shared.events)(PeerEvent::Reset { replica: peer.replica });
-            }
-            result
-        }
+    let number = shared.count_connection(peer.replica);
+    if let Some(outgoing) = shared.link(peer.replica) {
+        outgoing.came.notify_waiters();
     }
+    let mut configuration = shared.configuration.subscribe();
+    let removed = async { configuration.wait_for(|it| was_removed(it.as_ref(), peer.replica)).await.is_ok() };
+    let result = tokio::select! {
+        biased;
+        result = receive_messages(shared, peer.replica, stream) => result,
+        // Close the connection, so that the peer reconnects and learns of its removal in the handshake.
+        _ = removed, if !peer.dialer_removed => Ok(()),
+    };
+    // If the peer has already opened a newer connection, the end of this one does not indicate a failure.
+    if shared.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
+        (shared.events)(PeerEvent::Reset { replica: peer.replica });
+    }
+    result
 }
 
 /// Receives a peer's messages. A closed connection is not an error, but a malformed frame is.

@@ -44,23 +44,21 @@ fn side_with(
     let config = PeerConfig {
         replica: ReplicaId(id),
         version,
-        listener,
-        peers: peers.clone(),
+
         key: ClusterKey::parse(b"the key of this test").unwrap(),
         tls: None,
         http_address: format!("http://h{id}"),
         cluster,
         timeouts,
-        on_stream: Arc::new(|_| Box::pin(std::future::ready(()))),
-        relays: mpsc::channel(1).0,
-        membership: mpsc::channel(1).0,
     };
     let on_event = move |event| match event {
         PeerEvent::Dialed { .. } | PeerEvent::Removed => {}
         PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(sender.send(event)),
     };
-    let peers = start(config, Arc::new(on_event), on);
-    Side { peers, received }
+    let network = start(config, Arc::new(on_event), on);
+    network.listen(listener, Arc::new(|_, _| Box::pin(std::future::ready(()))));
+    network.connect_with(peers);
+    Side { peers: network, received }
 }
 
 fn held() -> PeerMessage {
@@ -81,7 +79,7 @@ async fn send_until_received(from: &Side, to: &mut Side) -> ReplicaId {
         tokio::select! {
             received = receive_message(to) => return received,
             _ = again.tick() => {
-                from.peers.send(to.peers.shared.replica, &held());
+                from.peers.send(to.peers.replica(), &held());
                 from.peers.flush();
             }
         }

@@ -4,28 +4,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::access::Tenant;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
-    ApiError, Author, BlobReference, CatalogueChange, Code, DatabaseName, DatabaseOperation, Digest, FileId,
-    IdempotencyKey, InsertMode, Operation, Outcome, Role, Slot, Statement, StatementResult,
+    ApiError, BlobReference, CatalogueChange, Code, DatabaseName, DatabaseOperation, Digest, FileId, IdempotencyKey,
+    InsertMode, Operation, Outcome, Rejection, Slot, Statement,
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
-use d3b_engine::reader::{ChangesPage, DatabasePage, NameReader, UsageReader};
+use d3b_engine::reader::{ChangesPage, DatabasePage, UsageReader};
 use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 use futures_util::Stream;
 
+use super::quotas::Quotas;
 use crate::error::io_error;
-use crate::services::reads::run_cancellable;
-use crate::services::request::statements::StatementKind;
-use crate::services::{
-    Handle, Level, ReadOptions, WriteOptions, WriteResponse, about, acquire_permit, client, holding,
-};
+use crate::services::reads::{Reads, run_cancellable};
+use crate::services::request::client::{acquire_permit, holding};
+use crate::services::request::options::{ReadOptions, WriteOptions};
+use crate::services::writes::{WriteResponse, Writes};
+use crate::storage::blobs::BlobStore;
 use crate::storage::copies::TempFile;
-use crate::tasks::blocking::blocking;
-use crate::tasks::fair_share::Permit;
+use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Approximate size of one page of changes, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -37,19 +36,25 @@ const EXPORT_CHUNK_BYTES: u64 = 256 << 10;
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Lists, describes, creates and drops databases.
-#[derive(Clone, Copy)]
-pub struct DatabaseApi<'h> {
-    pub(crate) handle: &'h Handle,
+pub struct Databases {
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) blobs: BlobStore,
+    /// Database copies being created or sent. Each uses as much disk space as its database.
+    pub(crate) exports: PermitPool,
+    /// Validations of uploaded databases. Each keeps one CPU busy.
+    pub(crate) checks: PermitPool,
 }
 
-impl DatabaseApi<'_> {
+impl Databases {
     /// Lists one page of databases.
     ///
     /// # Errors
     ///
     /// Fails if the cluster is unavailable.
-    pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
-        self.handle.wait_until_fresh(options, None).await?;
+    pub async fn list(&self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
+        self.reads.wait_until_fresh(options, None).await?;
         self.read_list(page, options.deadline).await
     }
 
@@ -59,105 +64,34 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Fails if the cluster is unavailable.
-    pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
-        self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
-        self.handle.wait_for_recent(None).await;
+    pub async fn list_at_once(&self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
+        self.reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        self.reads.wait_for_recent(None).await;
         self.read_list(page, options.deadline).await
     }
 
-    async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
-        self.handle
+    async fn read_list(&self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
+        self.reads
             .on_readers(deadline, move |readers, token| {
                 let mut list = readers.describe().databases(&page, token)?;
                 UsageReader(readers).complete(&mut list.databases)?;
                 Ok(list)
             })
             .await
+            .map_err(ApiError::from)
     }
 
-    /// Describes one database.
-    ///
-    /// # Errors
-    ///
-    /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
-        self.handle
-            .on_database(db, options, move |readers, db, _| {
-                readers.describe().database(db).map_err(|rejection| about(db, rejection))
-            })
-            .await
-    }
-
-    pub(crate) async fn is_owner_or_admin(
-        self,
-        db: &DatabaseName,
-        owner: &str,
-        author: &Author,
-    ) -> Result<bool, ApiError> {
-        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
-        let rights = self.handle.accounts().await?.rights_of(author, d3b::time::now_ms());
-        Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
-    }
-
-    /// Checks, as of this replica's last applied entry, that a tenant token was not issued for an earlier database.
-    ///
-    /// # Errors
-    ///
-    /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
-    pub async fn check_tenant(self, tenant: &Tenant) -> Result<(), ApiError> {
-        let readers = &self.handle.parts().readers;
-        let is_outdated = match NameReader(readers).known_is_outdated(tenant) {
-            Some(known) => known,
-            None => {
-                let readers = readers.clone();
-                let tenant = tenant.clone();
-                blocking(move || NameReader(&readers).is_outdated(&tenant)).await??
-            }
-        };
-        if !is_outdated {
-            return Ok(());
-        }
-        let detail = format!("invalid token: database {} was dropped or renamed after the token was issued", tenant.db);
-        Err(ApiError::new(Code::Unauthorized, detail)
-            .with_hint("if the name is in use again, sign a new token with the current time in its \"iat\" claim"))
-    }
-
-    /// Repeats [`Self::check_tenant`] for the current request, which this replica may have admitted while it was lagging.
-    pub(crate) async fn recheck_tenant(self) -> Result<(), ApiError> {
-        match client::tenant() {
-            Some(tenant) => Box::pin(self.check_tenant(&tenant)).await,
-            None => Ok(()),
-        }
-    }
-
-    /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.
-    pub(crate) async fn check_may_erase(
-        self,
-        db: &DatabaseName,
-        author: &Author,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
-        let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        let owner = self.info(db.clone(), options).await?.owner;
-        if self.is_owner_or_admin(db, &owner, author).await? {
-            return Ok(());
-        }
-        let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");
-        Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
-    }
-
-    /// Like [`Self::info`], but includes the quota and activity, and computes [`DatabaseInfo::missing`], at a cost that
+    /// Like [`Reads::info`], but includes the quota and activity, and computes [`DatabaseInfo::missing`], at a cost that
     /// grows with the schema.
     ///
     /// # Errors
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
-        self.handle
+    pub async fn full_info(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
+        self.reads
             .on_database(db, options, move |readers, db, token| {
-                let complete = |info| Ok(DatabaseInfo { missing: readers.describe().missing(db, token)?, ..info });
-                let info = readers.describe().database(db).and_then(complete);
-                let mut info = info.map_err(|rejection| about(db, rejection))?;
+                let mut info = readers.describe().database(db)?;
+                info.missing = readers.describe().missing(db, token)?;
                 UsageReader(readers).complete(std::slice::from_mut(&mut info))?;
                 Ok(info)
             })
@@ -169,32 +103,8 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
-        self.handle
-            .on_database(db, options, move |readers, db, _| {
-                readers.describe().schema(db).map_err(|rejection| about(db, rejection))
-            })
-            .await
-    }
-
-    /// Runs several reads against the same database snapshot, without writing to the log.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a statement is invalid or not read-only, or if the cluster is unavailable.
-    pub async fn read_batch(
-        self,
-        db: DatabaseName,
-        statements: Vec<Statement>,
-        options: ReadOptions,
-    ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
-        let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
-        let _running = self.handle.inner.running.begin(&db, StatementKind::read(&texts.join("; ")));
-        self.handle
-            .on_database(db, options, move |readers, db, token| {
-                readers.batch(db, &statements, token).map_err(|rejection| about(db, rejection))
-            })
-            .await
+    pub async fn schema(&self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
+        self.reads.on_database(db, options, move |readers, db, _| readers.describe().schema(db)).await
     }
 
     /// Returns the idempotency key of the latest successful write whose key starts with `prefix`.
@@ -203,14 +113,12 @@ impl DatabaseApi<'_> {
     ///
     /// Fails like any read.
     pub async fn latest_key(
-        self,
+        &self,
         db: DatabaseName,
         prefix: String,
         options: ReadOptions,
     ) -> Result<Option<String>, ApiError> {
-        self.handle
-            .on_database(db, options, move |readers, db, _| Ok(readers.describe().latest_key(db, &prefix)?))
-            .await
+        self.reads.on_database(db, options, move |readers, db, _| readers.describe().latest_key(db, &prefix)).await
     }
 
     /// Looks up the outcome of a request by its idempotency key.
@@ -219,24 +127,19 @@ impl DatabaseApi<'_> {
     ///
     /// Returns `not-found` if no request with this key has been executed, or if the key has expired.
     pub async fn request_outcome(
-        self,
+        &self,
         db: DatabaseName,
         key: IdempotencyKey,
         options: ReadOptions,
     ) -> Result<StoredRequest, ApiError> {
-        self.handle
+        self.reads
             .on_database(db, options, move |readers, db, _| {
-                let stored = readers.describe().request(db, &key).map_err(|rejection| about(db, rejection))?;
+                let stored = readers.describe().request(db, &key)?;
                 let Some(stored) = stored else {
-                    return Err(ApiError::new(
-                        Code::NotFound,
-                        "no request with this idempotency key has been executed",
-                    )
-                    .with_hint(
-                        "the request may still be in flight, or its key may have expired (keys are kept for \
-                             24 hours)",
-                    )
-                    .with_db(db.as_str()));
+                    let detail = "no request with this idempotency key has been executed";
+                    let hint =
+                        "the request may still be in flight, or its key may have expired (keys are kept for 24 hours)";
+                    return Err(Rejection::new(Code::NotFound, detail).with_hint(hint));
                 };
                 Ok(StoredRequest {
                     key,
@@ -253,16 +156,16 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `db-not-found` or `disk-full`, or fails if the cluster is unavailable.
-    pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
-        let permit = acquire_permit(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
-        let blobs = self.handle.parts().blobs.clone();
-        self.handle
+    pub async fn export(&self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
+        let permit = acquire_permit(&self.exports, Some(options.deadline)).await?;
+        let blobs = self.blobs.clone();
+        self.reads
             .on_database(db, options, move |readers, db, token| {
-                let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
+                let size = readers.describe().database(db)?.size;
                 blobs.space().and_then(|space| space.for_file(size)).map_err(io_error)?;
                 let copy = TempFile::new(&blobs);
                 let slot = readers.progress().committed(db);
-                let suspended_indexes = readers.export(db, &copy.0, token).map_err(|rejection| about(db, rejection))?;
+                let suspended_indexes = readers.export(db, &copy.0, token)?;
                 // Dropping `copy` unlinks the file. The open handle keeps it readable until the download finishes.
                 let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
                 let size = file.size();
@@ -276,12 +179,8 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn settings(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseSettings, ApiError> {
-        self.handle
-            .on_database(db, options, |readers, db, token| {
-                readers.describe().settings(db, token).map_err(|rejection| about(db, rejection))
-            })
-            .await
+    pub async fn settings(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseSettings, ApiError> {
+        self.reads.on_database(db, options, |readers, db, token| readers.describe().settings(db, token)).await
     }
 
     /// Changes a database's settings. Returns the slot at which they take effect.
@@ -290,13 +189,13 @@ impl DatabaseApi<'_> {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn set_settings(
-        self,
+        &self,
         db: DatabaseName,
         settings: DatabaseSettings,
         options: WriteOptions,
     ) -> Result<Slot, ApiError> {
         let operation = DatabaseOperation::SetTransactionMode { concurrent: settings.begin_concurrent }.on(db);
-        Ok(self.handle.write(operation, options).await?.slot)
+        Ok(self.writes.write(operation, options).await?.slot)
     }
 
     /// Enables or disables change data capture for a database. Returns the slot at which the setting takes effect.
@@ -304,8 +203,8 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
-        Ok(self.handle.write(DatabaseOperation::KeepChanges { keep }.on(db), options).await?.slot)
+    pub async fn keep_changes(&self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
+        Ok(self.writes.write(DatabaseOperation::KeepChanges { keep }.on(db), options).await?.slot)
     }
 
     /// Reads a page of locally applied changes, starting at slot `from`.
@@ -314,12 +213,10 @@ impl DatabaseApi<'_> {
     ///
     /// Returns `precondition` if change data capture is disabled, or `slot-compacted` if the changes are no longer
     /// retained.
-    pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
-        let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
-        self.handle
-            .on_database(db, options, move |readers, db, token| {
-                readers.changes(db, from, PAGE_BYTES, token).map_err(|rejection| about(db, rejection))
-            })
+    pub async fn changes(&self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        let options = ReadOptions::stale(deadline);
+        self.reads
+            .on_database(db, options, move |readers, db, token| readers.changes(db, from, PAGE_BYTES, token))
             .await
     }
 
@@ -328,11 +225,14 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Fails if the shape does not match the schema, or if the cluster is unavailable.
-    pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, ApiError> {
-        self.handle
-            .on_database(db, options, move |readers, db, token| {
-                ShapeReader { readers, db, token }.plan(&shape).map_err(|rejection| about(db, rejection))
-            })
+    pub async fn plan_shape(
+        &self,
+        db: DatabaseName,
+        shape: Shape,
+        options: ReadOptions,
+    ) -> Result<ShapePlan, ApiError> {
+        self.reads
+            .on_database(db, options, move |readers, db, token| ShapeReader { readers, db, token }.plan(&shape))
             .await
     }
 
@@ -343,17 +243,17 @@ impl DatabaseApi<'_> {
     /// Returns `slot-compacted` if the client must resync from scratch, or `precondition` if change data capture is
     /// disabled.
     pub async fn read_shape<T: Send + 'static>(
-        self,
+        &self,
         db: DatabaseName,
         plan: Arc<ShapePlan>,
         offset: ShapeOffset,
         options: ReadOptions,
         encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        self.handle
+        self.reads
             .on_database(db, options, move |readers, db, token| {
                 let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
-                Ok(encode(&plan, page.map_err(|rejection| about(db, rejection))?))
+                Ok(encode(&plan, page?))
             })
             .await
     }
@@ -365,18 +265,20 @@ impl DatabaseApi<'_> {
     /// Returns `not-a-database` if d3b cannot serve the file, or `exists` if the database exists and `mode` forbids
     /// replacing it. Also fails if the cluster is unavailable.
     pub async fn upload(
-        self,
+        &self,
         name: DatabaseName,
         owner: String,
         blob: Option<BlobReference>,
         mode: InsertMode,
-        options: WriteOptions,
+        mut options: WriteOptions,
     ) -> Result<(WriteResponse, Vec<String>), ApiError> {
         fence_catalogue(&name)?;
-        let _pin = blob.as_ref().map(|blob| self.handle.parts().pin_blob(blob)).transpose()?;
-        let (mut options, CheckedUpload { notices, size }) = match &blob {
-            Some(blob) => self.check_file(blob, options).await.map_err(|error| error.with_db(name.as_str()))?,
-            None => (options, CheckedUpload::default()),
+        let _pin = blob.as_ref().map(|blob| self.blobs.pin_uploaded(blob)).transpose()?;
+        let CheckedUpload { notices, size } = match &blob {
+            Some(blob) => {
+                self.check_file(blob, &mut options.deadline).await.map_err(|error| error.with_db(name.as_str()))?
+            }
+            None => CheckedUpload::default(),
         };
         if mode == InsertMode::Replace {
             // A replacement inherits the old database's media and idempotency keys, so the old database must be
@@ -386,12 +288,12 @@ impl DatabaseApi<'_> {
                 Code::DatabaseFenced => error.with_hint(hint),
                 _ => error,
             };
-            self.handle.check_served(&name, options.deadline).await.map_err(explain)?;
+            self.reads.check_served(&name, options.deadline).await.map_err(explain)?;
         }
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
-        self.handle.usage().check_file(&change, Some(size), &mut options.deadline).await?;
-        Ok((self.handle.write(Operation::from(change), options).await?, notices))
+        self.quotas.check_file(&change, Some(size), &mut options.deadline).await?;
+        Ok((self.writes.write(Operation::from(change), options).await?, notices))
     }
 
     /// Drops a database and its media files.
@@ -399,11 +301,11 @@ impl DatabaseApi<'_> {
     /// # Errors
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+    pub async fn delete(&self, name: DatabaseName, options: WriteOptions) -> Result<WriteResponse, ApiError> {
         fence_catalogue(&name)?;
         // The request would have been relayed if another replica served the database.
-        let discard_keys = !self.handle.relay().serves(Some(&name)).await;
-        self.handle.write(Operation::from(CatalogueChange::Delete { name, discard_keys }), options).await
+        let discard_keys = !self.reads.serves(Some(&name)).await;
+        self.writes.write(Operation::from(CatalogueChange::Delete { name, discard_keys }), options).await
     }
 
     /// Executes a raw client's `INSERT INTO tables ...`, which is accompanied by a database file.
@@ -412,19 +314,19 @@ impl DatabaseApi<'_> {
     ///
     /// Same as [`Self::upload`]. Returns `bad-request` unless the statement inserts exactly one row with this file ID.
     pub async fn raw_upload(
-        self,
+        &self,
         statement: Statement,
         file_id: FileId,
         blob: BlobReference,
-        options: WriteOptions,
+        mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        let _pin = self.handle.parts().pin_blob(&blob)?;
-        let (options, CheckedUpload { notices, .. }) = self.check_file(&blob, options).await?;
+        let _pin = self.blobs.pin_uploaded(&blob)?;
+        let CheckedUpload { notices, .. } = self.check_file(&blob, &mut options.deadline).await?;
         // The raw API's response has no field for them.
         for notice in notices {
             tracing::warn!(%file_id, notice, "notice about an uploaded database");
         }
-        self.handle.write(Operation::from(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
+        self.writes.write(Operation::from(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
     }
 
     /// Executes a raw client's `DELETE FROM tables ...`.
@@ -433,45 +335,35 @@ impl DatabaseApi<'_> {
     ///
     /// Same as [`Self::delete`]. Returns `bad-request` unless the statement deletes exactly one row with this file ID.
     pub async fn raw_delete(
-        self,
+        &self,
         statement: Statement,
         file_id: FileId,
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        self.handle.write(Operation::from(CatalogueChange::RawDelete { statement, file_id }), options).await
+        self.writes.write(Operation::from(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
-    /// Validates an uploaded file before its operation is proposed, and extends the write deadline by the time this
-    /// took. A rejected file is unreferenced, so garbage collection deletes it.
-    async fn check_file(
-        self,
-        blob: &BlobReference,
-        options: WriteOptions,
-    ) -> Result<(WriteOptions, CheckedUpload), ApiError> {
-        let started = Instant::now();
-        let checked = self.check_database(blob).await?;
-        Ok((WriteOptions { deadline: options.deadline + started.elapsed(), ..options }, checked))
-    }
-
-    /// Checks that an uploaded file is a database that d3b can serve.
+    /// Checks that an uploaded file is a database that d3b can serve, and extends `deadline` by the time this took.
+    /// A rejected file is unreferenced, so garbage collection deletes it.
     ///
     /// # Errors
     ///
     /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
-    async fn check_database(self, blob: &BlobReference) -> Result<CheckedUpload, ApiError> {
-        let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
+    async fn check_file(&self, blob: &BlobReference, deadline: &mut Instant) -> Result<CheckedUpload, ApiError> {
+        let started = Instant::now();
+        let Some(path) = self.blobs.path(&blob.digest) else {
             return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
-        let permit =
-            acquire_permit(&self.handle.inner.limits.checks, Some(Instant::now() + VALIDATION_TIMEOUT)).await?;
-        let directory = self.handle.parts().blobs.temporary_directory().to_owned();
-        run_cancellable(Instant::now() + VALIDATION_TIMEOUT, move |token| {
+        let permit = acquire_permit(&self.checks, Some(Instant::now() + VALIDATION_TIMEOUT)).await?;
+        let directory = self.blobs.temporary_directory().to_owned();
+        let checked = run_cancellable(Instant::now() + VALIDATION_TIMEOUT, move |token| {
             let _permit = permit;
             let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
-            d3b_engine::check_upload(&path, scratch.path(), token)
-                .map_err(|error| ApiError::from(error.into_rejection()))
+            d3b_engine::check_upload(&path, scratch.path(), token).map_err(|error| error.into_rejection())
         })
-        .await
+        .await?;
+        *deadline += started.elapsed();
+        Ok(checked)
     }
 }
 

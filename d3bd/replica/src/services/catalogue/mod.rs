@@ -1,6 +1,5 @@
-//! What the catalogue lists: databases, quotas, accounts and sinks.
+//! What the catalogue lists: databases, quotas and sinks.
 
-pub(crate) mod access;
 pub(crate) mod databases;
+pub(crate) mod quotas;
 pub(crate) mod sinks;
-pub(crate) mod usage;

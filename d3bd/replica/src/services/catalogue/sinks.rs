@@ -1,15 +1,21 @@
 //! Sink management, and the change reads needed to deliver to sinks.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::sinks::SinkChanged;
 use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
 use d3b::{ApiError, Code, DatabaseId, DatabaseName, Operation, OperationResult, Rejection, Slot};
-use d3b_driver::Phase;
 use d3b_engine::reader::{Demand, SinkPage, SinkReader};
 
-use crate::services::{Handle, ReadOptions, WriteOptions, acquire_permit};
+use super::databases::Databases;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::request::client::acquire_permit;
+use crate::services::request::options::{ReadOptions, WriteOptions};
+use crate::services::writes::Writes;
 use crate::tasks::blocking::blocking;
+use crate::tasks::fair_share::PermitPool;
 
 /// How long a sink read waits for a long-running write before reading only the earlier changes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,20 +30,24 @@ pub struct SinkSlots {
 }
 
 /// Lists and modifies sinks, and reads the changes to deliver to them.
-#[derive(Clone, Copy)]
-pub struct SinkApi<'h> {
-    pub(crate) handle: &'h Handle,
+pub struct Sinks {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) databases: Arc<Databases>,
+    /// Change reads. Each may hold a large entry in memory.
+    pub(crate) permits: PermitPool,
 }
 
-impl SinkApi<'_> {
+impl Sinks {
     /// Returns all sinks, including their secrets, ordered by ID.
     ///
     /// # Errors
     ///
     /// Fails if the cluster is unavailable.
-    pub async fn list(self, options: ReadOptions) -> Result<Vec<StoredSink>, ApiError> {
-        self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
-        self.handle.on_readers(options.deadline, |readers, _| Ok(SinkReader(readers).all()?)).await
+    pub async fn list(&self, options: ReadOptions) -> Result<Vec<StoredSink>, ApiError> {
+        self.reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        Ok(self.reads.on_readers(options.deadline, |readers, _| SinkReader(readers).all()).await?)
     }
 
     /// Applies a change to the sinks. Adding a sink enables change data capture on its database.
@@ -46,42 +56,25 @@ impl SinkApi<'_> {
     ///
     /// Returns `precondition` while any member runs a version without sink support. Also fails if the change is
     /// rejected or the cluster is unavailable.
-    pub async fn change(self, change: SinkChange, options: WriteOptions) -> Result<SinkChanged, ApiError> {
-        let is_too_early = || self.handle.status().execution < SINKS_EXECUTION;
+    pub async fn change(&self, change: SinkChange, options: WriteOptions) -> Result<SinkChanged, ApiError> {
+        let is_too_early = || self.driver.status().execution < SINKS_EXECUTION;
         if is_too_early() {
             // This replica may just be lagging.
-            self.handle.read_index(options.deadline).await?;
+            self.reads.read_index(options.deadline).await?;
         }
         if is_too_early() {
             return Err(ApiError::new(Code::Precondition, "sinks require a newer version of d3bd on every replica")
                 .with_hint("finish the upgrade, or remove the replicas that no longer exist"));
         }
         if let SinkChange::Add { db, .. } = &change {
-            self.handle
-                .databases()
-                .keep_changes(db.clone(), true, WriteOptions { key: None, ..options.clone() })
-                .await?;
+            self.databases.keep_changes(db.clone(), true, WriteOptions { key: None, ..options.clone() }).await?;
         }
-        let written = self.handle.write(Operation::from(change), options).await?;
+        let written = self.writes.write(Operation::from(change), options).await?;
         let id = match written.result {
             OperationResult::Results(results) => results.first().map_or(0, |result| result.counters.last_insert_rowid),
             OperationResult::Catalogue { .. } => 0,
         };
         Ok(SinkChanged { id: id.cast_unsigned(), slot: written.slot.0 })
-    }
-
-    /// Returns whether this replica believes it is the leader. Use a read index to confirm that this is current.
-    #[must_use]
-    pub fn leads(self) -> bool {
-        self.handle.status().phase == Phase::Leader
-    }
-
-    /// Waits until [`Self::leads`] differs from `leads`.
-    pub async fn leadership_changed(self, leads: bool) {
-        let mut status = self.handle.parts().status.clone();
-        if status.wait_for(|status| (status.phase == Phase::Leader) != leads).await.is_err() {
-            std::future::pending().await
-        }
     }
 
     /// Reads about `bytes_max` bytes of changes and runs `encode` on them on the same thread.
@@ -90,7 +83,7 @@ impl SinkApi<'_> {
     ///
     /// Fails if the database was dropped, has change data capture disabled, or is out of service on this replica.
     pub async fn read<T: Send + 'static>(
-        self,
+        &self,
         db: &DatabaseName,
         id: DatabaseId,
         SinkSlots { from, written }: SinkSlots,
@@ -106,7 +99,7 @@ impl SinkApi<'_> {
     ///
     /// Same as [`Self::read`].
     pub async fn backlog(
-        self,
+        &self,
         db: &DatabaseName,
         id: DatabaseId,
         SinkSlots { from, written }: SinkSlots,
@@ -116,16 +109,15 @@ impl SinkApi<'_> {
 
     /// Runs a read for a sink. Sinks have their own permit pool, so that thousands of them cannot starve clients.
     async fn on_changes<T: Send + 'static>(
-        self,
+        &self,
         db: &DatabaseName,
         id: DatabaseId,
         written: Slot,
         read: impl FnOnce(SinkReader<'_>, &DatabaseName, DatabaseId) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let handle = self.handle;
-        let _ = handle.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
-        let permit = acquire_permit(&handle.inner.limits.sink_reads, None).await?;
-        let readers = handle.parts().readers.clone();
+        let _ = self.reads.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
+        let permit = acquire_permit(&self.permits, None).await?;
+        let readers = self.reads.readers.clone();
         let db = db.clone();
         let result = blocking(move || {
             let _permit = permit;
@@ -133,7 +125,7 @@ impl SinkApi<'_> {
             read(SinkReader(&readers), &db, id)
         });
         let result = result.await??;
-        handle.check_quarantine()?;
-        handle.check_release().map(|()| result)
+        self.driver.check_quarantine()?;
+        self.driver.check_release().map(|()| result)
     }
 }

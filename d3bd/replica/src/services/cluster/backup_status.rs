@@ -1,16 +1,13 @@
-//! A replica's view of the continuous backup, and the files staged for a restore.
+//! A replica's view of the continuous backup.
 
-use std::collections::HashMap;
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use d3b::Slot;
 use d3b::api::backup::BackupStatus;
-use d3b::{Digest, Slot};
 use d3b_engine::Readers;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::settings::BackupSettings;
-use crate::storage::blobs::BlobPin;
 use crate::storage::log::LogReader;
 
 /// Peer endpoint that serves [`BackupState::status`] as JSON.
@@ -20,13 +17,8 @@ pub(crate) const LOG_PATH: &str = "/backup/log/";
 /// Size of a log segment in bytes, unless a single entry is larger.
 pub(crate) const SEGMENT_BYTES: usize = 4 << 20;
 
-/// Files that a client has uploaded for a restore.
-#[derive(Default)]
-pub(crate) struct StagedFiles {
-    pub files: HashMap<Digest, BlobPin>,
-    /// The task that unpins them after a timeout.
-    pub expiry: Option<AbortOnDropHandle<()>>,
-}
+/// How often [`BackupState::wait_for`] checks the progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct BackupState {
     /// `None` if continuous backup is not configured on this replica.
@@ -60,6 +52,13 @@ impl BackupState {
         let (status, at) = &*self.known.lock().expect("mutex poisoned");
         let age_ms = status.age_ms.saturating_add(at.elapsed().as_millis() as u64);
         self.settings.as_ref().map(|_| BackupStatus { age_ms, ..status.clone() })
+    }
+
+    /// Waits until the backup has reached `slot`, unless it is already lagging or `deadline` passes.
+    pub async fn wait_for(&self, slot: Slot, deadline: Instant) {
+        while self.status().is_some_and(|it| !it.is_late() && it.slot < Some(slot.0)) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Merges in the leader's status. A new leader may have less information than this replica.

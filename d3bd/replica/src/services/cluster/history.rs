@@ -19,11 +19,11 @@ const SAMPLES_MAX: usize = 16 * (RETENTION_MS / STEP_MS) as usize;
 
 /// Samples keyed by time and replica.
 #[derive(Default)]
-pub(crate) struct SampleRing(Mutex<BTreeMap<(u64, u32), ReplicaSample>>);
+pub struct SampleRing(Mutex<BTreeMap<(u64, u32), ReplicaSample>>);
 
 impl SampleRing {
     /// Adds samples, then drops those that are too old or, because of clock skew, later than `now_ms`.
-    pub fn add(&self, added: impl IntoIterator<Item = ReplicaSample>, now_ms: u64) {
+    pub(crate) fn add(&self, added: impl IntoIterator<Item = ReplicaSample>, now_ms: u64) {
         let mut samples = self.lock();
         samples.extend(added.into_iter().map(|sample| ((sample.time_ms, sample.replica), sample)));
         samples.retain(|(time_ms, _), _| now_ms.checked_sub(*time_ms).is_some_and(|age| age < RETENTION_MS));

@@ -1,9 +1,15 @@
 //! Metrics of this replica, for monitoring.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::history::SampleRing;
 use crate::metrics::{self, Histogram};
-use crate::services::AdminApi;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::transactions::Transactions;
+use crate::storage::blobs::BlobStore;
+use crate::storage::log::LogReader;
 
 /// A snapshot of this replica's metrics. Counters and histograms are cumulative since process start.
 #[derive(Debug)]
@@ -34,25 +40,35 @@ pub struct Measurements {
     pub is_media_failing: bool,
 }
 
-impl AdminApi<'_> {
+/// Measures this replica.
+pub struct Monitor {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) transactions: Arc<Transactions>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) log: LogReader,
+    /// The samples of all replicas, as far as this one has received them.
+    pub history: SampleRing,
+}
+
+impl Monitor {
     #[must_use]
-    pub fn measurements(self) -> Measurements {
-        let parts = self.handle.parts();
-        let (writes, reads) = parts.replies.waiting();
+    pub fn measurements(&self) -> Measurements {
+        let (writes, reads) = self.driver.replies.waiting();
         Measurements {
             proposals: &metrics::PROPOSALS,
             proposals_failed: metrics::PROPOSALS_FAILED.load(Relaxed),
             log_writes: &metrics::LOG_WRITES,
             applies: &metrics::APPLIES,
             conflicts: metrics::CONFLICTS.load(Relaxed),
-            reads_running: self.handle.inner.limits.reads.taken(),
-            queues: [("events", parts.events.len()), ("writes", writes), ("read_indexes", reads)],
-            transactions_open: parts.transactions.count(),
+            reads_running: self.reads.permits.taken(),
+            queues: [("events", self.driver.events.len()), ("writes", writes), ("read_indexes", reads)],
+            transactions_open: self.transactions.executor.count(),
             databases_open: metrics::DATABASES_OPEN.load(Relaxed),
-            disk: parts.blobs.space().ok().and_then(|space| space.bytes()),
-            log_bytes: parts.log.bytes(),
-            media_absent: parts.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
-            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.last_error().is_some()),
+            disk: self.blobs.space().ok().and_then(|space| space.bytes()),
+            log_bytes: self.log.bytes(),
+            media_absent: self.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
+            is_media_failing: self.blobs.bucket().is_some_and(|bucket| bucket.last_error().is_some()),
         }
     }
 }

@@ -1,41 +1,61 @@
 //! Cluster status as seen by this replica, and the readiness check.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::api::{ClusterInfo, OutOfServiceDatabase, ReplicaInfo};
 use d3b::{ApiError, Code, ReplicaId, Slot};
-
-use crate::services::{Handle, unavailable};
 use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
+
+use super::backup_status::BackupState;
+use crate::net::peer::PeerNetwork;
+use crate::net::tls::Certificates;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::request::errors::unavailable;
+use crate::storage::blobs::BlobStore;
+use crate::storage::removal::Removal;
 
 /// A newly started replica hears from every running member within this time.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Handle {
-    /// Returns the driver's current status. Forces a publish, because the published status can be a few milliseconds
-    /// old.
-    pub(crate) fn status(&self) -> Arc<DriverStatus> {
-        self.parts().events.publish();
-        Arc::clone(&self.parts().status.borrow())
-    }
+/// How long a request to a joining replica waits for it to catch up.
+const ACCOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// This replica's view of the cluster, and of its own place in it.
+pub struct ClusterView {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) backup: Arc<BackupState>,
+    pub(crate) peers: PeerNetwork,
+    /// Peer addresses set by the operator. They override those in the cluster configuration.
+    pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
+    pub(crate) certificates: Vec<Arc<Certificates>>,
+    pub(crate) removal: Arc<Removal>,
+    /// Whether an empty disk joins a cluster instead of forming one.
+    pub(crate) joins: bool,
+    /// Why a replica without a cluster has not been able to join one.
+    pub(crate) join_error: Mutex<Option<ApiError>>,
+}
+
+impl ClusterView {
     /// Describes the cluster as this replica sees it.
     #[must_use]
-    pub fn cluster(&self) -> ClusterInfo {
-        let parts = self.parts();
-        let status = self.status();
+    pub fn describe(&self) -> ClusterInfo {
+        let status = self.driver.status();
         let is_member = |id: &ReplicaId| status.members.iter().any(|member| member.id == *id);
         let replicas = status.members.iter().map(|member| {
-            let me = member.id == parts.replica;
+            let me = member.id == self.driver.replica;
             let applied = if me { Some(status.applied) } else { member.applied };
             ReplicaInfo {
                 replaces: member.replaces.filter(is_member).map(|id| id.0),
                 replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
                 id: member.id.0,
-                http: if me { Some(parts.http_address.clone()) } else { parts.peers.http_of(member.id) },
-                peer: parts.given_addresses.get(&member.id).unwrap_or(&member.peer).clone(),
+                http: self.peers.http_of(member.id),
+                peer: self.given_addresses.get(&member.id).unwrap_or(&member.peer).clone(),
                 role: member.role().to_owned(),
                 applied: applied.map(|slot| slot.0),
                 lag: applied.map(|slot| status.commit.0.saturating_sub(slot.0)),
@@ -48,10 +68,10 @@ impl Handle {
                 relays: member.sqlite.is_some_and(|standing| !standing.is_authoritative),
             }
         });
-        let corrupt = parts.readers.corrupt();
+        let corrupt = self.reads.readers.corrupt();
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
-            replica: parts.replica.0,
+            replica: self.driver.replica.0,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
             epoch: status.epoch.0,
@@ -62,19 +82,68 @@ impl Handle {
             catching_up: status.catch_up.as_ref().map(CatchUp::to_api),
             commit: status.commit.0,
             applied: status.applied.0,
-            state: if parts.removal.is_removed() { "evicted" } else { status.phase.name() }.to_owned(),
+            state: if self.removal.is_removed() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
             corrupt: corrupt
                 .into_iter()
                 .map(|(id, problem)| OutOfServiceDatabase { id: id.to_string(), problem })
                 .collect(),
-            backup: parts.backup.status(),
+            backup: self.backup.status(),
             sinks: None,
-            media_problem: parts.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
-            complaints: parts.readers.integrity_warnings(),
-            divergent: status.divergences.iter().map(crate::services::log::describe::divergence).collect(),
-            certificates: parts.certificates.iter().map(|certificates| certificates.to_api()).collect(),
+            media_problem: self.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
+            complaints: self.reads.readers.integrity_warnings(),
+            divergent: status.divergences.iter().map(divergence).collect(),
+            certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }
+    }
+
+    /// Describes this replica's state in one sentence.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        self.join_error().map_or_else(|| self.driver.status().summary(), |error| error.detail)
+    }
+
+    /// Returns why this replica has not been able to join a cluster, or `None` once it has one.
+    pub(crate) fn join_error(&self) -> Option<ApiError> {
+        let is_forming = matches!(self.driver.status.borrow().phase, Phase::Forming { .. });
+        is_forming.then(|| self.join_error.lock().expect("mutex poisoned").clone()).flatten()
+    }
+
+    /// Checks that this replica is still a member. Otherwise its accounts and data no longer receive updates and must
+    /// not be served.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-ready` if the replica was removed or evicted from the cluster, or has failed to join it.
+    pub fn check_member(&self) -> Result<(), ApiError> {
+        self.join_error().map_or(Ok(()), Err)?;
+        let reason = match &self.driver.status.borrow().phase {
+            Phase::Evicted { reason } => reason.clone(),
+            _ if self.removal.is_removed() => {
+                format!("replica {} was removed from the cluster", self.driver.replica)
+            }
+            _ => return Ok(()),
+        };
+        Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))
+    }
+
+    /// Waits until a joining replica has the cluster's accounts. Until then it has none, and would admit clients as if the
+    /// cluster had none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica has not joined yet, or does not catch up in time.
+    pub async fn wait_for_accounts(&self) -> Result<(), ApiError> {
+        let me = self.driver.replica;
+        let is_behind = {
+            let status = self.driver.status.borrow();
+            let votes = status.members.iter().any(|member| member.id == me && member.votes);
+            if status.cluster.is_some() { !votes && status.applied < status.configured_at } else { self.joins }
+        };
+        if is_behind {
+            self.reads.read_index(Instant::now() + ACCOUNTS_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Checks that this replica can serve a linearizable read and can vote. Returns the read index.
@@ -83,12 +152,12 @@ impl Handle {
     ///
     /// Fails if the replica is not ready.
     pub async fn ready(&self) -> Result<Slot, ApiError> {
-        self.members().check_member()?;
-        self.check_quarantine()?;
+        self.check_member()?;
+        self.driver.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
-        let slot = self.read_index(deadline).await?;
-        let mut status = self.parts().status.clone();
-        let has_role = |now: &DriverStatus| now.has_final_role(self.replica());
+        let slot = self.reads.read_index(deadline).await?;
+        let mut status = self.driver.status.clone();
+        let has_role = |now: &DriverStatus| now.has_final_role(self.driver.replica);
         // The published status can be a few milliseconds older than the read index.
         let current = status.wait_for(|now| has_role(now) || now.commit >= slot);
         if !tokio::time::timeout_at(deadline.into(), current).await.is_ok_and(|now| now.is_ok_and(|now| has_role(&now)))
@@ -100,7 +169,7 @@ impl Handle {
         // voting by then.
         let serves_reads = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_authoritative);
         let is_known =
-            |member: &MemberStatus| member.sqlite.is_some() || self.parts().started.elapsed() > DISCOVERY_TIMEOUT;
+            |member: &MemberStatus| member.sqlite.is_some() || self.driver.clock.started.elapsed() > DISCOVERY_TIMEOUT;
         let relays_for_long = |now: &DriverStatus| {
             !now.is_comparing && now.members.iter().any(serves_reads) && now.members.iter().all(is_known)
         };
@@ -117,15 +186,15 @@ impl Handle {
             )),
         }
     }
+}
 
-    /// Fails while this replica is quarantined. Its data has diverged from the majority, so not even a stale read may
-    /// return it.
-    pub(crate) fn check_quarantine(&self) -> Result<(), ApiError> {
-        match &self.parts().status.borrow().phase {
-            Phase::Quarantined { reason } => Err(unavailable(Unavailable::Quarantined { reason: reason.clone() })),
-            Phase::Forming { .. } | Phase::Follower | Phase::Candidate | Phase::Leader | Phase::Evicted { .. } => {
-                Ok(())
-            }
-        }
+/// Converts a divergence between two replicas to its API representation.
+fn divergence(divergence: &d3b_driver::Divergence) -> d3b::api::Divergence {
+    d3b::api::Divergence {
+        id: divergence.database.to_string(),
+        slot: divergence.slot.0,
+        here: d3b_engine::Fingerprint(divergence.here).to_string(),
+        replica: divergence.replica.0,
+        there: d3b_engine::Fingerprint(divergence.there).to_string(),
     }
 }

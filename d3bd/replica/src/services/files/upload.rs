@@ -1,30 +1,91 @@
 //! File uploads into the blob store.
 
+use std::sync::Arc;
+use std::time::Instant;
+
 use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, BlobReference, Code, DatabaseOperation, Operation, Statement};
+use d3b::{ApiError, Batch, BlobReference, Code, DatabaseOperation, MediaChange, Operation, Statement};
 
 use crate::error::io_error;
-use crate::services::{Handle, acquire_permit};
-use crate::storage::blobs::BlobWriter;
-use crate::tasks::blocking::{BlockingTask, blocking};
-use crate::tasks::fair_share::Permit;
+use crate::services::driver::DriverClient;
+use crate::services::request::client::acquire_permit;
+use crate::services::request::errors::bucket_error;
+use crate::storage::blobs::{BlobPin, BlobStore, BlobWriter};
+use crate::tasks::blocking::{BlockingTask, blocking, on_own_thread};
+use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Number of bytes to hash and write at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-impl Handle {
+/// Receives files.
+pub struct Uploads {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) blobs: BlobStore,
+    /// Uploads in progress. Each needs a few MiB of memory.
+    pub(crate) permits: PermitPool,
+    /// Uploads to the bucket. Each needs a thread and a few MiB of memory.
+    pub(crate) bucket_uploads: PermitPool,
+}
+
+impl Uploads {
     /// Starts uploading a file of at most `size_max` bytes.
     ///
     /// # Errors
     ///
     /// Returns `overloaded`, `disk-full` or `internal`.
-    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
-        self.check_quarantine()?;
-        let permit = acquire_permit(&self.inner.limits.uploads, None).await?;
-        let blobs = self.parts().blobs.clone();
+    pub async fn begin(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
+        self.driver.check_quarantine()?;
+        let permit = acquire_permit(&self.permits, None).await?;
+        let blobs = self.blobs.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
         let state = UploadState::Idle(Box::new(writer));
         Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
+    }
+
+    /// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
+    pub(crate) async fn store_large(&self, operation: Operation) -> Result<Operation, ApiError> {
+        let db = operation.database();
+        let earliest_ms = operation.earliest_ms();
+        let encoded = blocking(move || {
+            let bytes = postcard::to_io(&operation, Vec::new()).expect("every operation is serializable");
+            (bytes.len() > Operation::INLINE_BYTES_MAX).then_some(bytes).ok_or_else(|| Box::new(operation))
+        });
+        let mut bytes = match encoded.await? {
+            Ok(bytes) => Bytes::from(bytes),
+            Err(operation) => return Ok(*operation),
+        };
+        let mut upload = self.begin(Operation::LARGE_BYTES_MAX).await?;
+        while !bytes.is_empty() {
+            upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
+        }
+        Ok(DatabaseOperation::Large { blob: upload.finish().await?, earliest_ms }.on(db))
+    }
+
+    /// Copies an uploaded file to the bucket if it qualifies. Like receiving the request body, this does not count
+    /// against the deadline.
+    pub(crate) async fn send_to_bucket(
+        &self,
+        operation: &Operation,
+        deadline: &mut Instant,
+    ) -> Result<Option<BlobPin>, ApiError> {
+        let Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(MediaChange::Upload { blob, .. }), .. })) =
+            *operation
+        else {
+            return Ok(None);
+        };
+        let blobs = self.blobs.clone();
+        let started_at = Instant::now();
+        let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(None) };
+        let pin = self.blobs.pin_uploaded(&blob)?;
+        let permit = acquire_permit(&self.bucket_uploads, Some(*deadline)).await?;
+        on_own_thread(move || {
+            let _permit = permit;
+            bucket.upload(&blob, &blobs).map_err(bucket_error)?;
+            blobs.renew(&blob.digest).map_err(io_error)
+        })
+        .await??;
+        *deadline += started_at.elapsed();
+        Ok(Some(pin))
     }
 }
 
@@ -32,25 +93,6 @@ impl Handle {
 pub(crate) fn is_large(operation: &Operation) -> bool {
     let size = operation.only_statements().map_or(0, |all| all.map(Statement::memory_size).sum());
     size > Operation::INLINE_BYTES_MAX
-}
-
-/// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
-pub(crate) async fn store_large(handle: &Handle, operation: Operation) -> Result<Operation, ApiError> {
-    let db = operation.database();
-    let earliest_ms = operation.earliest_ms();
-    let encoded = blocking(move || {
-        let bytes = postcard::to_io(&operation, Vec::new()).expect("every operation is serializable");
-        (bytes.len() > Operation::INLINE_BYTES_MAX).then_some(bytes).ok_or_else(|| Box::new(operation))
-    });
-    let mut bytes = match encoded.await? {
-        Ok(bytes) => Bytes::from(bytes),
-        Err(operation) => return Ok(*operation),
-    };
-    let mut upload = handle.begin_blob(Operation::LARGE_BYTES_MAX).await?;
-    while !bytes.is_empty() {
-        upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
-    }
-    Ok(DatabaseOperation::Large { blob: upload.finish().await?, earliest_ms }.on(db))
 }
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.

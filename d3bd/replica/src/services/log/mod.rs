@@ -1,34 +1,41 @@
 //! Read access to the Paxos log.
 
-pub(crate) mod describe;
 pub(crate) mod page;
+
+use std::sync::{Arc, Mutex};
 
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, Slot};
 use d3b_driver::DriverStatus;
 
-use super::{Handle, acquire_permit};
+use super::driver::DriverClient;
+use super::reads::Reads;
+use super::request::client::acquire_permit;
+use crate::event_loop::timeline::Timeline;
 use crate::services::log::page::{LogQuery, LogView};
+use crate::storage::log::LogReader;
 use crate::tasks::blocking::blocking;
 
 /// Reads the Paxos log.
-#[derive(Clone, Copy)]
-pub struct LogApi<'h> {
-    pub(super) handle: &'h Handle,
+pub struct LogBrowser {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) log: LogReader,
+    pub(crate) steps: Arc<Mutex<Timeline>>,
 }
 
-impl LogApi<'_> {
+impl LogBrowser {
     /// Returns a page of log entries in slot order. `select` filters the entries and may modify them.
     ///
     /// # Errors
     ///
     /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
     pub async fn page(
-        self,
+        &self,
         query: LogQuery,
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
     ) -> Result<LogPage, ApiError> {
-        let permit = acquire_permit(&self.handle.inner.limits.reads, None).await?;
+        let permit = acquire_permit(&self.reads.permits, None).await?;
         let view = self.view().await;
         blocking(move || {
             let _permit = permit;
@@ -42,11 +49,11 @@ impl LogApi<'_> {
     /// # Errors
     ///
     /// Returns `not-found` for a slot past the end of the log, or `slot-compacted` for one below the log base.
-    pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, ApiError> {
-        let _permit = acquire_permit(&self.handle.inner.limits.reads, None).await?;
+    pub async fn entry(&self, slot: u64) -> Result<LogEntryInfo, ApiError> {
+        let _permit = acquire_permit(&self.reads.permits, None).await?;
         let view = self.view().await;
         let mut entry = blocking(move || view.entry(Slot(slot))).await??;
-        entry.steps = Some(self.handle.parts().steps.lock().expect("mutex poisoned").of(Slot(slot)));
+        entry.steps = Some(self.steps.lock().expect("mutex poisoned").of(Slot(slot)));
         Ok(entry)
     }
 
@@ -54,14 +61,13 @@ impl LogApi<'_> {
     ///
     /// A client that tails the log is woken as soon as entries are applied, slightly before the driver publishes its
     /// status. The status is therefore advanced to the applied slot, so that the client sees the new entries' outcomes.
-    async fn view(self) -> LogView {
-        let parts = self.handle.parts();
-        let mut status = DriverStatus::clone(&self.handle.status());
-        status.applied = status.applied.max(*parts.progress.borrow());
+    async fn view(&self) -> LogView {
+        let mut status = DriverStatus::clone(&self.driver.status());
+        status.applied = status.applied.max(*self.reads.progress.borrow());
         // Deferred entries have no outcome yet.
-        self.handle.wait_for_recent(None).await;
+        self.reads.wait_for_recent(None).await;
         status.commit = status.commit.max(status.applied);
-        status.applied = status.applied.min(parts.readers.progress().committed_everywhere());
-        LogView { log: parts.log.clone(), readers: parts.readers.clone(), status }
+        status.applied = status.applied.min(self.reads.readers.progress().committed_everywhere());
+        LogView { log: self.log.clone(), readers: self.reads.readers.clone(), status }
     }
 }

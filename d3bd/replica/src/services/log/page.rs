@@ -8,7 +8,7 @@ use d3b_driver::DriverStatus;
 use d3b_engine::reader::Readers;
 use d3b_paxos::types::Record;
 
-use crate::services::log::describe::{EntryForm, describe_record};
+use crate::services::request::describe::{EntryForm, describe_record};
 use crate::storage::log::{LogError, LogReader};
 
 /// Number of bytes of records to read at a time.

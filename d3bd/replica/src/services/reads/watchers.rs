@@ -7,15 +7,15 @@ use d3b_engine::reader::CommitProgress;
 use foldhash::HashMap;
 use tokio::sync::watch;
 
-use crate::services::DatabaseApi;
+use super::Reads;
 
-impl DatabaseApi<'_> {
+impl Reads {
     /// Subscribes to new entries for one database. The engine has received no entry for it after the reported slot.
     /// Entries for other databases do not trigger a notification.
     #[must_use]
-    pub fn watch(self, db: &DatabaseName) -> watch::Receiver<Slot> {
-        let mut watchers = lock(&self.handle.inner.watchers);
-        let last = watchers.last.max(self.handle.newest_slot());
+    pub fn watch(&self, db: &DatabaseName) -> watch::Receiver<Slot> {
+        let mut watchers = lock(&self.watchers);
+        let last = watchers.last.max(self.newest_slot());
         watchers.by_name.entry(db.clone()).or_insert_with(|| watch::Sender::new(last)).subscribe()
     }
 }

@@ -2,16 +2,21 @@
 
 use std::os::fd::RawFd;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use d3b::access::{Accounts, Tenant};
-use d3b::{Author, Client, Code, Rejection, Rights};
+use d3b::time::now_ms;
+use d3b::{ApiError, Author, Client, Code, Rejection, Rights};
+use futures_util::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 
-use d3b::time::now_ms;
+use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// How often a long-running request checks whether its client is still connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long to wait for a permit if the request has no deadline.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     static REQUEST: Arc<ClientRequest>;
@@ -92,6 +97,20 @@ pub(crate) fn tenant() -> Option<Box<Tenant>> {
 /// Returns the client whose fair-share limits apply to the current task.
 pub(crate) fn current_client() -> Client {
     REQUEST.try_with(|request| request.client.clone()).unwrap_or(Client::Host)
+}
+
+/// Acquires one permit for the current task's client.
+pub(crate) async fn acquire_permit(pool: &PermitPool, deadline: Option<Instant>) -> Result<Permit, ApiError> {
+    let deadline = deadline.unwrap_or_else(|| Instant::now() + PERMIT_TIMEOUT);
+    pool.wait(&current_client(), 1, deadline).await
+}
+
+/// Wraps a stream so that it holds a permit until dropped.
+pub(crate) fn holding<T>(permit: Permit, stream: impl Stream<Item = T> + Send) -> impl Stream<Item = T> + Send {
+    stream.map(move |item| {
+        let _ = &permit;
+        item
+    })
 }
 
 /// Carries the request context into a streamed response, which another task produces as it sends it.

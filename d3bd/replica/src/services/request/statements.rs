@@ -1,19 +1,21 @@
 //! Tracks running statements, to list them, cancel reads and log slow statements.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
 use d3b::{
-    ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, RowSink, SinkClosed, Slot, ValueRef, lock,
+    ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, ReplicaId, RowSink, SinkClosed, Slot, ValueRef,
+    lock,
 };
 
-use crate::services::AdminApi;
-use crate::services::log::describe::command_text;
-use crate::services::request::client::{self, ClientRequest};
+use super::client;
+use super::describe::command_text;
+use crate::services::request::client::ClientRequest;
 
 /// Maximum length of a statement in listings and log messages, in bytes.
 const TEXT_BYTES_MAX: usize = 2_000;
@@ -38,7 +40,9 @@ impl StatementKind {
     }
 }
 
-pub(crate) struct StatementList {
+/// The statements that are running on this replica.
+pub struct StatementList {
+    replica: ReplicaId,
     /// Threshold for logging slow statements.
     slow: Option<Duration>,
     next: AtomicU64,
@@ -58,12 +62,12 @@ pub(crate) struct RunningStatement {
 }
 
 impl StatementList {
-    pub fn new(slow: Option<Duration>) -> StatementList {
-        StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
+    pub(crate) fn new(replica: ReplicaId, slow: Option<Duration>) -> StatementList {
+        StatementList { replica, slow, next: AtomicU64::new(0), statements: Mutex::default() }
     }
 
     /// Registers a statement for the current request until the returned guard is dropped.
-    pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
+    pub(crate) fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
         let rows = AtomicU64::new(0);
         let slot = AtomicU64::new(0);
         let request = client::current();
@@ -145,11 +149,11 @@ impl<S: RowSink> RowSink for Counted<'_, S> {
     }
 }
 
-impl AdminApi<'_> {
+impl StatementList {
     /// Lists the running requests whose author satisfies `is_visible`.
     #[must_use]
-    pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
-        let statements: Vec<_> = lock(&self.handle.inner.running.statements).values().cloned().collect();
+    pub fn requests(&self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
+        let statements: Vec<_> = lock(&self.statements).values().cloned().collect();
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
             let started_at =
@@ -171,15 +175,15 @@ impl AdminApi<'_> {
     /// # Errors
     ///
     /// Returns `not-found` if there is no such request, or `precondition` if it is a write awaiting its outcome.
-    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
-        let statements = lock(&self.handle.inner.running.statements);
+    pub fn cancel_request(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
+        let statements = lock(&self.statements);
         let of_request = |statement: &&Arc<RunningStatement>| {
             statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
         };
         let Some(statement) = statements.values().find(of_request) else {
             return Err(ApiError::new(
                 Code::NotFound,
-                format!("request {id} is not running on replica {}", self.handle.replica()),
+                format!("request {id} is not running on replica {}", self.replica),
             )
             .with_hint("it has finished or is running on another replica; a request ID starts with its replica's ID"));
         };

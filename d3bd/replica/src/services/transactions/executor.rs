@@ -11,14 +11,14 @@ use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::functions::{Call, MissingResults};
 use d3b::sql::Sql;
-use d3b::{Code, DatabaseName, Operation, Rejection, Slot, Transaction, lock};
-use d3b_driver::Event;
+use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, Slot, Transaction, lock};
 use d3b_driver::transactions::{
     Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
     Timeouts, TransactionId, Turn, not_found,
 };
+use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, recently_locked_by_default};
-use d3b_engine::reader::{Inspection, Readers, timed_out};
+use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -26,9 +26,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::sequences::{Sequences, TransactionRowids};
 use super::{BeginOptions, StatementRequest, TransactionAction, TransactionReply};
-use crate::services::Handle;
+use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
+use crate::services::request::errors::{busy, unavailable};
+use crate::services::writes::Writes;
 use crate::settings::ReplicaSettings;
-use crate::storage::events::Events;
 use crate::tasks::blocking::{blocking, blocking_if};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
@@ -50,12 +52,11 @@ const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 const RESET_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The transactions that this replica hosts.
-pub(crate) struct Transactions {
+pub(crate) struct Executor {
     state: Mutex<State>,
-    /// Tick zero of the host, and of the driver.
-    started: Instant,
-    events: Events,
-    readers: Readers,
+    driver: Arc<DriverClient>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
     permits: PermitPool,
     overlay_permits: PermitPool,
     /// Memory for statements, in MiB. Each transaction's first MiB is not charged.
@@ -98,23 +99,28 @@ enum Contents {
 
 /// A request during its turn, which ends when this is dropped.
 struct Request {
-    transactions: Arc<Transactions>,
+    executor: Arc<Executor>,
     turn: Turn,
     workspace: OwnedMutexGuard<Workspace>,
 }
 
-impl Transactions {
-    pub fn new(settings: &ReplicaSettings, started: Instant, events: Events, readers: Readers) -> Arc<Transactions> {
+impl Executor {
+    pub fn new(
+        settings: &ReplicaSettings,
+        driver: Arc<DriverClient>,
+        reads: Arc<Reads>,
+        writes: Arc<Writes>,
+    ) -> Arc<Executor> {
         let host = Host::new(HostSettings {
             lock_idle_timeout: Ticks(u64::try_from(settings.lock_idle_timeout.as_millis()).unwrap_or(u64::MAX)),
             statement_bytes_max: settings.transaction_memory.min(Operation::LARGE_BYTES_MAX) / 2,
             wal_bytes_max: d3b::test_override("D3B_TEST_LOG_MAX").unwrap_or(WAL_BYTES_MAX),
         });
-        Arc::new(Transactions {
+        Arc::new(Executor {
             state: Mutex::new(State { host, resources: HashMap::new(), is_monitored: false }),
-            started,
-            events,
-            readers,
+            driver,
+            reads,
+            writes,
             permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
             overlay_permits: PermitPool::new("active transaction permits", OVERLAYS_MAX),
             statement_memory: PermitPool::new("MiB of transaction memory", settings.transaction_memory >> 20),
@@ -131,14 +137,14 @@ impl Transactions {
     /// Calls the host with the current time, and executes its effects.
     fn decide<T>(&self, call: impl FnOnce(&mut Host, Ticks) -> T) -> T {
         let mut state = lock(&self.state);
-        let result = call(&mut state.host, self.ticks(Instant::now()));
+        let result = call(&mut state.host, self.driver.clock.ticks(Instant::now()));
         let effects = state.host.take_effects();
         // Sending an event may run the driver on this thread.
         drop(state);
         for effect in effects {
             match effect {
                 HostEffect::UpdateLock(owner, update) => {
-                    let _ = self.events.try_send(Event::LockUpdate(owner, update));
+                    let _ = self.driver.send(Event::LockUpdate(owner, update));
                 }
                 HostEffect::Discard(id) => {
                     let _resources = lock(&self.state).resources.remove(&id);
@@ -148,36 +154,32 @@ impl Transactions {
         result
     }
 
-    fn ticks(&self, moment: Instant) -> Ticks {
-        Ticks(u64::try_from(moment.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX))
-    }
-
     fn instant(&self, ticks: Ticks) -> Instant {
-        self.started + Duration::from_millis(ticks.0)
+        self.driver.clock.started + Duration::from_millis(ticks.0)
     }
 
     fn timeouts(&self, deadline: Instant, busy_timeout: Option<Duration>) -> Timeouts {
         let busy_until = busy_timeout.map_or(deadline, |timeout| Instant::now() + timeout);
-        Timeouts { deadline: self.ticks(deadline), busy_until: self.ticks(busy_until) }
+        Timeouts { deadline: self.driver.clock.ticks(deadline), busy_until: self.driver.clock.ticks(busy_until) }
     }
 
     /// Starts a transaction once a permit is available.
     pub(super) async fn begin(
         self: &Arc<Self>,
-        handle: &Handle,
+
         db: DatabaseName,
         options: BeginOptions,
     ) -> Result<TransactionId, Rejection> {
         let BeginOptions { mode, busy_timeout, deadline, extension, .. } = options;
         let permit = self.permits.wait(&options.client, 1, deadline).await?;
-        let id = TransactionId::new(handle.replica(), d3b::time::now_ms(), u128::from_le_bytes(random()?));
+        let id = TransactionId::new(self.driver.replica, d3b::time::now_ms(), u128::from_le_bytes(random()?));
         let begin = Begin {
             id,
             db: db.clone(),
             mode,
             client: options.client.clone(),
             may_write: options.author.is_some(),
-            recently_locked: mode == TransactionMode::Deferred && recently_locked_by_default(&self.readers, &db),
+            recently_locked: mode == TransactionMode::Deferred && recently_locked_by_default(&self.reads.readers, &db),
             timeouts: self.timeouts(deadline, busy_timeout),
         };
         let ended = CancellationToken::new();
@@ -198,16 +200,16 @@ impl Transactions {
             if !std::mem::replace(&mut state.is_monitored, true) {
                 self.spawn_monitor();
             }
-            state.host.begin(self.ticks(Instant::now()), begin)
+            state.host.begin(self.driver.clock.ticks(Instant::now()), begin)
         };
-        Request { transactions: Arc::clone(self), turn, workspace }.prepare(handle, step, extension).await?;
+        Request { executor: Arc::clone(self), turn, workspace }.prepare(step, extension).await?;
         Ok(id)
     }
 
     /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
     pub(super) async fn act(
         self: &Arc<Self>,
-        handle: &Handle,
+
         id: TransactionId,
         db: &DatabaseName,
         time_max: Duration,
@@ -217,7 +219,7 @@ impl Transactions {
         let deadline = Instant::now() + time_max;
         match action {
             TransactionAction::Run(statement) => {
-                self.enter(id, db, deadline).await?.run(handle, statement, deadline, time_max, cancelled).await
+                self.enter(id, db, deadline).await?.run(statement, deadline, time_max, cancelled).await
             }
             TransactionAction::Inspect { sql } => {
                 self.enter(id, db, deadline).await?.inspect(sql, time_max).await.map(TransactionReply::Inspected)
@@ -253,20 +255,72 @@ impl Transactions {
             )
         })?;
         let turn = self.decide(|host, _| host.enter(id))?;
-        Ok(Request { transactions: Arc::clone(self), turn, workspace })
+        Ok(Request { executor: Arc::clone(self), turn, workspace })
+    }
+
+    /// Waits until the replica has applied every previously acknowledged write to `db`.
+    async fn catch_up(&self, db: &DatabaseName, deadline: Instant, extension: Duration) -> Result<(), ApiError> {
+        self.driver.check_quarantine()?;
+        let slot = self.reads.read_index(deadline).await?;
+        self.wait_for_slot(db, slot, deadline, extension).await
+    }
+
+    /// Waits until `db` has applied `slot`. The slot must be chosen by the deadline, but long writes get `extension` to finish.
+    async fn wait_for_slot(
+        &self,
+        db: &DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+        extension: Duration,
+    ) -> Result<(), ApiError> {
+        self.reads.check_served(db, deadline).await?;
+        if !self.reads.readers.progress().ask(Demand::All(Some(db)), slot) {
+            self.reads.wait(Demand::Accounts, slot, deadline).await?;
+            let deadline = if self.driver.has_full_disk() { deadline } else { deadline + extension };
+            self.reads.wait(Demand::All(Some(db)), slot, deadline).await?;
+        }
+        self.reads.recheck_tenant().await
+    }
+
+    async fn acquire_lock(&self, owner: LockOwner, busy_until: Ticks, deadline: Ticks) -> Result<LockGrant, ApiError> {
+        let request = |ticket| Event::Lock(LockRequest { ticket, owner, busy_until, deadline });
+        match self.driver.ask(|replies| &replies.locks, request).await? {
+            Ok(grant) => Ok(grant),
+            Err(LockFailure::Busy) => Err(busy()),
+            Err(LockFailure::Unavailable(reason)) => Err(unavailable(reason)),
+        }
+    }
+
+    /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
+    async fn wait_for_granted(
+        &self,
+        db: &DatabaseName,
+        slot: Slot,
+        deadline: Instant,
+        extension: Duration,
+    ) -> Result<(), ApiError> {
+        self.driver.check_quarantine()?;
+        self.driver.note_local_read();
+        let mut status = self.driver.status.clone();
+        let ballot = status.borrow().ballot;
+        tokio::select! {
+            biased;
+            applied = self.wait_for_slot(db, slot, deadline, extension) => applied,
+            _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
+        }
     }
 
     /// Starts the task that ticks the host and measures WALs for it, until the host is empty.
     fn spawn_monitor(self: &Arc<Self>) {
-        let transactions = Arc::downgrade(self);
+        let executor = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(TICK_INTERVAL.0)).await;
-                let Some(this) = transactions.upgrade() else { return };
-                this.sequences.prune(this.ticks(Instant::now()));
+                let Some(this) = executor.upgrade() else { return };
+                this.sequences.prune(this.driver.clock.ticks(Instant::now()));
                 this.decide(Host::tick);
                 for db in this.decide(|host, _| host.wals_to_measure()) {
-                    let bytes = this.readers.log_bytes(&db);
+                    let bytes = this.reads.readers.log_bytes(&db);
                     if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
                         tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
                     }
@@ -289,8 +343,8 @@ impl Transactions {
             }
         };
         let until = Instant::now() + RESET_TIMEOUT;
-        while drained == Drain::Checkpoint && Instant::now() < until && self.readers.log_bytes(&db) >= bytes {
-            let readers = self.readers.clone();
+        while drained == Drain::Checkpoint && Instant::now() < until && self.reads.readers.log_bytes(&db) >= bytes {
+            let readers = self.reads.readers.clone();
             let name = db.clone();
             if !matches!(blocking(move || readers.checkpoint_wal(&name)).await, Ok(Ok(false))) {
                 break;
@@ -304,11 +358,11 @@ impl Transactions {
 
 impl Request {
     /// Performs the host's steps until the transaction is ready. Long writes get `extension` to finish.
-    async fn prepare(&mut self, handle: &Handle, mut step: Step, extension: Duration) -> Result<(), Rejection> {
+    async fn prepare(&mut self, mut step: Step, extension: Duration) -> Result<(), Rejection> {
         let mut opened = None;
         while step != Step::Ready {
-            let done = Box::pin(self.perform(handle, step, extension, &mut opened)).await;
-            step = self.transactions.decide(|host, now| host.advance(now, &mut self.turn, done))?;
+            let done = Box::pin(self.perform(step, extension, &mut opened)).await;
+            step = self.executor.decide(|host, now| host.advance(now, &mut self.turn, done))?;
         }
         Ok(())
     }
@@ -316,16 +370,15 @@ impl Request {
     /// Performs one step. `opened` holds a new overlay until it is adopted.
     async fn perform(
         &mut self,
-        handle: &Handle,
+
         step: Step,
         extension: Duration,
         opened: &mut Option<Overlay>,
     ) -> Result<Done, Rejection> {
-        let api = handle.transactions();
-        let transactions = Arc::clone(&self.transactions);
-        let instant = |ticks| transactions.instant(ticks);
+        let executor = Arc::clone(&self.executor);
+        let instant = |ticks| executor.instant(ticks);
         match step {
-            Step::CatchUp { deadline } => api.catch_up(&self.workspace.db, instant(deadline), extension).await?,
+            Step::CatchUp { deadline } => executor.catch_up(&self.workspace.db, instant(deadline), extension).await?,
             Step::Close => {
                 self.workspace.replace(Contents::Empty);
                 self.workspace.overlay_permit = None;
@@ -334,22 +387,22 @@ impl Request {
                 let turn = &self.turn;
                 let db = &self.workspace.db;
                 let acquire = async {
-                    let grant = api.acquire_lock(owner, busy_until, deadline).await?;
-                    transactions.decide(|host, now| host.lock_granted(now, turn));
+                    let grant = executor.acquire_lock(owner, busy_until, deadline).await?;
+                    executor.decide(|host, now| host.lock_granted(now, turn));
                     Ok(grant)
                 };
                 let catch_up = async {
                     let Some(deadline) = catch_up else { return Ok(()) };
-                    api.catch_up(db, instant(deadline), extension).await
+                    executor.catch_up(db, instant(deadline), extension).await
                 };
                 let (grant, ()) = tokio::try_join!(acquire, catch_up)?;
                 return Ok(Done::Granted(grant));
             }
             Step::AwaitSlot { slot, deadline } => {
-                api.wait_for_granted(&self.workspace.db, slot, instant(deadline), extension).await?;
+                executor.wait_for_granted(&self.workspace.db, slot, instant(deadline), extension).await?;
             }
             Step::Open { predecessors, deadline } => {
-                *opened = self.open(handle, predecessors, instant(deadline) + extension).await?;
+                *opened = self.open(predecessors, instant(deadline) + extension).await?;
                 return Ok(Done::Opened(opened.as_ref().map(|overlay| Snapshot {
                     began: overlay.began(),
                     is_speculative: overlay.is_speculative(),
@@ -358,15 +411,15 @@ impl Request {
             }
             Step::Adopt { is_concurrent, deadline } => {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
-                overlay.set_limits(handle.parts().write_limits);
+                overlay.set_limits(executor.writes.limits);
                 if let Some(earlier) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).cloned() {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let replay = move || overlay.take_over(earlier.began, earlier.steps, time_max).map(|()| overlay);
                     overlay = blocking(replay).await??;
                 }
                 if let Some(author) = self.workspace.options.author.clone().filter(|_| is_concurrent) {
-                    let sequences = Arc::clone(&transactions.sequences);
-                    let rowids = TransactionRowids::new(sequences, handle, self.workspace.db.clone(), author);
+                    let sequences = Arc::clone(&executor.sequences);
+                    let rowids = TransactionRowids::new(sequences, &executor.writes, self.workspace.db.clone(), author);
                     overlay.reserve_rowids_from(Box::new(rowids));
                 }
                 self.workspace.replace(Contents::Overlay(Box::new(overlay)));
@@ -380,32 +433,32 @@ impl Request {
     /// executed there.
     async fn open(
         &mut self,
-        handle: &Handle,
+
         predecessors: Vec<(Slot, Bytes)>,
         deadline: Instant,
     ) -> Result<Option<Overlay>, Rejection> {
-        let transactions = &self.transactions;
+        let executor = &self.executor;
         let Workspace { db, options, overlay_permit, .. } = &mut *self.workspace;
         if overlay_permit.is_none() {
             let deadline = deadline.min(Instant::now() + PERMIT_TIMEOUT);
-            *overlay_permit = Some(transactions.overlay_permits.wait(&options.client, 1, deadline).await?);
+            *overlay_permit = Some(executor.overlay_permits.wait(&options.client, 1, deadline).await?);
         }
         loop {
-            let reset_ended = transactions.wal_reset_ended.notified();
-            if transactions.decide(|host, _| host.may_open(&self.turn))
+            let reset_ended = executor.wal_reset_ended.notified();
+            if executor.decide(|host, _| host.may_open(&self.turn))
                 || tokio::time::timeout_at(deadline.into(), reset_ended).await.is_err()
             {
                 break;
             }
         }
-        handle.check_release()?;
-        let execution = handle.parts().status.borrow().execution;
+        executor.driver.check_release()?;
+        let execution = executor.driver.status.borrow().execution;
         let BeginOptions { foreign_keys, counters, .. } = *options;
-        let quick = Overlay::reuse(&transactions.readers, db, foreign_keys, counters, execution);
+        let quick = Overlay::reuse(&executor.reads.readers, db, foreign_keys, counters, execution);
         if let Some(overlay) = quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
             return Ok(Some(overlay));
         }
-        let readers = transactions.readers.clone();
+        let readers = executor.reads.readers.clone();
         let db = db.clone();
         let open = move || {
             let overlay = readers.overlay(&db, foreign_keys, counters, execution);
@@ -417,7 +470,7 @@ impl Request {
     /// Runs a statement until it finishes or is cancelled.
     async fn run(
         mut self,
-        handle: &Handle,
+
         request: StatementRequest,
         deadline: Instant,
         time_max: Duration,
@@ -427,24 +480,24 @@ impl Request {
             needs_lock: request.statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
-            timeouts: self.transactions.timeouts(deadline, request.busy_timeout),
+            timeouts: self.executor.timeouts(deadline, request.busy_timeout),
         };
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
-        let step = self.transactions.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
+        let step = self.executor.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
         let mut cancelled = std::pin::pin!(cancelled);
         let ended = self.workspace.ended.clone();
         tokio::select! {
             biased;
-            prepared = self.prepare(handle, step, extension) => prepared?,
+            prepared = self.prepare(step, extension) => prepared?,
             () = &mut cancelled => return Err(timed_out()),
             // The host knows why, and reports that below.
             () = ended.cancelled() => {}
         }
-        let fresh = StepStamp { time_ms: handle.transactions().log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        let fresh = StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
         let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
-        let execution = self.transactions.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
+        let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
-        self.workspace.charge(&self.transactions.statement_memory, bytes)?;
+        self.workspace.charge(&self.executor.statement_memory, bytes)?;
         // Most statements finish faster than another thread could be woken.
         if functions.is_none()
             && let Some(result) = self.workspace.overlay()?.run_now(&statement, shown, stamp)
@@ -480,7 +533,7 @@ impl Request {
         execution: Execution,
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
-        self.transactions.decide(|host, _| match outcome {
+        self.executor.decide(|host, _| match outcome {
             Ok(StepResult { result, open }) => {
                 host.executed(&self.turn, execution, open).map(|()| TransactionReply::Ran { result, open })
             }
@@ -498,7 +551,7 @@ impl Request {
         }
         let inspect = move || {
             let inspected = self.workspace.overlay()?.inspect(&sql, time_max);
-            inspected.inspect_err(|_| self.transactions.decide(|host, _| host.abort(&self.turn)))?.map(Some)
+            inspected.inspect_err(|_| self.executor.decide(|host, _| host.abort(&self.turn)))?.map(Some)
         };
         blocking(inspect).await?
     }
@@ -506,19 +559,19 @@ impl Request {
     /// Closes the transaction for commit. If a deferred foreign key is violated, it stays open.
     async fn finish(mut self) -> Result<Finished, Rejection> {
         let read_at = match &self.workspace.contents {
-            Contents::Empty => Some(self.transactions.readers.progress().queued()),
+            Contents::Empty => Some(self.executor.reads.readers.progress().queued()),
             Contents::Overlay(overlay) if !overlay.needs_commit() => Some(overlay.began()),
             Contents::Overlay(overlay) => overlay.check_commit().map(|()| None)?,
             Contents::Detached(_) => None,
         };
         if let Some(slot) = read_at {
-            return self.transactions.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
+            return self.executor.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
         }
         let is_large = self.workspace.statement_bytes > Operation::INLINE_BYTES_MAX as u64;
         let detach = move || {
             let transaction = self.workspace.transaction().ok_or_else(not_found)?.clone();
             self.workspace.replace(Contents::Detached(transaction.clone()));
-            self.transactions.decide(|host, _| host.finish(&self.turn, true)).map(|()| Finished::Writes(transaction))
+            self.executor.decide(|host, _| host.finish(&self.turn, true)).map(|()| Finished::Writes(transaction))
         };
         blocking_if(is_large, detach).await?
     }
@@ -526,7 +579,7 @@ impl Request {
 
 impl Drop for Request {
     fn drop(&mut self) {
-        self.transactions.decide(|host, now| {
+        self.executor.decide(|host, now| {
             // The overlay may hold half of a statement.
             if std::thread::panicking() {
                 host.abort(&self.turn);

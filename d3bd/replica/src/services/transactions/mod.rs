@@ -1,10 +1,11 @@
 //! Interactive transactions. A transaction is hosted by the replica that started it and can be used through any
 //! replica. [`d3b_driver::transactions`] makes the decisions.
 
-mod executor;
+pub(crate) mod executor;
 pub(crate) mod remote;
 mod sequences;
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -12,32 +13,32 @@ use d3b::api::TransactionMode;
 use d3b::functions::{MissingResults, Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, OperationResult, Rejection,
-    ReplicaId, ResultParts, Slot, Statement, StatementResult, Value,
+    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Rejection, ReplicaId,
+    ResultParts, Slot, Statement, StatementResult,
 };
 use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId};
-use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::StepResult;
-use d3b_engine::reader::{Demand, Inspection, timed_out};
-use d3b_paxos::types::Ticks;
+use d3b_engine::reader::{Inspection, timed_out};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Handle, Level, ReadOptions, StatementKind, WriteOptions, about, acquire_permit, busy, client, stopping, unavailable,
-};
+use super::driver::DriverClient;
+use super::reads::Reads;
+use super::request::client;
+use super::request::client::acquire_permit;
+use super::request::errors::about;
+use super::request::options::{ReadOptions, WriteOptions};
+use super::request::statements::{StatementKind, StatementList};
+use super::writes::Writes;
 use crate::metrics;
-use crate::tasks::blocking::blocking;
-pub(crate) use executor::Transactions;
+use crate::net::http_client::PeerConnector;
+use crate::tasks::fair_share::PermitPool;
+use executor::Executor;
 use remote::unreachable_host;
 
 /// A transaction that is idle for this long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_millis(d3b_driver::transactions::IDLE_MAX.0);
 /// How long the hosting replica may take to record the outcome of a commit.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a rowid reservation waits for the write lock. It then goes ahead, and leaves [`LOCK_HOLDER_ROWIDS`].
-const RESERVE_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
-/// How many rowids such a reservation skips, because the lock holder may have used them.
-const LOCK_HOLDER_ROWIDS: u32 = 10_000;
 
 /// A statement to run in a transaction.
 #[derive(Debug, Serialize, Deserialize)]
@@ -101,152 +102,50 @@ enum TransactionReply {
 }
 
 /// Runs interactive transactions.
-#[derive(Clone, Copy)]
-pub struct TransactionApi<'h> {
-    pub(super) handle: &'h Handle,
+#[derive(Clone)]
+pub struct Transactions {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) statements: Arc<StatementList>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) peers: PeerConnector,
+    /// Requests to other replicas on behalf of clients. Each uses a connection.
+    pub(crate) remote: PermitPool,
 }
 
-impl TransactionApi<'_> {
+impl Transactions {
     /// Starts a transaction on this replica. Its first statement sees every previously acknowledged write.
     ///
     /// # Errors
     ///
     /// Returns `overloaded` or `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
-        self.handle.check_quarantine()?;
+    pub async fn begin(&self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
+        self.driver.check_quarantine()?;
         self.check_transactions_supported(&db, options.deadline).await?;
-        let begun = self.handle.parts().transactions.begin(self.handle, db.clone(), options).await;
+        let begun = self.executor.begin(db.clone(), options).await;
         begun.map_err(|rejection| about(&db, rejection))
     }
 
     /// Checks that a database supports transactions. If it is not found, catches up and checks again.
-    async fn check_transactions_supported(self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
-        let readers = &self.handle.parts().readers;
+    async fn check_transactions_supported(&self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
+        let readers = &self.reads.readers;
         if readers.known_id(db).is_some() {
             return readers.check_transactions_supported(db).map(drop).map_err(|rejection| about(db, rejection));
         }
         let check = || {
-            let readers = readers.clone();
             let db = db.clone();
-            blocking(move || readers.check_transactions_supported(&db))
+            self.reads.look_up(move |readers| readers.check_transactions_supported(&db))
         };
-        let checked = match check().await? {
+        let checked = match check().await {
             Err(rejection) if rejection.code == Code::DatabaseNotFound => {
-                let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-                self.handle.wait_until_fresh(options, Some(db)).await?;
-                check().await?
+                let options = ReadOptions::linearizable(deadline);
+                self.reads.wait_until_fresh(options, Some(db)).await?;
+                check().await
             }
             checked => checked,
         };
         checked.map(|_| ()).map_err(|rejection| about(db, rejection))
-    }
-
-    /// Waits until the replica has applied every previously acknowledged write to `db`.
-    async fn catch_up(self, db: &DatabaseName, deadline: Instant, extension: Duration) -> Result<(), ApiError> {
-        self.handle.check_quarantine()?;
-        let slot = self.handle.read_index(deadline).await?;
-        self.wait_for_slot(db, slot, deadline, extension).await
-    }
-
-    /// Waits until `db` has applied `slot`. The slot must be chosen by the deadline, but long writes get `extension` to finish.
-    async fn wait_for_slot(
-        self,
-        db: &DatabaseName,
-        slot: Slot,
-        deadline: Instant,
-        extension: Duration,
-    ) -> Result<(), ApiError> {
-        self.handle.check_served(db, deadline).await?;
-        if !self.handle.parts().readers.progress().ask(Demand::All(Some(db)), slot) {
-            self.handle.wait(Demand::Accounts, slot, deadline).await?;
-            let deadline = if self.handle.has_full_disk() { deadline } else { deadline + extension };
-            self.handle.wait(Demand::All(Some(db)), slot, deadline).await?;
-        }
-        self.handle.databases().recheck_tenant().await
-    }
-
-    /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the
-    /// time elapsed since.
-    ///
-    /// # Errors
-    ///
-    /// Returns `not-ready` if this replica has not heard from a leader yet.
-    pub(crate) fn log_time_ms(self) -> Result<u64, Rejection> {
-        // The published status will do. A fresh one has to wait for the driver.
-        let published = self.handle.parts().status.borrow().log_time;
-        let Some((time, at)) = published.or_else(|| self.handle.status().log_time) else {
-            return Err(Rejection::new(Code::NotReady, "this replica has not heard from a leader yet"));
-        };
-        // Both instants are rounded, and the estimate must not be ahead of the leader.
-        let elapsed = self.handle.parts().ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
-        Ok(time.after(Ticks(elapsed)))
-    }
-
-    async fn acquire_lock(self, owner: LockOwner, busy_until: Ticks, deadline: Ticks) -> Result<LockGrant, ApiError> {
-        let ticket = self.handle.ticket();
-        let parts = self.handle.parts();
-        let reply = parts.replies.locks.expect(ticket);
-        parts.send(Event::Lock(LockRequest { ticket, owner, busy_until, deadline }))?;
-        match reply.await.ok_or_else(stopping)? {
-            Ok(grant) => Ok(grant),
-            Err(LockFailure::Busy) => Err(busy()),
-            Err(LockFailure::Unavailable(reason)) => Err(unavailable(reason)),
-        }
-    }
-
-    /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
-    async fn wait_for_granted(
-        self,
-        db: &DatabaseName,
-        slot: Slot,
-        deadline: Instant,
-        extension: Duration,
-    ) -> Result<(), ApiError> {
-        self.handle.check_quarantine()?;
-        self.handle.note_local_read();
-        let mut status = self.handle.parts().status.clone();
-        let ballot = status.borrow().ballot;
-        tokio::select! {
-            biased;
-            applied = self.wait_for_slot(db, slot, deadline, extension) => applied,
-            _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
-        }
-    }
-
-    /// Reserves `count` rowids, and returns the first.
-    async fn reserve_rowids(
-        self,
-        db: DatabaseName,
-        table: String,
-        count: u32,
-        author: Author,
-        deadline: Instant,
-    ) -> Result<i64, ApiError> {
-        let options = WriteOptions {
-            key: None,
-            request: Digest([0; 32]),
-            author: Ok(author),
-            busy_timeout: Some(RESERVE_BUSY_TIMEOUT),
-            deadline,
-            extension: Duration::ZERO,
-            counters: Counters::default(),
-        };
-        let reserve = |gap| {
-            self.handle.write(
-                DatabaseOperation::ReserveRowids { table: table.clone(), count, gap }.on(db.clone()),
-                options.clone(),
-            )
-        };
-        let response = match reserve(0).await {
-            Err(error) if error.code == Code::Busy => reserve(LOCK_HOLDER_ROWIDS).await,
-            response => response,
-        };
-        if let OperationResult::Results(results) = response?.result
-            && let Some(Value::Integer(first)) = results.iter().flat_map(|result| &result.rows).flatten().next()
-        {
-            return Ok(*first);
-        }
-        Err(ApiError::new(Code::Internal, "a rowid reservation returned no rowid"))
     }
 
     /// Runs a statement in a transaction, on the replica that hosts it.
@@ -256,13 +155,13 @@ impl TransactionApi<'_> {
     /// Fails if the statement did not run: with `busy`, `transaction-not-found`, or because the hosting replica is
     /// unreachable. After `conflict`, the transaction can only be rolled back.
     pub async fn run(
-        self,
+        &self,
         db: DatabaseName,
         id: &TransactionId,
         request: StatementRequest,
         deadline: Instant,
     ) -> Result<Round<StepResult>, ApiError> {
-        let running = self.handle.inner.running.begin(&db, StatementKind::read(&request.statement.sql));
+        let running = self.statements.begin(&db, StatementKind::read(&request.statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.notify(&db, id, TransactionAction::RollBack).await;
@@ -281,13 +180,13 @@ impl TransactionApi<'_> {
         }
     }
 
-    /// Like [`Handle::inspect`], but sees the transaction's uncommitted schema changes.
+    /// Like [`Reads::inspect`], but sees the transaction's uncommitted schema changes.
     ///
     /// # Errors
     ///
     /// Fails if the statement is invalid or not allowed, or if the transaction is lost.
     pub async fn inspect(
-        self,
+        &self,
         db: DatabaseName,
         id: &TransactionId,
         sql: Sql,
@@ -299,7 +198,7 @@ impl TransactionApi<'_> {
                 return Ok(found);
             }
         }
-        self.handle.inspect(db, sql, options).await
+        self.reads.inspect(db, sql, options).await
     }
 
     /// Commits a transaction and returns the slot at which it took effect. Safe to retry on any replica.
@@ -310,7 +209,7 @@ impl TransactionApi<'_> {
     /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
     pub async fn commit(
-        self,
+        &self,
         db: DatabaseName,
         id: &TransactionId,
         author: Result<Author, Box<ApiError>>,
@@ -329,7 +228,7 @@ impl TransactionApi<'_> {
         let key = Some(id.key());
         let options =
             WriteOptions { key, request, author, busy_timeout, deadline, extension, counters: Counters::default() };
-        let committed = self.handle.write(DatabaseOperation::Transaction(transaction).on(db.clone()), options).await;
+        let committed = self.writes.write(DatabaseOperation::Transaction(transaction).on(db.clone()), options).await;
         if let Some(settlement) = commit.settlement(committed.as_ref().err().cloned().map(Rejection::from)) {
             if matches!(settlement, Settlement::Conflict(_)) {
                 metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
@@ -345,7 +244,7 @@ impl TransactionApi<'_> {
     /// # Errors
     ///
     /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
-    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<bool, ApiError> {
+    pub async fn roll_back(&self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<bool, ApiError> {
         let reply = self.act(&db, id, TransactionAction::RollBack, deadline).await;
         Ok(matches!(
             reply.map_err(|rejection| about(&db, rejection))?,
@@ -354,38 +253,37 @@ impl TransactionApi<'_> {
     }
 
     /// Sends an action whose failure only delays cleanup. Waits for it only if the client's next request depends on it.
-    async fn notify(self, db: &DatabaseName, id: &TransactionId, action: TransactionAction) {
+    async fn notify(&self, db: &DatabaseName, id: &TransactionId, action: TransactionAction) {
         let deadline = Instant::now() + NOTIFY_TIMEOUT;
-        if id.replica() == self.handle.replica()
+        if id.replica() == self.driver.replica
             || matches!(action, TransactionAction::Settle(Settlement::NotProposed | Settlement::Conflict(_)))
         {
             let _ = Box::pin(self.act(db, id, action, deadline)).await;
             return;
         }
-        let handle = self.handle.clone();
+        let transactions = self.clone();
         let db = db.clone();
         let id = *id;
-        tokio::spawn(async move { handle.transactions().act(&db, &id, action, deadline).await });
+        tokio::spawn(async move { transactions.act(&db, &id, action, deadline).await });
     }
 
     async fn act(
-        self,
+        &self,
         db: &DatabaseName,
         id: &TransactionId,
         action: TransactionAction,
         deadline: Instant,
     ) -> Result<TransactionReply, Rejection> {
         let time_max = deadline.saturating_duration_since(Instant::now());
-        let parts = self.handle.parts();
         // Only statements can be cancelled. The other actions finish quickly.
         let request = client::current().filter(|_| matches!(action, TransactionAction::Run(_)));
         let cancelled = client::cancelled(request.as_deref());
-        if id.replica() == parts.replica {
-            return parts.transactions.act(self.handle, *id, db, time_max, cancelled, action).await;
+        if id.replica() == self.driver.replica {
+            return self.executor.act(*id, db, time_max, cancelled, action).await;
         }
-        let _permit = acquire_permit(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
+        let _permit = acquire_permit(&self.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
-            reply = parts.remote_transactions.act(id, db, time_max, action) => reply,
+            reply = remote::act(&self.peers, id, db, time_max, action) => reply,
             // The rollback that follows interrupts the statement on the remote replica.
             () = cancelled => Err(timed_out()),
             () = self.lose(id.replica(), deadline) => Err(unreachable_host(id, &"it has stopped responding")),
@@ -393,10 +291,9 @@ impl TransactionApi<'_> {
     }
 
     /// Completes when `deadline` has passed and `replica` is unreachable. A statement may outlast its deadline.
-    async fn lose(self, replica: ReplicaId, deadline: Instant) {
+    async fn lose(&self, replica: ReplicaId, deadline: Instant) {
         tokio::time::sleep_until(deadline.into()).await;
-        let mut status = self.handle.parts().status.clone();
-        let _ = status.wait_for(|status| !status.members.iter().any(|it| it.id == replica && it.reachable)).await;
+        self.driver.unreachable(replica).await;
     }
 }
 

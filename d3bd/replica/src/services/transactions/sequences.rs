@@ -4,15 +4,20 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use d3b::{Author, DatabaseId, DatabaseName, lock};
+use d3b::{ApiError, Author, Code, DatabaseId, DatabaseName, DatabaseOperation, OperationResult, Value, lock};
 use d3b_driver::transactions::RowidBlock;
 use d3b_engine::overlay::RowidSource;
 use d3b_paxos::types::Ticks;
 
-use crate::services::{Handle, Inner};
+use crate::services::request::options::WriteOptions;
+use crate::services::writes::Writes;
 
 /// How long an insert waits for a reservation. It then uses an unreserved rowid, which may conflict.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a rowid reservation waits for the write lock. It then goes ahead, and leaves [`LOCK_HOLDER_ROWIDS`].
+const RESERVE_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
+/// How many rowids such a reservation skips, because the lock holder may have used them.
+const LOCK_HOLDER_ROWIDS: u32 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Sequences(Mutex<HashMap<(DatabaseId, String), SharedBlock>>);
@@ -30,8 +35,8 @@ impl Sequences {
 /// One transaction's access to the cache.
 pub(super) struct TransactionRowids {
     sequences: Arc<Sequences>,
-    /// The replica owns the transaction.
-    replica: Weak<Inner>,
+    /// Weak, because it holds the readers, which pool overlays.
+    writes: Weak<Writes>,
     runtime: tokio::runtime::Handle,
     db: DatabaseName,
     author: Author,
@@ -40,22 +45,21 @@ pub(super) struct TransactionRowids {
 }
 
 impl TransactionRowids {
-    pub fn new(sequences: Arc<Sequences>, handle: &Handle, db: DatabaseName, author: Author) -> TransactionRowids {
-        let replica = Arc::downgrade(&handle.inner);
+    pub fn new(sequences: Arc<Sequences>, writes: &Arc<Writes>, db: DatabaseName, author: Author) -> TransactionRowids {
+        let writes = Arc::downgrade(writes);
         let runtime = tokio::runtime::Handle::current();
-        TransactionRowids { sequences, replica, runtime, db, author, unavailable: HashSet::new() }
+        TransactionRowids { sequences, writes, runtime, db, author, unavailable: HashSet::new() }
     }
 
     /// Reserves `count` rowids through the log, and returns the first.
-    fn reserve(&self, handle: Handle, table: &str, count: u32, deadline: Instant) -> Option<i64> {
+    fn reserve(&self, writes: Arc<Writes>, table: &str, count: u32, deadline: Instant) -> Option<i64> {
         let db = self.db.clone();
         let table = table.to_owned();
         let author = self.author.clone();
         // The write runs on another thread: this one is inside SQLite, with a statement's limits and clock.
         let (sender, reply) = mpsc::sync_channel(1);
-        self.runtime.spawn(async move {
-            sender.send(handle.transactions().reserve_rowids(db, table, count, author, deadline).await.ok())
-        });
+        self.runtime
+            .spawn(async move { sender.send(reserve_rowids(&writes, db, table, count, author, deadline).await.ok()) });
         reply.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?
     }
 }
@@ -65,8 +69,8 @@ impl RowidSource for TransactionRowids {
         if self.unavailable.contains(table) {
             return None;
         }
-        let handle = Handle { inner: self.replica.upgrade()? };
-        let now = || handle.parts().ticks(Instant::now());
+        let writes = self.writes.upgrade()?;
+        let now = || writes.driver.clock.ticks(Instant::now());
         let block = Arc::clone(lock(&self.sequences.0).entry((database, table.to_owned())).or_default());
         let mut block = if deadline.is_some() { lock(&block) } else { block.try_lock().ok()? };
         if let Some(rowid) = block.take(now()) {
@@ -74,11 +78,39 @@ impl RowidSource for TransactionRowids {
         }
         let deadline = deadline?.min(Instant::now() + RESERVE_TIMEOUT);
         let size = block.next_size(now());
-        let Some(first) = self.reserve(handle.clone(), table, size, deadline) else {
+        let Some(first) = self.reserve(Arc::clone(&writes), table, size, deadline) else {
             self.unavailable.insert(table.to_owned());
             return None;
         };
         block.refill(now(), first, size);
         block.take(now())
     }
+}
+
+/// Reserves `count` rowids, and returns the first.
+async fn reserve_rowids(
+    writes: &Writes,
+    db: DatabaseName,
+    table: String,
+    count: u32,
+    author: Author,
+    deadline: Instant,
+) -> Result<i64, ApiError> {
+    let options = WriteOptions { busy_timeout: Some(RESERVE_BUSY_TIMEOUT), ..WriteOptions::new(author, deadline) };
+    let reserve = |gap| {
+        writes.write(
+            DatabaseOperation::ReserveRowids { table: table.clone(), count, gap }.on(db.clone()),
+            options.clone(),
+        )
+    };
+    let response = match reserve(0).await {
+        Err(error) if error.code == Code::Busy => reserve(LOCK_HOLDER_ROWIDS).await,
+        response => response,
+    };
+    if let OperationResult::Results(results) = response?.result
+        && let Some(Value::Integer(first)) = results.iter().flat_map(|result| &result.rows).flatten().next()
+    {
+        return Ok(*first);
+    }
+    Err(ApiError::new(Code::Internal, "a rowid reservation returned no rowid"))
 }

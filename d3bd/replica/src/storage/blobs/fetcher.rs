@@ -10,15 +10,16 @@ use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, Stream};
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HOST, RANGE};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, StatusCode};
 use tokio::sync::Semaphore;
 
 use super::BlobStore;
 use super::partial::Partial;
-use crate::net::http_client::{Connect, send};
+use crate::net::http_client::PeerConnector;
+use crate::net::peer::Connect;
 use crate::tasks::blocking::{NoResult, blocking, on_own_thread};
 
 const CONCURRENT_MAX: usize = 4;
@@ -70,7 +71,7 @@ type SharedFetch = Shared<BoxFuture<'static, Result<(), FetchError>>>;
 #[derive(Clone)]
 pub struct Fetcher {
     store: BlobStore,
-    connect: Connect,
+    pub(crate) peers: PeerConnector,
     in_flight: Arc<Mutex<HashMap<Digest, SharedFetch>>>,
     permits: Arc<Semaphore>,
 }
@@ -78,23 +79,8 @@ pub struct Fetcher {
 impl Fetcher {
     #[must_use]
     pub fn new(store: BlobStore, connect: Connect) -> Fetcher {
-        Fetcher { store, connect, in_flight: Arc::default(), permits: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
-    }
-
-    /// Sends an arbitrary request to a peer on a new connection.
-    pub(crate) async fn ask(
-        &self,
-        to: ReplicaId,
-        request: Request<Empty<Bytes>>,
-    ) -> Result<Response<Incoming>, String> {
-        send(&self.connect, to, request).await
-    }
-
-    /// Returns the body of a GET request to a peer, or `None` on failure or if it exceeds `bytes_max`.
-    pub(crate) async fn get(&self, from: ReplicaId, path: &str, bytes_max: usize) -> Option<Bytes> {
-        let request = Request::get(path).header(HOST, "peer").body(Empty::new()).ok()?;
-        let response = self.ask(from, request).await.ok().filter(|response| response.status().is_success())?;
-        Some(Limited::new(response.into_body(), bytes_max).collect().await.ok()?.to_bytes())
+        let peers = PeerConnector(connect);
+        Fetcher { store, peers, in_flight: Arc::default(), permits: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
     }
 
     /// Ensures that a blob is on the local disk, trying each source in turn.
@@ -243,7 +229,7 @@ impl Fetcher {
             request = request.header(RANGE, format!("bytes={from}-{}", from + length - 1));
         }
         let request = request.body(Empty::<Bytes>::new()).map_err(|error| failed(error.to_string()))?;
-        let response = tokio::time::timeout(IDLE_TIMEOUT, send(&self.connect, source, request)).await;
+        let response = tokio::time::timeout(IDLE_TIMEOUT, self.peers.send(source, request)).await;
         let response = response.map_err(|_| failed("request timed out".to_owned()))?.map_err(failed)?;
         match response.status() {
             StatusCode::OK if from == 0 => Ok(response.into_body()),
@@ -306,7 +292,7 @@ mod tests {
 
     use super::*;
     use crate::net::peer::PeerStream;
-    use crate::peer_service::PeerService;
+    use crate::peer_service::serve_http;
     use crate::tasks::throttle::RateLimiter;
 
     /// Starts a peer that serves `store`. Also returns its connection count.
@@ -319,15 +305,11 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let service = PeerService {
-                    blobs: store.clone(),
-                    on_served: Arc::clone(&on_served),
-                    transactions: Default::default(),
-                    copier: None,
-                    backup: None,
-                    history: Arc::default(),
-                };
-                tokio::spawn(service.serve(stream));
+                let store = store.clone();
+                let on_served = Arc::clone(&on_served);
+                tokio::spawn(serve_http(stream, move |request| {
+                    super::super::handle_request(request, store.clone(), Arc::clone(&on_served))
+                }));
             }
         });
         let connections = Arc::new(AtomicUsize::new(0));

@@ -16,7 +16,6 @@ mod store;
 mod stream;
 mod writeback;
 
-pub(crate) use crate::net::http_client::{Connect, send};
 pub(crate) use bucket::{Census, MediaBucket};
 pub use fetcher::{FetchError, Fetcher};
 pub use prefetch::Prefetcher;

@@ -203,7 +203,7 @@ mod tests {
 
     fn waiting(directory: &tempfile::TempDir) -> PrefetchQueue {
         let store = BlobStore::open(directory.path()).unwrap();
-        let connect: super::super::Connect =
+        let connect: crate::net::peer::Connect =
             Arc::new(|_| async { Err(io::ErrorKind::ConnectionRefused.into()) }.boxed());
         let sources: Sources = Arc::new(|| vec![ReplicaId(2)]);
         PrefetchQueue::new(Fetcher::new(store, connect), sources, Arc::default(), Arc::default())

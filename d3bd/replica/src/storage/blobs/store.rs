@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use d3b::fs::{hash_file, if_exists, sync_directory};
-use d3b::{BlobReference, Digest, Hasher, lock};
+use d3b::{ApiError, BlobReference, Code, Digest, Hasher, lock};
 
 use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
@@ -144,6 +144,21 @@ impl BlobStore {
     pub fn pin(&self, digest: &Digest) -> BlobPin {
         *self.shared.pins().entry(*digest).or_default() += 1;
         BlobPin { shared: Arc::clone(&self.shared), digest: *digest }
+    }
+
+    /// Pins an uploaded file against garbage collection until the returned guard is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not-ready` if the file has already been collected.
+    pub(crate) fn pin_uploaded(&self, blob: &BlobReference) -> Result<BlobPin, ApiError> {
+        let pin = self.pin(&blob.digest);
+        if self.contains(&blob.digest) {
+            Ok(pin)
+        } else {
+            Err(ApiError::new(Code::NotReady, "the uploaded file was deleted because its grace period expired")
+                .with_hint("upload the file again"))
+        }
     }
 
     /// The free space on the disk.

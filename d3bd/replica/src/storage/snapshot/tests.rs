@@ -20,8 +20,9 @@ use tempfile::TempDir;
 
 use super::install::install_by_steps;
 use super::*;
+use crate::net::peer::Connect;
 use crate::net::peer::PeerStream;
-use crate::storage::blobs::{BlobStore, Connect, Fetcher};
+use crate::storage::blobs::{BlobStore, Fetcher, OnServed};
 use crate::storage::events::Events;
 use crate::storage::log::{self, OpenLog};
 use crate::storage::snapshot::exchange::SnapshotFetcher;
@@ -353,18 +354,10 @@ async fn peer(store: BlobStore) -> Connect {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let blobs = store.clone();
-            let on_served = Arc::new(|_: &Digest| None);
-            tokio::spawn(
-                crate::peer_service::PeerService {
-                    blobs,
-                    on_served,
-                    transactions: Default::default(),
-                    copier: None,
-                    backup: None,
-                    history: Arc::default(),
-                }
-                .serve(stream),
-            );
+            let on_served: OnServed = Arc::new(|_: &Digest| None);
+            tokio::spawn(crate::peer_service::serve_http(stream, move |request| {
+                crate::storage::blobs::handle_request(request, blobs.clone(), Arc::clone(&on_served))
+            }));
         }
     });
     Arc::new(move |_| Box::pin(tokio::net::TcpStream::connect(address).map_ok(PeerStream::Left)))

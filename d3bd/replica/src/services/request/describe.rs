@@ -340,15 +340,3 @@ fn describe_access_change(change: &AccessChange) -> String {
         AccessChange::DeleteToken { id, account } => format!("delete token {id} of {account}"),
     }
 }
-
-/// Converts a divergence between two replicas to its API representation.
-#[must_use]
-pub fn divergence(divergence: &d3b_driver::Divergence) -> d3b::api::Divergence {
-    d3b::api::Divergence {
-        id: divergence.database.to_string(),
-        slot: divergence.slot.0,
-        here: d3b_engine::Fingerprint(divergence.here).to_string(),
-        replica: divergence.replica.0,
-        there: d3b_engine::Fingerprint(divergence.there).to_string(),
-    }
-}

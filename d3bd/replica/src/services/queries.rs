@@ -1,0 +1,212 @@
+//! Statements outside a transaction. A read runs on a blocking thread, or inline if it is known to take only microseconds.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use d3b::{ApiError, Batch, Code, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
+use d3b_engine::reader::Kind;
+
+use super::driver::DriverClient;
+use super::reads::Reads;
+use super::request::client::acquire_permit;
+use super::request::errors::about;
+use super::request::options::{Level, ReadOptions, WriteOptions};
+use super::request::statements::{Counted, StatementKind, StatementList};
+use super::writes::{WriteResponse, Writes};
+use crate::metrics;
+use crate::tasks::fair_share::PermitPool;
+
+/// How long a streaming read waits for a permit.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The result of a statement that may read or write.
+#[derive(Debug)]
+pub enum Executed<S> {
+    Read {
+        /// The caller's sink, now holding the rows.
+        sink: S,
+        /// The read saw every entry up to this slot.
+        slot: Slot,
+    },
+    Write(WriteResponse),
+}
+
+/// Runs statements outside a transaction.
+pub struct Queries {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) statements: Arc<StatementList>,
+    /// Reads that stream their results. These last as long as the client takes to receive them.
+    pub(crate) streams: PermitPool,
+}
+
+impl Queries {
+    /// Runs one statement, using SQLite to classify it as a read or a write. `write` is called only if needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite or d3b rejects the statement, or if the cluster is unavailable.
+    pub async fn execute<S: RowSink + 'static>(
+        &self,
+        db: DatabaseName,
+        statement: Statement,
+        read: ReadOptions,
+        write: impl FnOnce() -> WriteOptions,
+        sink: S,
+    ) -> Result<Executed<S>, ApiError> {
+        self.driver.check_quarantine()?;
+        let write = match self.classify(&db, &statement, read.deadline).await {
+            Ok(Kind::Read) => None,
+            Ok(Kind::Write) => Some(write()),
+            Err(rejection) => {
+                let write = write();
+                let kind = Box::pin(self.classify_again(&db, &statement, rejection, read, &write)).await?;
+                (kind == Kind::Write).then_some(write)
+            }
+        };
+        match write {
+            None => {
+                let (sink, slot) = self.query(db, statement, read, sink).await?;
+                Ok(Executed::Read { sink, slot })
+            }
+            Some(write) => {
+                let operation = Batch { statements: vec![statement], autocommit: true, ..Batch::default() }.on(db);
+                Ok(Executed::Write(Box::pin(self.writes.write(operation, write)).await?))
+            }
+        }
+    }
+
+    /// Retries classification after SQLite failed to prepare a statement, in case this replica was lagging and did not
+    /// have a table yet.
+    async fn classify_again(
+        &self,
+        db: &DatabaseName,
+        statement: &Statement,
+        rejection: Rejection,
+        read: ReadOptions,
+        write: &WriteOptions,
+    ) -> Result<Kind, ApiError> {
+        if matches!(rejection.code, Code::StatementDenied | Code::Overloaded) {
+            return Err(about(db, rejection));
+        }
+        self.reads.wait_until_fresh(read, Some(db)).await?;
+        match self.classify(db, statement, read.deadline).await {
+            Ok(kind) => Ok(kind),
+            Err(rejection) if matches!(read.level, Level::Stale { .. }) => Err(about(db, rejection)),
+            // An earlier request with this key may have succeeded or may still be in flight. Only the outcome in the
+            // log is authoritative.
+            Err(rejection) if write.key.is_some() && rejection.code == Code::SqlError => Ok(Kind::Write),
+            Err(rejection) => Err(about(db, rejection)),
+        }
+    }
+
+    async fn classify(&self, db: &DatabaseName, statement: &Statement, deadline: Instant) -> Result<Kind, Rejection> {
+        let readers = &self.reads.readers;
+        if let Some(kind) = readers.known_kind(db, &statement.sql) {
+            return Ok(kind);
+        }
+        let db = db.clone();
+        let sql = statement.sql.clone();
+        // Boxed, like the other slow paths here, to keep every request's future small.
+        Box::pin(self.reads.on_readers(deadline, move |readers, token| readers.classify(&db, &sql, token))).await
+    }
+
+    /// Runs one read-only statement.
+    ///
+    /// # Errors
+    ///
+    /// Returns `method-not-allowed` if the statement writes. Otherwise the same as [`Self::execute`].
+    pub async fn read<S: RowSink + 'static>(
+        &self,
+        db: DatabaseName,
+        statement: Statement,
+        options: ReadOptions,
+        sink: S,
+    ) -> Result<(S, Slot), ApiError> {
+        self.driver.check_quarantine()?;
+        match self.classify(&db, &statement, options.deadline).await {
+            Ok(Kind::Write) => {
+                Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
+                    .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
+            }
+            Err(rejection) if rejection.code == Code::Overloaded => Err(about(&db, rejection)),
+            // Let the query report the error, since this replica may just have been lagging.
+            Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink).await,
+        }
+    }
+
+    /// Runs a read on the calling thread if it is known to take only microseconds. Call [`Reads::wait_until_fresh`] first.
+    /// On `None`, the sink may hold part of the result.
+    pub fn read_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut impl RowSink) -> Option<Slot> {
+        self.reads.readers.query_now(db, statement, sink).filter(|_| self.driver.check_release().is_ok())
+    }
+
+    async fn query<S: RowSink + 'static>(
+        &self,
+        db: DatabaseName,
+        statement: Statement,
+        options: ReadOptions,
+        mut sink: S,
+    ) -> Result<(S, Slot), ApiError> {
+        let _stopwatch = metrics::QUERIES.stopwatch();
+        let options = match options.result_bytes_max {
+            None => options,
+            Some(_) => {
+                let level = self.reads.wait_until_fresh(options, Some(&db)).await?;
+                // Most reads finish faster than another thread could be woken.
+                if sink.restart()
+                    && let Some(slot) = self.read_now(&db, &statement, &mut sink)
+                {
+                    return Ok((sink, slot));
+                }
+                // The attempt may have left rows in the sink.
+                sink.restart();
+                ReadOptions { level, ..options }
+            }
+        };
+        Box::pin(self.query_on_thread(db, statement, options, sink)).await
+    }
+
+    async fn query_on_thread<S: RowSink + 'static>(
+        &self,
+        db: DatabaseName,
+        statement: Statement,
+        options: ReadOptions,
+        mut sink: S,
+    ) -> Result<(S, Slot), ApiError> {
+        let stream = match options.result_bytes_max {
+            Some(_) => None,
+            None => {
+                let deadline = options.deadline.min(Instant::now() + STREAM_TIMEOUT);
+                Some(acquire_permit(&self.streams, Some(deadline)).await?)
+            }
+        };
+        let running = self.statements.begin(&db, StatementKind::read(&statement.sql));
+        let listed = Arc::clone(&running.statement);
+        self.reads
+            .on_database(db, options, move |readers, db, token| {
+                let _stream = stream;
+                let mut counted = Counted { sink: &mut sink, statement: &listed };
+                let slot = readers.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
+                Ok((sink, slot))
+            })
+            .await
+    }
+
+    /// Runs several reads against the same database snapshot, without writing to the log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a statement is invalid or not read-only, or if the cluster is unavailable.
+    pub async fn read_batch(
+        &self,
+        db: DatabaseName,
+        statements: Vec<Statement>,
+        options: ReadOptions,
+    ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
+        let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
+        let _running = self.statements.begin(&db, StatementKind::read(&texts.join("; ")));
+        self.reads.on_database(db, options, move |readers, db, token| readers.batch(db, &statements, token)).await
+    }
+}

@@ -1,0 +1,83 @@
+//! Reads that decide what a client may do.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use d3b::access::{Accounts, Tenant};
+use d3b::{ApiError, Author, Code, DatabaseName, Role};
+use d3b_engine::reader::NameReader;
+
+use super::Reads;
+use crate::services::request::client;
+use crate::services::request::options::ReadOptions;
+
+impl Reads {
+    /// Returns the accounts and tokens as of this replica's last applied entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
+        match self.readers.known_accounts() {
+            Some(accounts) => Ok(accounts),
+            None => Ok(self.look_up(|readers| readers.accounts()).await?),
+        }
+    }
+
+    pub(crate) async fn is_owner_or_admin(
+        &self,
+        db: &DatabaseName,
+        owner: &str,
+        author: &Author,
+    ) -> Result<bool, ApiError> {
+        let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
+        let rights = self.accounts().await?.rights_of(author, d3b::time::now_ms());
+        Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
+    }
+
+    /// Checks, as of this replica's last applied entry, that a tenant token was not issued for an earlier database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
+    pub async fn check_tenant(&self, tenant: &Tenant) -> Result<(), ApiError> {
+        let readers = &self.readers;
+        let is_outdated = match NameReader(readers).known_is_outdated(tenant) {
+            Some(known) => known,
+            None => {
+                let tenant = tenant.clone();
+                self.look_up(move |readers| NameReader(readers).is_outdated(&tenant)).await?
+            }
+        };
+        if !is_outdated {
+            return Ok(());
+        }
+        let detail = format!("invalid token: database {} was dropped or renamed after the token was issued", tenant.db);
+        Err(ApiError::new(Code::Unauthorized, detail)
+            .with_hint("if the name is in use again, sign a new token with the current time in its \"iat\" claim"))
+    }
+
+    /// Repeats [`Self::check_tenant`] for the current request, which this replica may have admitted while it was lagging.
+    pub(crate) async fn recheck_tenant(&self) -> Result<(), ApiError> {
+        match client::tenant() {
+            Some(tenant) => Box::pin(self.check_tenant(&tenant)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.
+    pub(crate) async fn check_may_erase(
+        &self,
+        db: &DatabaseName,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let options = ReadOptions::linearizable(deadline);
+        let owner = self.info(db.clone(), options).await?.owner;
+        if self.is_owner_or_admin(db, &owner, author).await? {
+            return Ok(());
+        }
+        let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");
+        Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
+    }
+}

@@ -1,0 +1,247 @@
+//! The write path: admits an operation, hands it to the driver and waits for its outcome.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::command::{Command, GENERATED_KEY_PREFIX, Origin};
+use d3b::entry::WriteLimits;
+use d3b::operation::KeyedOperation;
+use d3b::{
+    AccessChange, ApiError, BlobReference, Code, DatabaseName, IdempotencyKey, Operation, OperationResult, Slot,
+};
+use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest};
+use d3b_paxos::types::Ticks;
+
+use super::driver::DriverClient;
+use super::files::upload::{Uploads, is_large};
+use super::reads::Reads;
+use super::request::client;
+use super::request::errors::{about, busy, unavailable};
+use super::request::options::WriteOptions;
+use super::request::statements::{StatementKind, StatementList};
+use crate::error::stopping;
+use crate::event_loop::replies::UnsentWrite;
+use crate::storage::blobs::BlobStore;
+use crate::tasks::fair_share::{Permit, PermitPool};
+
+/// Commands up to this size, in bytes, are exempt from [`Writes::memory`].
+const SMALL_WRITE: usize = 16 << 10;
+
+/// How long an access change waits for the other replicas to apply it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of a successful write.
+#[derive(Debug, Clone, PartialEq)]
+pub struct WriteResponse {
+    pub result: OperationResult,
+    /// The slot of the log entry that executed the write.
+    pub slot: Slot,
+    /// The idempotency key under which the outcome is stored. SQL sent without a key has no stored outcome.
+    pub key: Option<IdempotencyKey>,
+}
+
+/// Replicates operations.
+pub struct Writes {
+    pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) uploads: Arc<Uploads>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) statements: Arc<StatementList>,
+    /// Size of in-flight commands, in KiB. The driver also rejects commands beyond its own capacity.
+    pub(crate) memory: PermitPool,
+    pub(crate) limits: WriteLimits,
+}
+
+impl Writes {
+    /// Replicates an operation and waits for its outcome.
+    ///
+    /// If the operation references a blob, the blob must already be in the local store. The driver proposes the
+    /// operation only once a majority has the blob.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replicated outcome is a rejection or if no outcome arrives. An `outcome-unknown` error carries the
+    /// key that the client can use to look up the outcome later.
+    pub async fn write(&self, mut operation: Operation, mut options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        self.driver.check_quarantine()?;
+        client::check(client::current().as_deref())?;
+        let author = Some(options.author.map_err(|error| *error)?);
+        let db = operation.subject();
+        self.reads.check_served(&operation.database(), options.deadline).await?;
+        if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
+            Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
+        }
+        if is_large(&operation) {
+            // Like receiving the request body, this does not count against the deadline.
+            let started_at = Instant::now();
+            operation = Box::pin(self.uploads.store_large(operation)).await?;
+            options.deadline += started_at.elapsed();
+        }
+        let _pin = match operation.blob() {
+            Some(_) => Box::pin(self.uploads.send_to_bucket(&operation, &mut options.deadline)).await?,
+            None => None,
+        };
+        let blob = operation.blob();
+        let need = d3b_driver::need(&operation);
+        let busy_until = options.busy_timeout.map_or(options.deadline, |timeout| Instant::now() + timeout);
+        let busy_until = operation.waits_for_lock().then(|| self.driver.clock.ticks(busy_until));
+        let ticket = self.driver.ticket();
+        let origin = Origin { replica: self.driver.replica, incarnation: self.driver.incarnation, ticket };
+        let unsent = UnsentWrite { replies: &self.driver.replies, ticket };
+        // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
+        // discarded for that long.
+        let has_serial = options.key.is_none() && operation.may_have_serial();
+        let serial = has_serial.then(|| self.driver.replies.number_write(ticket));
+        let key = match options.key {
+            Some(key) => key,
+            None if has_serial => origin.key(),
+            None => secret_key()?,
+        };
+        let stored = (!has_serial).then(|| key.clone());
+        let keyed = KeyedOperation { key, request: options.request, operation };
+        let limits = self.limits.stamp();
+        let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
+        let command = Bytes::from(d3b::command::encode(&command));
+        let permit = self.admit_write(&db, command.len(), options.deadline).await?;
+        let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
+        self.driver.check_disk_space(need, command.len())?;
+        let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
+        let reply = self.driver.replies.expect_write(ticket, (pin, permit));
+        self.driver.send(Event::Write(WriteRequest {
+            ticket,
+            command,
+            blob,
+            busy_until,
+            deadline: self.driver.clock.ticks(options.deadline),
+            extension: Ticks(options.extension.as_secs().saturating_mul(1_000)),
+        }))?;
+        unsent.sent();
+        let started_at = Instant::now();
+        let outcome = reply.await;
+        crate::metrics::PROPOSALS.add_since(started_at);
+        match &outcome {
+            Ok(Ok((slot, outcome))) => running.statement.set_outcome(*slot, outcome),
+            Ok(Err(_)) | Err(_) => {
+                crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        match outcome {
+            Ok(Ok((slot, Ok(result)))) => Ok(WriteResponse { result, slot, key: stored }),
+            Ok(Ok((_, Err(rejection)))) => Err(about(&db, rejection)),
+            Ok(Err(failure)) => Err(write_failure(failure, &db, stored.as_ref())),
+            // The process is shutting down. The write may have been proposed.
+            Err(_) => Err(write_failure(WriteFailure::OutcomeUnknown, &db, stored.as_ref())),
+        }
+    }
+
+    /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.
+    ///
+    /// Waits until every reachable member except read replicas has applied the change, so that a deleted account is
+    /// rejected everywhere.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the author is not authorized, the change conflicts with existing accounts, or the cluster is
+    /// unavailable.
+    pub async fn change_access(&self, change: AccessChange, options: WriteOptions) -> Result<(Slot, u64), ApiError> {
+        let response = self.write(Operation::from(change), options).await?;
+        let slot = response.slot;
+        let revoked = match response.result {
+            OperationResult::Results(results) => results.iter().map(|result| result.rows_affected).sum(),
+            OperationResult::Catalogue { .. } => 0,
+        };
+        let applied_everywhere = |status: &DriverStatus| {
+            status.members.iter().all(|member| {
+                let is_here = member.id == self.driver.replica;
+                is_here
+                    || member.is_reader
+                    || !member.reachable
+                    || member.accounts_changed >= slot
+                    || member.applied.is_some_and(|applied| applied >= slot)
+            })
+        };
+        // A lagging replica must not delay the response.
+        let _ = self.driver.wait_for(Instant::now() + PROPAGATION_TIMEOUT, applied_everywhere).await;
+        Ok((slot, revoked))
+    }
+
+    /// Ensures that a majority has a blob. Each replica keeps it for the grace period.
+    pub(crate) async fn hold(&self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
+        let ticket = self.driver.ticket();
+        let pin = self.blobs.pin_uploaded(&blob)?;
+        let reply = self.driver.replies.expect_write(ticket, (Some(pin), None));
+        let deadline = self.driver.clock.ticks(deadline);
+        let request = WriteRequest {
+            ticket,
+            command: Bytes::new(),
+            blob: Some(blob),
+            busy_until: None,
+            deadline,
+            extension: Ticks(0),
+        };
+        let unsent = UnsentWrite { replies: &self.driver.replies, ticket };
+        self.driver.send(Event::Write(request))?;
+        unsent.sent();
+        match reply.await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),
+            Err(_) => Err(stopping()),
+        }
+    }
+
+    /// Applies backpressure to a write. Small writes need no permit, because the connection limit bounds their total
+    /// size.
+    async fn admit_write(
+        &self,
+        db: &DatabaseName,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Option<Permit>, ApiError> {
+        let readers = &self.reads.readers;
+        if readers.progress().is_crowded(db) {
+            self.reads.wait_for_engine(deadline, || !readers.progress().is_crowded(db)).await?;
+        }
+        if bytes <= SMALL_WRITE {
+            return Ok(None);
+        }
+        let kib = bytes.div_ceil(1 << 10) as u64;
+        self.memory.wait(&client::current_client(), kib, deadline).await.map(Some)
+    }
+}
+
+/// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.
+fn secret_key() -> Result<IdempotencyKey, ApiError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    Ok(IdempotencyKey::new(format!("{GENERATED_KEY_PREFIX}{:032x}", u128::from_be_bytes(bytes)))?)
+}
+
+/// Builds the error for a write that has no outcome. `key` is the key under which the outcome will be stored.
+fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&IdempotencyKey>) -> ApiError {
+    let detail = failure.to_string();
+    match failure {
+        WriteFailure::Unavailable(reason) => unavailable(reason).with_db(db.as_str()),
+        WriteFailure::Overloaded => ApiError::new(Code::Overloaded, detail).with_db(db.as_str()),
+        WriteFailure::Busy => busy().with_db(db.as_str()),
+        WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail).with_db(db.as_str()),
+        WriteFailure::OutcomeUnknown => {
+            let hint = match key {
+                Some(key) => {
+                    format!(
+                        "check whether the write took effect with GET /v1/db/{}/requests/{}",
+                        db.in_path(),
+                        key.as_str()
+                    )
+                }
+                None => "read the data to check whether the write took effect; a write with an Idempotency-Key is \
+                     safe to retry"
+                    .to_owned(),
+            };
+            let mut error = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
+            error.idempotency_key = key.map(|key| key.as_str().to_owned());
+            error
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Connects the services to each other, and sizes their permit pools. A single client gets about half of each pool.
+
+use std::sync::Arc;
+
+use d3b::api::Version;
+use tokio::sync::mpsc;
+
+use crate::backup::api::{Backups, Restores};
+use crate::backup::branches::Branches;
+use crate::event_loop::effects::EffectRunner;
+use crate::net::http_client::PeerConnector;
+use crate::net::peer::{ConnectionPurpose, PeerStream};
+use crate::resources::{clients_max, raise_file_limit};
+use crate::services::catalogue::databases::Databases;
+use crate::services::catalogue::quotas::Quotas;
+use crate::services::catalogue::sinks::Sinks;
+use crate::services::cluster::history::SampleRing;
+use crate::services::cluster::maintenance::Maintenance;
+use crate::services::cluster::members::Members;
+use crate::services::cluster::metrics::Monitor;
+use crate::services::cluster::relay::Relay;
+use crate::services::cluster::status::ClusterView;
+use crate::services::driver::DriverClient;
+use crate::services::files::media::Media;
+use crate::services::files::upload::Uploads;
+use crate::services::log::LogBrowser;
+use crate::services::queries::Queries;
+use crate::services::reads::Reads;
+use crate::services::request::statements::StatementList;
+use crate::services::transactions::Transactions;
+use crate::services::transactions::executor::Executor;
+use crate::services::writes::Writes;
+use crate::settings::ReplicaSettings;
+use crate::storage::copies::OneAtATime;
+use crate::storage::snapshot::PublishedSnapshot;
+use crate::tasks::fair_share::PermitPool;
+
+/// A running replica's interface.
+pub struct Services {
+    pub driver: Arc<DriverClient>,
+    pub reads: Arc<Reads>,
+    pub writes: Arc<Writes>,
+    pub queries: Queries,
+    pub transactions: Arc<Transactions>,
+    pub statements: Arc<StatementList>,
+    pub uploads: Arc<Uploads>,
+    pub databases: Arc<Databases>,
+    pub quotas: Arc<Quotas>,
+    pub backups: Arc<Backups>,
+    pub cluster: Arc<ClusterView>,
+    pub media: Media,
+    pub sinks: Sinks,
+    pub restores: Restores,
+    pub branches: Branches,
+    pub members: Arc<Members>,
+    pub relay: Relay,
+    pub log: LogBrowser,
+    pub maintenance: Maintenance,
+    pub monitor: Arc<Monitor>,
+    pub version: Version,
+    /// Maximum number of client connections allowed by the file descriptor limit.
+    pub clients_max: u64,
+}
+
+impl Services {
+    pub(super) fn new(
+        settings: &ReplicaSettings,
+        cluster: &Arc<ClusterView>,
+        effects: &EffectRunner,
+        published: PublishedSnapshot,
+        relayed: mpsc::Receiver<PeerStream>,
+    ) -> Services {
+        let ClusterView { driver, reads, backup, .. } = &**cluster;
+        let EffectRunner { reader: log, peers, blobs, fetcher, applier_requests: applier, .. } = effects;
+        let remote = PermitPool::new("peer request permits", 256);
+        let exports = PermitPool::new("export permits", 16);
+        let statements = Arc::new(StatementList::new(driver.replica, settings.slow));
+        let uploads = Arc::new(Uploads {
+            driver: Arc::clone(driver),
+            blobs: blobs.clone(),
+            permits: PermitPool::new("upload permits", 512),
+            bucket_uploads: PermitPool::new("bucket upload permits", 32),
+        });
+        let writes = Arc::new(Writes {
+            driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
+            uploads: Arc::clone(&uploads),
+            blobs: blobs.clone(),
+            statements: Arc::clone(&statements),
+            memory: PermitPool::new("KiB of in-flight writes", 128 << 10),
+            limits: settings.write_limits,
+        });
+        let transactions = Arc::new(Transactions {
+            driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
+            writes: Arc::clone(&writes),
+            statements: Arc::clone(&statements),
+            executor: Executor::new(settings, Arc::clone(driver), Arc::clone(reads), Arc::clone(&writes)),
+            peers: fetcher.peers.clone(),
+            remote: remote.clone(),
+        });
+        let quotas = Arc::new(Quotas { reads: Arc::clone(reads), writes: Arc::clone(&writes), blobs: blobs.clone() });
+        let databases = Arc::new(Databases {
+            reads: Arc::clone(reads),
+            writes: Arc::clone(&writes),
+            quotas: Arc::clone(&quotas),
+            blobs: blobs.clone(),
+            exports: exports.clone(),
+            checks: PermitPool::new("database validation permits", 4),
+        });
+        let backups = Arc::new(Backups {
+            driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
+            cluster: Arc::clone(cluster),
+            backup: Arc::clone(backup),
+            log: log.clone(),
+            blobs: blobs.clone(),
+            fetcher: fetcher.clone(),
+            applier: applier.clone(),
+            stores: PermitPool::new("backup store permits", 4),
+            taking: OneAtATime::default(),
+        });
+        Services {
+            queries: Queries {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                writes: Arc::clone(&writes),
+                statements: Arc::clone(&statements),
+                streams: PermitPool::new("streaming read permits", 64),
+            },
+            media: Media {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                blobs: blobs.clone(),
+                fetcher: fetcher.clone(),
+                remote,
+                bucket_reads: PermitPool::new("bucket read permits", 128),
+            },
+            sinks: Sinks {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                writes: Arc::clone(&writes),
+                databases: Arc::clone(&databases),
+                permits: PermitPool::new("sink read permits", 8),
+            },
+            restores: Restores {
+                reads: Arc::clone(reads),
+                writes: Arc::clone(&writes),
+                databases: Arc::clone(&databases),
+                quotas: Arc::clone(&quotas),
+                backups: Arc::clone(&backups),
+                blobs: blobs.clone(),
+                staged: Arc::default(),
+                restoring: OneAtATime::default(),
+            },
+            branches: Branches {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                writes: Arc::clone(&writes),
+                quotas: Arc::clone(&quotas),
+                backups: Arc::clone(&backups),
+                backup: Arc::clone(backup),
+                blobs: blobs.clone(),
+                fetcher: fetcher.clone(),
+                exports,
+            },
+            members: Arc::new(Members { driver: Arc::clone(driver), cluster: Arc::clone(cluster) }),
+            relay: Relay {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                connector: PeerConnector(peers.connector(ConnectionPurpose::Relay)),
+                incoming: relayed.into(),
+            },
+            log: LogBrowser {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                log: log.clone(),
+                steps: Arc::clone(&effects.steps),
+            },
+            maintenance: Maintenance {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                cluster: Arc::clone(cluster),
+                log: log.clone(),
+                applier: applier.clone(),
+                published,
+                log_eraser: effects.log.eraser(),
+                log_check: OneAtATime::default(),
+            },
+            monitor: Arc::new(Monitor {
+                driver: Arc::clone(driver),
+                reads: Arc::clone(reads),
+                transactions: Arc::clone(&transactions),
+                blobs: blobs.clone(),
+                log: log.clone(),
+                history: SampleRing::default(),
+            }),
+            version: Version {
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                sqlite: d3b_engine::release::own().to_string(),
+                execution: super::execution(),
+                peer_port: settings.peer_listen.port(),
+            },
+            clients_max: clients_max(settings.database_memory, raise_file_limit()),
+            driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
+            cluster: Arc::clone(cluster),
+            writes,
+            transactions,
+            statements,
+            uploads,
+            databases,
+            quotas,
+            backups,
+        }
+    }
+}
