@@ -164,14 +164,15 @@ fn accepts_unusual_but_valid_input() {
     let raw = json!({"table": name, "query": "SELECT 1 AS n, 2 AS n, x'0001' AS b", "args": []});
     assert_eq!(replica.post("/", &raw).expect(200).json::<Value>(), json!([{"n": 2, "b": "AAE="}]));
     // A file ID is an opaque key and is never used as a path.
-    let tricks = ["..%2F..%2Fetc%2Fpasswd", "%2Fetc%2Fpasswd", "..", "a%5Cb", "%F0%9F%98%80", "con", &"x".repeat(255)];
-    for trick in tricks.iter().filter(|trick| **trick != "..") {
+    let tricks = ["..%2F..%2Fetc%2Fpasswd", "%2Fetc%2Fpasswd", "...", "a%5Cb", "%F0%9F%98%80", "con", &"x".repeat(255)];
+    for trick in tricks {
         replica.put(&format!("/v1/db/shop/media/{trick}"), trick.as_bytes()).expect(201);
         assert_eq!(replica.get(&format!("/v1/db/shop/media/{trick}")).expect(200).body, trick.as_bytes());
     }
+    // Clients would remove this one from its URL.
     let (content_type, body) = d3b_tests::http::form(&[("json", br#"{"file_id":".."}"#), ("file", b"dots")]);
     let url = replica.url("/v1/db/shop/media");
-    cluster.http.send("POST", &url, &[("content-type", &content_type)], body.as_slice()).expect(201);
+    cluster.http.send("POST", &url, &[("content-type", &content_type)], body.as_slice()).expect(400);
     assert_eq!(replica.get("/v1/db/shop/media").expect(200).json::<MediaList>().media.len(), tricks.len());
     // Empty files are allowed.
     replica.put("/v1/db/shop/media/nothing", b"").expect(201);
