@@ -40,22 +40,9 @@ pub struct Quota {
 
 fn parse_quota(text: &str) -> Result<QuotaSetting, &'static str> {
     const EXPECTED: &str = "expected a size such as 500MB or 2GiB, unlimited, or default";
-    let text = text.to_ascii_lowercase();
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit: u64 = match &text[number.len()..] {
-        "default" if number.is_empty() => return Ok(QuotaSetting::Default),
-        "unlimited" | "none" if number.is_empty() => return Ok(QuotaSetting::Unlimited),
-        "" | "b" => 1,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
-        _ => return Err(EXPECTED),
-    };
-    let bytes = number.trim_end().parse::<f64>().map_err(|_| EXPECTED)? * unit as f64;
-    if (0.0..i64::MAX as f64).contains(&bytes) { Ok(QuotaSetting::Bytes(bytes.round() as u64)) } else { Err(EXPECTED) }
+    match text.to_ascii_lowercase().as_str() {
+        "default" => Ok(QuotaSetting::Default),
+        "unlimited" | "none" => Ok(QuotaSetting::Unlimited),
+        size => d3b::api::ByteSize::parse(size).map(|size| QuotaSetting::Bytes(size.0)).ok_or(EXPECTED),
+    }
 }

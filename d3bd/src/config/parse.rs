@@ -145,17 +145,7 @@ pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {
 
 /// Parses a byte count with an optional `KiB`, `MiB`, `GiB` or `TiB` suffix.
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic()).trim_end();
-    let shift = match text[digits.len()..].trim() {
-        "" | "B" => Some(0),
-        "KiB" | "K" => Some(10),
-        "MiB" | "M" => Some(20),
-        "GiB" | "G" => Some(30),
-        "TiB" | "T" => Some(40),
-        _ => None,
-    };
-    let number = digits.parse::<u64>().ok().filter(|number| *number > 0);
-    let bytes = number.and_then(|number| number.checked_mul(1 << shift?));
+    let bytes = d3b::api::ByteSize::parse(text).map(|size| size.0).filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| "must be a number of bytes greater than zero, such as 500MiB or 64GiB".to_owned())
 }
 

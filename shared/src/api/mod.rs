@@ -464,6 +464,24 @@ impl fmt::Display for CatchingUp {
 #[derive(Debug, Clone, Copy)]
 pub struct ByteSize(pub u64);
 
+impl ByteSize {
+    /// Parses a size below 2^63 bytes, such as `4096`, `500MB` or `1.5 GiB`, ignoring case. `K`, `M`, `G` and `T` are powers of 1024.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<ByteSize> {
+        let text = text.to_ascii_lowercase();
+        let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let power = |prefix: &u8| (1..).zip(b"kmgt").find(|(_, known)| *known == prefix).map(|(power, _)| power);
+        let unit = match &text.as_bytes()[number.len()..] {
+            [] | [b'b'] => 1,
+            [prefix] | [prefix, b'i', b'b'] => 1024_u64.pow(power(prefix)?),
+            [prefix, b'b'] => 1000_u64.pow(power(prefix)?),
+            _ => return None,
+        };
+        let bytes = number.trim_end().parse::<f64>().ok()? * unit as f64;
+        (0.0..i64::MAX as f64).contains(&bytes).then_some(ByteSize(bytes.round() as u64))
+    }
+}
+
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
@@ -686,5 +704,17 @@ mod tests {
         check(1 << 10, (1 << 30) - 1, "is fetching a snapshot: 1.0 KiB of 1024.0 MiB from replica 1");
         check(412 << 20, 3 << 29, "is fetching a snapshot: 412.0 MiB of 1.5 GiB from replica 1");
         check(1 << 40, u64::MAX, "is fetching a snapshot: 1.0 TiB of 16777216.0 TiB from replica 1");
+    }
+
+    #[test]
+    fn parses_sizes() {
+        for (text, bytes) in
+            [("0", 0), ("7B", 7), ("2k", 2048), ("500MB", 500_000_000), ("1.5 GiB", 3 << 29), ("1T", 1 << 40)]
+        {
+            assert_eq!(ByteSize::parse(text).map(|it| it.0), Some(bytes), "{text}");
+        }
+        for text in ["", "MB", "-1", "1PB", "1Mi", "inf", "nan", "9999999TiB"] {
+            assert!(ByteSize::parse(text).is_none(), "{text}");
+        }
     }
 }
