@@ -1,12 +1,11 @@
 //! `d3bd cert`: generates a cluster certificate authority (CA), and certificates for replicas and clients.
 
-use std::fs::Permissions;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use d3b::fs::{Existing, publish};
 use d3b::tls::{TlsError, TlsIdentity, client_config};
 use d3b_replica::tls::expiry;
 use rcgen::{
@@ -214,10 +213,7 @@ impl FileArguments {
     /// Writes a file atomically, so that a reloading replica never reads a partial file.
     fn write_file(&self, path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
         let failed = |source| CertError::Write { path: path.to_owned(), source };
-        let permissions = Permissions::from_mode(mode);
-        let mut file = tempfile::Builder::new().permissions(permissions).tempfile_in(&self.dir).map_err(failed)?;
-        file.write_all(text.as_bytes()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
-        let written = if self.force { file.persist(path) } else { file.persist_noclobber(path) };
-        written.map(|_| ()).map_err(|error| failed(error.error))
+        let existing = if self.force { Existing::Replace } else { Existing::Keep };
+        publish(path, mode, existing, |file| file.write_all(text.as_bytes())).map_err(failed)
     }
 }

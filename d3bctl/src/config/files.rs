@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
+use d3b::fs::{Existing, publish};
 use directories::ProjectDirs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tempfile::NamedTempFile;
 
 use crate::error::{Result, at};
 
@@ -44,16 +44,9 @@ pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T> {
 pub fn save(name: &str, content: &impl Serialize) -> Result<()> {
     let directory = directory(name)?;
     let text = toml::to_string(content).expect("configuration serializes to TOML");
-    let write = || {
-        std::fs::create_dir_all(&directory)?;
-        // Temporary files are created with mode 0600.
-        let mut file = NamedTempFile::new_in(&directory)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(directory.join(name))?;
-        Ok(())
-    };
-    write().map_err(at(directory.join(name)))
+    std::fs::create_dir_all(&directory).map_err(at(&directory))?;
+    let path = directory.join(name);
+    publish(&path, 0o600, Existing::Replace, |file| file.write_all(text.as_bytes())).map_err(at(&path))
 }
 
 /// Reads, modifies and saves a file under a lock.

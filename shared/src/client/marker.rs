@@ -6,9 +6,8 @@
 //! A marker is untrusted input: it can arrive in an archive or an upload, like any database file. It therefore neither
 //! holds credentials nor decides where they are sent; see [`Marker::client`].
 
-use std::fs::{self, Permissions};
+use std::fs::{self};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::tls::{ClientTls, IdentityFiles, TlsError};
 use crate::client::{Endpoint, HttpClient};
-use crate::util::fs::{copy_access, if_exists, parent_directory, sync_directory};
+use crate::util::fs::{Existing, copy_access, if_exists, publish};
 use crate::{DatabaseName, InvalidId};
 
 const FIRST_LINE: &str = "# d3b marker, version 1\n";
@@ -164,16 +163,13 @@ impl Marker {
 
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = if_exists(fs::canonicalize(path))?.unwrap_or_else(|| path.to_owned());
-    let directory = parent_directory(&path);
-    // SQLite's default mode for a new database. The umask applies.
-    let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
-    if let Some(old) = if_exists(fs::metadata(&path))? {
-        copy_access(&old, file.as_file())?;
-    }
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    file.persist(&path)?;
-    sync_directory(directory)
+    // SQLite's default mode for a new database.
+    publish(&path, 0o644, Existing::Replace, |file| {
+        if let Some(old) = if_exists(fs::metadata(&path))? {
+            copy_access(&old, file)?;
+        }
+        file.write_all(content)
+    })
 }
 
 /// Returns the `Authorization` header value that the environment provides, with d3bctl's order of precedence.

@@ -2,7 +2,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read as _};
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt, fchown};
 use std::path::Path;
 
 use crate::Hasher;
@@ -19,6 +19,34 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// Fails if the directory cannot be opened or synced.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// What [`publish`] does if the path exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    /// Replaces the file.
+    Replace,
+    /// Fails with [`ErrorKind::AlreadyExists`].
+    Keep,
+}
+
+/// Creates a file atomically and durably, with the content that `write` produces. The umask applies to `mode`.
+///
+/// # Errors
+///
+/// Fails if `write` or the file system does. The path never has partial content.
+pub fn publish(
+    path: &Path,
+    mode: u32,
+    existing: Existing,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
+    let directory = parent_directory(path);
+    let mut file = tempfile::Builder::new().permissions(PermissionsExt::from_mode(mode)).tempfile_in(directory)?;
+    write(file.as_file_mut())?;
+    file.as_file().sync_all()?;
+    if existing == Existing::Replace { file.persist(path) } else { file.persist_noclobber(path) }?;
+    sync_directory(directory)
 }
 
 /// Returns the directory that contains `path`: `.` for a bare file name.

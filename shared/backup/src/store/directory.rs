@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use d3b::fs::{if_exists, sync_directory};
+use d3b::fs::{Existing, if_exists, publish, sync_directory};
 use d3b::{ApiError, Code};
 
 use super::{Bucket, FolderListing, ObjectPieces};
@@ -46,15 +46,13 @@ impl Bucket for DirectoryStore {
 
     fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), ApiError> {
         self.at(key, |path| {
-            let dir = path.parent().unwrap_or(path);
-            create_dir_durably(dir)?;
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            for piece in pieces {
-                file.write_all(&piece.map_err(|api_error| io::Error::other(api_error.detail))?)?;
-            }
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-            sync_directory(dir)
+            create_dir_durably(path.parent().unwrap_or(path))?;
+            publish(path, 0o600, Existing::Replace, |file| {
+                for piece in pieces {
+                    file.write_all(&piece.map_err(|api_error| io::Error::other(api_error.detail))?)?;
+                }
+                Ok(())
+            })
         })
     }
 
