@@ -174,8 +174,8 @@ impl QuerySpec {
         }
         if self.has_format {
             let FormatQuery { format, ints } = self.parse(query)?;
-            options.rows = if format == Some(RowFormat::Objects) { Rows::Objects } else { Rows::Arrays };
-            options.integers = integers(ints);
+            options.rows = format.unwrap_or_default();
+            options.integers = ints.unwrap_or_default();
         }
         Ok(options)
     }
@@ -288,27 +288,9 @@ impl ConsistencyQuery {
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct FormatQuery {
     /// JSON type of a row. For CSV or NDJSON, send Accept: text/csv or Accept: application/x-ndjson
-    format: Option<RowFormat>,
+    format: Option<Rows>,
     /// JSON type of an integer
-    ints: Option<IntegerFormat>,
-}
-
-#[derive(PartialEq, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-enum RowFormat {
-    Arrays,
-    Objects,
-}
-
-#[derive(PartialEq, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum IntegerFormat {
-    Number,
-    String,
-}
-
-pub(crate) fn integers(format: Option<IntegerFormat>) -> Integers {
-    if format == Some(IntegerFormat::String) { Integers::Strings } else { Integers::Numbers }
+    ints: Option<Integers>,
 }
 
 /// A boolean parameter. A name without a value means true, and an absent parameter means false.

@@ -1,7 +1,7 @@
 //! Parses SQL statements from JSON bodies.
 
 use d3b::json::parse_arguments;
-use d3b::{ApiError, Code, Expectation, Statement};
+use d3b::{ApiError, Batch, Code, Expectation, Statement};
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
@@ -55,12 +55,6 @@ struct BatchStatement<'a> {
 struct ExpectBody {
     rows_affected: Option<u64>,
     rows_returned: Option<u64>,
-}
-
-#[derive(Debug)]
-pub(crate) struct Batch {
-    pub(crate) statements: Vec<Statement>,
-    pub(crate) deferred_foreign_keys: bool,
 }
 
 /// Deserializes a struct from a JSON object only. By default serde also accepts an array of field values, which would
@@ -174,7 +168,8 @@ pub(crate) fn read_batch(text: &str) -> Result<Batch> {
     let statements = body.statements.into_iter().enumerate().map(|(index, Object(statement))| {
         batch_statement(statement).map_err(|error| ApiError { statement: u32::try_from(index).ok(), ..error })
     });
-    Ok(Batch { statements: statements.collect::<Result<_, _>>()?, deferred_foreign_keys: body.deferred_foreign_keys })
+    let statements = statements.collect::<Result<_, _>>()?;
+    Ok(Batch { statements, deferred_foreign_keys: body.deferred_foreign_keys, ..Batch::default() })
 }
 
 fn batch_statement(body: BatchStatement<'_>) -> Result<Statement> {

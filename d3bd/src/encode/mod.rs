@@ -26,13 +26,12 @@ pub(crate) use sink::{BufferSink, StreamSink};
 /// Initial capacity of a result buffer. Most results fit.
 pub(crate) const INITIAL_CAPACITY: usize = 512;
 
-/// Whether rows are arrays or objects.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// Whether rows are arrays or objects. Arrays preserve columns with duplicate names; in an object, the last one wins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Rows {
-    /// Preserves columns with duplicate names.
     #[default]
     Arrays,
-    /// With duplicate column names, the last one wins.
     Objects,
 }
 

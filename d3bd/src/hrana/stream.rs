@@ -482,18 +482,9 @@ impl Stream {
 
     async fn commit(&mut self) -> Result<()> {
         Box::pin(self.save_temporary()).await?;
-        let db = self.db.clone();
-        let author = self.author.clone();
-        let deadline = self.deadline();
-        let busy_timeout = self.busy_timeout();
-        let extension = self.extension();
+        let options = self.write_options();
         let transaction = self.state.transaction.as_mut().ok_or_else(no_transaction)?;
-        let result = self
-            .shared
-            .services
-            .transactions
-            .commit(db, &transaction.id, author, busy_timeout, deadline, extension)
-            .await;
+        let result = self.shared.services.transactions.commit(self.db.clone(), &transaction.id, options).await;
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
             Ok(_) => self.note_committed(),
@@ -513,12 +504,8 @@ impl Stream {
         if committing || rolled_back.is_err_and(|error| error.code == Code::TransactionNotFound) {
             // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
             // will.
-            match self
-                .services()
-                .transactions
-                .commit(self.db.clone(), &id, self.author.clone(), None, self.deadline(), self.extension())
-                .await
-            {
+            let options = WriteOptions { busy_timeout: None, ..self.write_options() };
+            match self.services().transactions.commit(self.db.clone(), &id, options).await {
                 Ok(_) => {
                     self.note_committed();
                     let error = state_error("cannot rollback - the transaction was committed");

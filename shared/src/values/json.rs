@@ -213,13 +213,14 @@ impl<'de: 'a, 'a> Deserialize<'de> for ObjectMembers<'a> {
     }
 }
 
-/// How to write integers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// How to write integers. Strings are for clients such as JavaScript, whose numbers have only 53 bits of precision.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]
+#[allow(missing_docs)]
 pub enum Integers {
-    /// As numbers of up to 64 bits.
     #[default]
+    #[serde(rename = "number")]
     Numbers,
-    /// As strings, for clients such as JavaScript whose numbers have only 53 bits of precision.
+    #[serde(rename = "string")]
     Strings,
 }
 

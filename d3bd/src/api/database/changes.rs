@@ -19,7 +19,7 @@ use warp::reply::Response;
 
 use crate::Result;
 use crate::api::context::{RequestContext, json as json_response, set_header, with_history, with_position};
-use crate::api::parameters::{IntegerFormat, client_position, integers};
+use crate::api::parameters::client_position;
 use crate::api::route::{EVENT_STREAM, NDJSON};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::auth::access::Caller;
@@ -81,12 +81,12 @@ struct FollowQuery {
     /// Only changes to this table
     table: Option<String>,
     /// JSON type of an integer
-    ints: Option<IntegerFormat>,
+    ints: Option<Integers>,
 }
 
 async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
     let FollowQuery { from, history, to, table, ints } = query;
-    let integers = integers(ints);
+    let integers = ints.unwrap_or_default();
     let as_events = ctx.accepted().any(|media_type| media_type == EVENT_STREAM);
     // A reconnecting browser sends the ID of the last event it received.
     let from = match ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Batch, Counters, DatabaseName, DatabaseOperation, Digest, OperationResult};
+use d3b::{Counters, DatabaseName, DatabaseOperation, Digest, OperationResult};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -86,12 +86,13 @@ struct BatchQuery {
 
 async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) -> Result<Response> {
     let body = ctx.sql_body().await?;
-    let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
+    let batch = statement::read_batch(&utf8(&body)?)?;
     if query.read_only.0 {
-        if statements.iter().any(|statement| statement.expect.is_some()) {
+        if batch.statements.iter().any(|statement| statement.expect.is_some()) {
             return Err(bad_request("expect is not supported in a read_only batch"));
         }
-        let (results, slot) = ctx.services().queries.read_batch(db.clone(), statements, ctx.read_options()).await?;
+        let (results, slot) =
+            ctx.services().queries.read_batch(db.clone(), batch.statements, ctx.read_options()).await?;
         let history = ctx.history(&db).await;
         let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), history.position(slot));
         return Ok(with_position(respond("application/json", out), history, slot));
@@ -101,8 +102,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     }
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
-    let operation = Batch { statements, deferred_foreign_keys, ..Batch::default() }.on(db.clone());
-    let response = ctx.services().writes.write(operation, options).await?;
+    let response = ctx.services().writes.write(batch.on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
     let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
     Ok(with_write_headers(respond("application/json", out), &response, history))

@@ -67,8 +67,7 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
     let id = id.parse()?;
     let transactions = &ctx.services().transactions;
     if transactions.roll_back(db.clone(), &id, ctx.deadline()).await? {
-        let author = ctx.caller.author_for(&db);
-        match transactions.commit(db, &id, author, None, ctx.deadline(), ctx.options.timeout.extension()).await {
+        match transactions.commit(db.clone(), &id, ctx.write_options(&db, &[])?).await {
             Ok(_) => return Err(ApiError::new(Code::Precondition, "cannot roll back: the transaction was committed")),
             Err(error) if matches!(error.code, Code::TransactionNotFound | Code::Conflict) => {}
             Err(error) => return Err(error),
@@ -78,10 +77,7 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 }
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let author = ctx.caller.author_for(&db);
-    let extension = ctx.options.timeout.extension();
-    let slot =
-        ctx.services().transactions.commit(db.clone(), &id.parse()?, author, None, ctx.deadline(), extension).await?;
+    let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, ctx.write_options(&db, &[])?).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }

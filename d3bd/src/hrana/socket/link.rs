@@ -100,7 +100,7 @@ impl SocketLink {
 
     /// Closes the WebSocket after sending the responses queued so far.
     pub async fn close(&self, code: CloseCode, reason: &str) {
-        let reason = (0..=REASON_MAX).rev().find_map(|end| reason.get(..end)).unwrap_or_default();
+        let reason = d3b::truncate_bytes(reason, REASON_MAX);
         let _ = self.outbox.send(SocketOutput::Close(CloseFrame { code, reason: reason.into() })).await;
         self.ended.cancel();
     }

@@ -201,23 +201,16 @@ impl Transactions {
         self.reads.inspect(db, sql, options).await
     }
 
-    /// Commits a transaction and returns the slot at which it took effect. Safe to retry on any replica.
+    /// Commits a transaction and returns the slot at which it took effect. Safe to retry on any replica, because the
+    /// transaction's own idempotency key replaces that of `options`.
     ///
     /// # Errors
     ///
     /// * `constraint` for a violated deferred foreign key, `busy`, `overloaded` and `no-quorum`: the transaction stays open.
     /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
-    pub async fn commit(
-        &self,
-        db: DatabaseName,
-        id: &TransactionId,
-        author: Result<Author, Box<ApiError>>,
-        busy_timeout: Option<Duration>,
-        deadline: Instant,
-        extension: Duration,
-    ) -> Result<Slot, ApiError> {
-        let statements = match self.act(&db, id, TransactionAction::Finish, deadline).await {
+    pub async fn commit(&self, db: DatabaseName, id: &TransactionId, options: WriteOptions) -> Result<Slot, ApiError> {
+        let statements = match self.act(&db, id, TransactionAction::Finish, options.deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
             Ok(TransactionReply::Finished(Finished::Writes(transaction))) => Ok(transaction),
             Ok(other) => return Err(unexpected(&other)),
@@ -226,8 +219,7 @@ impl Transactions {
         let (commit, transaction) = Commit::new(statements).map_err(|rejection| about(&db, rejection))?;
         let request = Digest::of(id.to_string().as_bytes());
         let key = Some(id.key());
-        let options =
-            WriteOptions { key, request, author, busy_timeout, deadline, extension, counters: Counters::default() };
+        let options = WriteOptions { key, request, counters: Counters::default(), ..options };
         let committed = self.writes.write(DatabaseOperation::Transaction(transaction).on(db.clone()), options).await;
         if let Some(settlement) = commit.settlement(committed.as_ref().err().cloned().map(Rejection::from)) {
             if matches!(settlement, Settlement::Conflict(_)) {
