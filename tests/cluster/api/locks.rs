@@ -248,3 +248,19 @@ fn lock_of_a_crashed_replica_is_released() {
     let n = wait_for("the lock is free", || writer.try_run("UPDATE t SET n = n + 10 RETURNING n").ok());
     assert_eq!(n, Some(10));
 }
+
+#[test]
+fn transaction_does_not_continue_in_the_next_database_with_its_name() {
+    let (cluster, [mut writer, ..]) = shop("60s");
+    writer.run("BEGIN; INSERT INTO t(n) VALUES(-5)");
+    cluster.create_with("next", "t(n)");
+    ctl(&cluster, 0, &["rename", "shop", "old"], "");
+    ctl(&cluster, 0, &["rename", "next", "shop"], "");
+    let count = || cluster.replica(cluster.ids()[0]).run("shop", "SELECT count(*) FROM t");
+    assert_eq!(count(), json!([[0]]));
+    for sql in ["SELECT 1 FROM t", "INSERT INTO t(n) VALUES(5)", "COMMIT"] {
+        assert!(writer.try_run(sql).unwrap_err().contains("replaced, renamed or dropped"), "{sql}");
+    }
+    writer.run("ROLLBACK");
+    assert_eq!(count(), json!([[0]]));
+}

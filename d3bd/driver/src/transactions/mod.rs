@@ -241,6 +241,13 @@ impl Host {
         }
     }
 
+    /// Ends a transaction whose statement has met a conflict, and returns the error. Until it is rolled back, all its requests
+    /// fail with that error, so the client cannot run its remaining statements in autocommit mode.
+    pub fn conflict(&mut self, now: Ticks, turn: &Turn, rejection: Rejection) -> Rejection {
+        self.fail(now, turn.id, rejection.clone());
+        rejection
+    }
+
     /// Ends a transaction whose overlay is unusable.
     pub fn abort(&mut self, turn: &Turn) {
         self.end(turn.id);

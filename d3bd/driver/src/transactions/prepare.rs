@@ -153,8 +153,7 @@ impl Host {
         let step = match done {
             Ok(done) => hosted.next_step(now, turn, preparation, done),
             Err(rejection) if rejection.code == Code::Conflict => {
-                self.fail(now, turn.id, stale_snapshot());
-                return Err(stale_snapshot());
+                return Err(self.conflict(now, turn, stale_snapshot()));
             }
             Err(rejection) => return Err(rejection),
         };

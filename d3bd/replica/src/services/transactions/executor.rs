@@ -533,7 +533,10 @@ impl Request {
         execution: Execution,
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
-        self.executor.decide(|host, _| match outcome {
+        self.executor.decide(|host, now| match outcome {
+            Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
+                Err(host.conflict(now, &self.turn, rejection))
+            }
             Ok(StepResult { result, open }) => {
                 host.executed(&self.turn, execution, open).map(|()| TransactionReply::Ran { result, open })
             }
