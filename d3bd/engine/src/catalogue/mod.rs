@@ -128,6 +128,7 @@ const TABLES: &str = "
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_dropped_requests(
         name TEXT NOT NULL,
+        released INTEGER NOT NULL,
         slot INTEGER NOT NULL,
         key TEXT NOT NULL,
         request BLOB NOT NULL,

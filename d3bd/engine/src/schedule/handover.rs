@@ -276,9 +276,10 @@ impl Handover {
             if export.is_finished() {
                 task.stage = TaskStage::Exported;
             }
-            let name = self.released.as_ref().unwrap_or(&self.name);
-            let store =
-                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, name, &keys, oldest_ms));
+let name = self.released.as_ref().unwrap_or(&self.name);
+let slot = task.result.slot;
+let store =
+                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, name, slot, &keys, oldest_ms));
             // After a checkpoint the WAL restarts, and reuses the space that it already has.
             let retry =
                 |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };

@@ -75,8 +75,30 @@ fn both_names_keep_their_keys_in_any_job_order() {
 /// After a crash, or in a snapshot, the catalogue may be on either side of a rename that a database has applied.
 #[test]
 fn recovers_with_the_catalogue_ahead_or_behind() {
+    check_mixed_recovery(append_swaps, 9);
+}
+
+#[test]
+fn recovery_does_not_inherit_keys_that_the_name_got_later() {
+    let append = |lab: &mut Lab| {
+        for database in ["a", "b"] {
+            lab.append(create(database));
+            lab.append(sql(database, &["CREATE TABLE t(x)"]));
+        }
+        lab.append_keyed("migration", insert("b"));
+        lab.append(rename("a", "live"));
+        lab.append_keyed("migration", insert("live"));
+        for (from, to) in [("live", "a"), ("b", "live"), ("live", "b")] {
+            lab.append(rename(from, to));
+        }
+    };
+    check_mixed_recovery(append, 4);
+}
+
+/// Recovers from the state at each slot after `skipped`, combined with the final catalogue or the final databases.
+fn check_mixed_recovery(append: fn(&mut Lab), skipped: usize) {
     let mut reference = Lab::in_memory(Options::default());
-    append_swaps(&mut reference);
+    append(&mut reference);
     let mut states = Vec::new();
     for _ in 0..reference.log.len() {
         reference.pull(1);
@@ -87,7 +109,7 @@ fn recovers_with_the_catalogue_ahead_or_behind() {
     reference.engine().checkpoint().unwrap();
     let last = states.last().unwrap();
     let catalogue = DatabaseId::catalogue().to_string();
-    for (slot, state) in (1..).zip(&states).skip(9) {
+    for (slot, state) in (1..).zip(&states).skip(skipped) {
         for (databases, with_catalogue) in [(state, last), (last, state)] {
             let mixed = directory_in_memory();
             copy_directory(databases.path(), mixed.path());

@@ -233,9 +233,10 @@ pub(crate) fn copy_dropped_keys(
     to: &Connection,
     entry: Entry<'_>,
 ) -> rusqlite::Result<()> {
-    // Replicas delete expired rows at different times, so those must not be visible here.
+    // Replicas delete expired rows at different times, so those must not be visible here. Neither must later exports,
+    // which the catalogue has during recovery, and which may contain older keys of another database.
     let sql = format!(
-        "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND slot < ? AND time_ms >= ? AND key <> ? \
+        "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND released < ? AND time_ms >= ? AND key <> ? \
          ORDER BY slot DESC",
         KeyRow::COLUMNS
     );
@@ -274,7 +275,7 @@ pub(crate) fn add_unapplied(
 /// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
 /// [`KeyExport`] from finishing, that marker remains.
 pub(crate) fn begin_export(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
-    insert_dropped_keys(catalogue, name, &[KeyRow::marker(ExportStatus::Incomplete, entry)])
+    insert_dropped_keys(catalogue, name, entry.slot, &[KeyRow::marker(ExportStatus::Incomplete, entry)])
 }
 
 /// Reads the keys of a dropped or renamed database in batches. The last batch is the marker row.
@@ -359,24 +360,41 @@ impl KeyExport {
 pub(crate) fn store_dropped_keys(
     catalogue: &Database,
     name: &DatabaseName,
+    released: Slot,
     keys: &[KeyRow],
     time_ms: u64,
 ) -> rusqlite::Result<()> {
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
                (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < ? LIMIT ?)";
     catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEY_RETENTION_MS), 2 * BATCH_KEYS])?;
-    insert_dropped_keys(catalogue, name, keys)
+    insert_dropped_keys(catalogue, name, released, keys)
 }
 
-/// Existing rows win, except for the marker of an incomplete export.
-fn insert_dropped_keys(catalogue: &Database, name: &DatabaseName, keys: &[KeyRow]) -> rusqlite::Result<()> {
+/// `released` is the slot of the drop or rename. Existing rows win, except for the marker of an incomplete export.
+fn insert_dropped_keys(
+    catalogue: &Database,
+    name: &DatabaseName,
+    released: Slot,
+    keys: &[KeyRow],
+) -> rusqlite::Result<()> {
     let sql = "/*d3b*/INSERT INTO \
-               sqlite_d3b_dropped_requests(name, slot, key, request, time_ms, code, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?) \
+               sqlite_d3b_dropped_requests(name, released, slot, key, request, time_ms, code, fingerprint) \
+               VALUES(?, ?, ?, ?, ?, ?, ?, ?) \
                ON CONFLICT DO UPDATE SET code = excluded.code WHERE code = ?";
     let incomplete = ExportStatus::Incomplete.name();
     let mut insert = catalogue.own(sql)?;
     for KeyRow { slot, key, request, time_ms, code, fingerprint } in keys {
-        insert.execute(params![name.as_str(), slot, key, request, time_ms, code, fingerprint, incomplete])?;
+        insert.execute(params![
+            name.as_str(),
+            released.0,
+            slot,
+            key,
+            request,
+            time_ms,
+            code,
+            fingerprint,
+            incomplete
+        ])?;
     }
     Ok(())
 }
