@@ -112,7 +112,7 @@ pub enum EntryScope {
     Nothing,
     /// A write to the database with this name.
     Database(String),
-    /// A catalogue change that creates, replaces or drops the database with this name.
+    /// An entry that the catalogue executes for this name: it creates, replaces or drops the database, or does not find it.
     Name(String),
     /// A rename, with both names.
     Rename([String; 2]),

@@ -112,7 +112,8 @@ impl Applied {
     /// Returns the state that the entry produced, or `None` if it was not executed.
     #[must_use]
     pub fn state(&self) -> Option<RecordedState> {
-        self.fingerprint.map(|fingerprint| RecordedState { database: self.stored_in(), fingerprint })
+        let is_rejected = matches!(self.outcome, Some(Err(_)));
+        self.fingerprint.map(|fingerprint| RecordedState { database: self.stored_in(), fingerprint, is_rejected })
     }
 }
 
@@ -123,6 +124,8 @@ pub struct RecordedState {
     pub database: DatabaseId,
     /// Its fingerprint after the entry.
     pub fingerprint: [u8; 16],
+    /// Whether the outcome was an error.
+    pub is_rejected: bool,
 }
 
 /// An entry that a replica repeatedly fails to apply. Only its database is out of service there.

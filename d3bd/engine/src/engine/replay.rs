@@ -91,10 +91,28 @@ impl Replay {
                 return Err(ReplayError::Failed(failed.unwrap_or(self.engine.applied().next())));
             }
             for applied in &progress.applied {
-                recorded(applied.slot).into_iter().for_each(|recorded| self.compare(applied, recorded));
+                let Some(recorded) = recorded(applied.slot) else { continue };
+                self.compare(applied, recorded);
+                if applied.state().is_some_and(|state| state.is_rejected != recorded.is_rejected) {
+                    let entry = entries.iter().find(|entry| entry.slot == applied.slot);
+                    entry.map_or(Ok(()), |entry| self.distrust_subjects(entry))?;
+                }
             }
         }
         debug_assert_eq!(self.engine.committed(), self.engine.queued(), "a replay defers nothing");
+        Ok(())
+    }
+
+    /// Records a mismatch for the databases that an entry names. The fingerprint of a catalogue change belongs to the catalogue,
+    /// so it would not show that a database was replaced or renamed only in the replay, or only originally.
+    fn distrust_subjects(&mut self, entry: &ChosenEntry<'_>) -> Result<(), Fatal> {
+        let Some(Ok(command)) = entry.command.map(d3b::command::decode) else { return Ok(()) };
+        let operation = &command.keyed.operation;
+        for name in [&operation.subject()].into_iter().chain(operation.new_name()) {
+            if let Some(id) = self.engine.router.resolve(name, entry.slot.next()).map_err(super::failed(entry.slot))? {
+                self.mismatches.entry(id).or_insert(entry.slot);
+            }
+        }
         Ok(())
     }
 

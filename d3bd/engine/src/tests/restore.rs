@@ -216,3 +216,22 @@ fn restore_survives_crash() {
         assert_eq!(content(&crashed), content(&complete), "{keep:?}");
     }
 }
+
+#[test]
+fn replay_distrusts_a_database_that_only_it_has_replaced() {
+    let mut lab = Lab::new();
+    lab.append(create("shop"));
+    lab.append(create("other"));
+    lab.append_keyed("key", sql("missing", &["DROP TABLE t"]));
+    lab.append_keyed("key", upload("shop", None, InsertMode::Replace));
+    let applied = lab.catch_up(1);
+    check_code(&applied[3], Code::KeyReused);
+    let mut entries: Vec<_> = lab.log.iter().map(|entry| entry.borrow()).collect();
+    entries[2].command = None;
+    let directory = directory_in_memory();
+    let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
+    replay.apply(&entries, |slot| applied[slot.0 as usize - 1].state(), &lab.files).unwrap();
+    let readers = replay.engine.readers();
+    let mismatch = |db| replay.mismatches.get(&readers.resolve(&name(db)).unwrap().unwrap()).copied();
+    assert_eq!([mismatch("shop"), mismatch("other")], [Some(Slot(4)), None]);
+}

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::backoff::Backoff;
 use d3b::command::{Kind, Target};
+use d3b::entry::RecordedState;
 use d3b::sink::SinkChange;
-use d3b::{ApiError, BlobReference, CatalogueOperation, Code, Operation, ReplicaId, Slot, command};
+use d3b::{ApiError, BlobReference, CatalogueOperation, Code, DatabaseId, Operation, ReplicaId, Slot, command};
 use d3b_backup::archive::{Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
@@ -119,11 +120,15 @@ fn first_needed(backups: &Backups, settings: &BackupSettings) -> Slot {
     Slot(backups.backup.status().map_or(0, |status| status.settled)).max(bound)
 }
 
-fn scope_of(record: &Record) -> EntryScope {
+fn scope_of(record: &Record, recorded: Option<RecordedState>) -> EntryScope {
     let Payload::Command(bytes) = &record.entry.payload else { return EntryScope::Nothing };
     match command::target(bytes) {
         Some(Target { kind: Kind::Compare, .. }) => EntryScope::Nothing,
         Some(target) if target.db.is_catalogue() => EntryScope::All,
+        // The catalogue stores the key of a write to a missing database.
+        Some(Target { key: Some(_), db, .. }) if recorded.is_some_and(|it| it.database == DatabaseId::catalogue()) => {
+            EntryScope::Name(db.to_string())
+        }
         Some(target) => EntryScope::Database(target.db.to_string()),
         None => command::decode(bytes).map_or(EntryScope::Nothing, |it| catalogue_scope(&it.keyed.operation)),
     }
@@ -336,7 +341,13 @@ impl Term {
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
         let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
         let recorded = self.backups.reads.readers.describe().recorded(record.slot);
-        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope: scope_of(&record), recorded })
+        Ok(LoggedEntry {
+            time_ms: record.entry.stamp.time_ms,
+            bytes,
+            files,
+            scope: scope_of(&record, recorded),
+            recorded,
+        })
     }
 }
 
