@@ -71,18 +71,16 @@ impl Session {
     ///
     /// Fails as SQLite does if the statement is not allowed in this state.
     pub fn route(&self, statement: &StatementInfo) -> Result<Action, Rejection> {
-        if let Some(control) = statement.control() {
-            return self.nesting.route(control);
-        }
         if let Some((setting, pragma)) = setting_of(statement) {
             return Ok(self.route_setting(setting, pragma));
         }
-        if statement.may_write() && self.settings.is_on(Flag::QueryOnly) {
+        let takes_lock = statement.control() == Some(&TransactionControl::Begin(TransactionMode::Immediate));
+        if (takes_lock || statement.may_write()) && self.settings.is_on(Flag::QueryOnly) {
             const SQLITE_READONLY: i32 = 8;
             let rejection = sqlite_error(SQLITE_READONLY, "attempt to write a readonly database");
             return Err(rejection.with_hint("PRAGMA query_only is on"));
         }
-        Ok(Action::Execute)
+        statement.control().map_or(Ok(Action::Execute), |control| self.nesting.route(control))
     }
 
     fn route_setting(&self, setting: Setting, pragma: &Pragma) -> Action {

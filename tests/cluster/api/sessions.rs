@@ -49,6 +49,7 @@ const CASES: &[&str] = &[
     "PRAGMA query_only = ON; WITH a AS (SELECT 5) REPLACE INTO p SELECT * FROM a",
     "PRAGMA query_only = ON; PRAGMA user_version = 3",
     "PRAGMA query_only = ON; SELEC 1",
+    "PRAGMA query_only = ON; BEGIN; COMMIT; BEGIN IMMEDIATE; COMMIT",
     // Counters.
     "INSERT INTO p VALUES(5), (6); SELECT last_insert_rowid(); SELECT changes(); \
      WITH a AS (SELECT 0) DELETE FROM p WHERE id IN a; SELECT changes()",
