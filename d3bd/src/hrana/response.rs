@@ -42,7 +42,7 @@ impl HranaResponse {
                 write_list(out, outcomes, |out, outcome| json::write(out, &outcome.error(Dialect::Json)));
                 out.push(b'}');
             }
-            HranaResponse::Description(Inspection { parameters, columns, is_explain, is_readonly }) => {
+            HranaResponse::Description(Inspection { parameters, columns, is_explain, is_readonly, .. }) => {
                 let params: Vec<_> = parameters.iter().map(|name| json!({"name": name})).collect();
                 let cols: Vec<_> = columns.iter().map(|(name, kind)| json!({"name": name, "decltype": kind})).collect();
                 let result =

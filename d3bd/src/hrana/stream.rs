@@ -237,11 +237,11 @@ impl Stream {
         let is_readonly = is_setting || sql.info().control().is_some();
         // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         if is_readonly || matches!(sql.info(), StatementInfo::Alter | StatementInfo::Vacuum(_)) {
-            return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
+            return Ok(Inspection { is_readonly, ..Inspection::default() });
         }
         if sql.info().creates_temporary() {
             let parameters = sql::parameters(&sql).into_iter().map(|name| name.map(str::to_owned)).collect();
-            return Ok(Inspection { parameters, columns: Vec::new(), is_explain: false, is_readonly: false });
+            return Ok(Inspection { parameters, ..Inspection::default() });
         }
         let begins = self.is_autocommit() && !self.state.temporary.is_empty();
         if begins {
@@ -593,7 +593,8 @@ impl Stream {
         let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
         if self.is_autocommit() {
-            self.begin(if writes { TransactionMode::Immediate } else { TransactionMode::Deferred }).await?;
+            let needs_lock = writes && !statement.sql.is_conditional();
+            self.begin(if needs_lock { TransactionMode::Immediate } else { TransactionMode::Deferred }).await?;
         }
         let result = match self.run_round(statement, functions, shown).await {
             Ok(incomplete @ Round::Incomplete(_)) => {

@@ -28,6 +28,12 @@ impl Sql {
         &self.info
     }
 
+    /// Whether this is `CREATE ... IF NOT EXISTS` or `DROP ... IF EXISTS`. Only SQLite can tell whether such a statement writes.
+    pub fn is_conditional(&self) -> bool {
+        matches!(self.info(), StatementInfo::Create { .. } | StatementInfo::Drop { .. })
+            && significant_tokens(self).take(4).any(|token| token.is("if"))
+    }
+
     /// The text of the statement.
     pub fn as_str(&self) -> &str {
         &self.text

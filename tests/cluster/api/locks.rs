@@ -264,3 +264,48 @@ fn transaction_does_not_continue_in_the_next_database_with_its_name() {
     writer.run("ROLLBACK");
     assert_eq!(count(), json!([[0]]));
 }
+
+#[test]
+fn statement_without_effect_needs_the_lock_only_if_it_does_in_sqlite() {
+    let (cluster, [mut holder, mut other, _]) = shop("600s");
+    let directory = tempfile::tempdir().unwrap();
+    let [plain_holder, plain] = [(); 2].map(|()| rusqlite::Connection::open(directory.path().join("shop")).unwrap());
+    plain_holder.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t(n)").unwrap();
+    let set_up = "CREATE INDEX i ON t(n); CREATE VIEW v AS SELECT 1; BEGIN IMMEDIATE";
+    plain_holder.execute_batch(set_up).unwrap();
+    holder.run(set_up);
+    plain.busy_timeout(Duration::ZERO).unwrap();
+    other.run("PRAGMA busy_timeout = 0");
+    let statements = [
+        "CREATE TABLE IF NOT EXISTS t(n)",
+        "CREATE TABLE IF NOT EXISTS u(n)",
+        "CREATE UNIQUE INDEX IF NOT EXISTS i ON t(n)",
+        "CREATE VIEW IF NOT EXISTS v AS SELECT 2",
+        "DROP TABLE IF EXISTS u",
+        "DROP TRIGGER IF EXISTS g",
+        "DROP INDEX IF EXISTS i",
+        "DELETE FROM t WHERE false",
+    ];
+    for sql in statements {
+        let is_free = plain.execute_batch(sql).is_ok();
+        // Without foreign keys, an autocommit write runs in a transaction of its own.
+        for (before, after) in
+            [("SELECT 1", "SELECT 1"), ("BEGIN", "COMMIT"), ("PRAGMA foreign_keys = 0", "PRAGMA foreign_keys = 1")]
+        {
+            other.run(before);
+            if is_free {
+                other.run(sql);
+            } else {
+                other.fails(sql, LOCKED);
+            }
+            other.run(after);
+        }
+        if is_free {
+            let url = cluster.replica(2).url("/v1/db/shop/script");
+            cluster.http.send("POST", &url, &[], format!("SELECT 1; {sql}").as_bytes()).expect(200);
+        }
+    }
+    holder.run("INSERT INTO t(n) VALUES(1); COMMIT");
+    other.run("BEGIN; CREATE TABLE IF NOT EXISTS u(n); COMMIT; SELECT * FROM u");
+    cluster.assert_same_everywhere();
+}

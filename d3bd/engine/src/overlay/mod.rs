@@ -444,10 +444,15 @@ impl Overlay {
     ) -> StepResult {
         let info = statement.sql.info();
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
+        let is_no_op = match statement.sql.is_conditional().then(|| self.inspect(&statement.sql, time_max)) {
+            Some(Err(rejection)) => return StepResult { result: Err(rejection), open: false },
+            Some(Ok(inspection)) => inspection.is_ok_and(|it| it.is_no_op),
+            None => false,
+        };
         let mut step = TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
-            reads: !info.may_write() && !info.is_savepoint(),
+            reads: is_no_op || !info.may_write() && !info.is_savepoint(),
             // It may fail, so it needs its own savepoint.
             failed: true,
             rowids: Vec::new(),
@@ -545,10 +550,13 @@ impl Overlay {
         let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
             let (connection, guard, _) = database.parts();
             guard.set(Mode::Write);
-            let prepared = prepare_single(connection, guard, sql);
+            let describe = |it: rusqlite::Statement<'_>| {
+                let is_readonly = !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0);
+                Inspection::of(connection, sql, &it, is_readonly)
+            };
+            let inspection = prepare_single(connection, guard, sql).map(|prepared| prepared.map(describe));
             guard.set(Mode::Internal);
-            Ok(prepared?
-                .map(|it| Inspection::of(&it, !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0))))
+            inspection
         })?;
         if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }

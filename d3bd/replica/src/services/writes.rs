@@ -8,8 +8,11 @@ use bytes::Bytes;
 use d3b::command::{Command, GENERATED_KEY_PREFIX, Origin};
 use d3b::entry::WriteLimits;
 use d3b::operation::KeyedOperation;
+use d3b::script::{ScriptReader, ScriptText};
+use d3b::sql::Sql;
 use d3b::{
-    AccessChange, ApiError, BlobReference, Code, DatabaseName, IdempotencyKey, Operation, OperationResult, Slot,
+    AccessChange, ApiError, BlobReference, Code, DatabaseName, DatabaseOperation, IdempotencyKey, Operation,
+    OperationResult, Slot,
 };
 use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
@@ -19,7 +22,7 @@ use super::files::upload::{Uploads, is_large};
 use super::reads::Reads;
 use super::request::client;
 use super::request::errors::{about, busy, unavailable};
-use super::request::options::WriteOptions;
+use super::request::options::{ReadOptions, WriteOptions};
 use super::request::statements::{StatementKind, StatementList};
 use crate::error::stopping;
 use crate::event_loop::replies::UnsentWrite;
@@ -28,6 +31,9 @@ use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Commands up to this size, in bytes, are exempt from [`Writes::memory`].
 const SMALL_WRITE: usize = 16 << 10;
+
+/// A batch with more statements waits for the write lock without asking whether it needs to.
+const INSPECTED_MAX: usize = 256;
 
 /// How long an access change waits for the other replicas to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,6 +46,21 @@ pub struct WriteResponse {
     pub slot: Slot,
     /// The idempotency key under which the outcome is stored. SQL sent without a key has no stored outcome.
     pub key: Option<IdempotencyKey>,
+}
+
+/// Returns the statements of a short batch or script that may write, if they are all [conditional](Sql::is_conditional).
+fn conditional_writes(operation: &Operation) -> Option<Vec<Sql>> {
+    let conditional = |sql: &Sql| sql.info().may_write().then(|| sql.is_conditional().then(|| sql.clone()));
+    match operation {
+        Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(text))) if text.len() <= SMALL_WRITE => {
+            // An invalid script is rejected as a whole.
+            ScriptReader::new(&text[..]).map_while(Result::ok).filter_map(|it| conditional(&it.sql)).collect()
+        }
+        _ => {
+            let batch = operation.batch().filter(|it| it.media.is_none() && it.statements.len() <= INSPECTED_MAX)?;
+            batch.statements.iter().filter_map(|it| conditional(&it.sql)).collect()
+        }
+    }
 }
 
 /// Replicates operations.
@@ -86,7 +107,12 @@ impl Writes {
         let blob = operation.blob();
         let need = d3b_driver::need(&operation);
         let busy_until = options.busy_timeout.map_or(options.deadline, |timeout| Instant::now() + timeout);
-        let busy_until = operation.waits_for_lock().then(|| self.driver.clock.ticks(busy_until));
+        let waits_for_lock = operation.waits_for_lock()
+            && match conditional_writes(&operation) {
+                Some(statements) => !Box::pin(self.are_no_ops(&db, statements, options.deadline)).await,
+                None => true,
+            };
+        let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
         let ticket = self.driver.ticket();
         let origin = Origin { replica: self.driver.replica, incarnation: self.driver.incarnation, ticket };
         let unsent = UnsentWrite { replies: &self.driver.replies, ticket };
@@ -189,6 +215,20 @@ impl Writes {
             Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),
             Err(_) => Err(stopping()),
         }
+    }
+
+    /// Asks SQLite whether conditional statements have nothing to do. If that changes before their slot, the lock holder's commit
+    /// is validated as usual.
+    async fn are_no_ops(&self, db: &DatabaseName, statements: Vec<Sql>, deadline: Instant) -> bool {
+        // Most of the time is left for the write.
+        let options =
+            ReadOptions::linearizable(Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4);
+        for sql in statements {
+            if !self.reads.inspect(db.clone(), sql, options).await.is_ok_and(|it| it.is_no_op) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Applies backpressure to a write. Small writes need no permit, because the connection limit bounds their total

@@ -106,7 +106,7 @@ impl ReadConnection {
     ///
     /// Returns the outer error on a local failure, and the inner error if the SQL is rejected.
     pub fn prepare<T>(
-        &mut self,
+        &self,
         sql: &Sql,
         mode: Mode,
         inspect: impl FnOnce(&Statement<'_>) -> T,

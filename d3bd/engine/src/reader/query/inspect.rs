@@ -11,7 +11,7 @@ use crate::reader::pool::connection::ReadConnection;
 use crate::reader::{CancelToken, Readers, query};
 
 /// The parameters and columns of a statement.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Inspection {
     /// The name of each parameter, including its prefix character; `None` for `?`.
     pub parameters: Vec<Option<String>>,
@@ -19,10 +19,17 @@ pub struct Inspection {
     pub columns: Vec<(String, Option<String>)>,
     pub is_explain: bool,
     pub is_readonly: bool,
+    /// Whether the statement is [conditional](Sql::is_conditional) and has nothing to do, so that it needs no write lock.
+    pub is_no_op: bool,
 }
 
 impl Inspection {
-    pub(crate) fn of(statement: &Statement<'_>, is_readonly: bool) -> Inspection {
+    pub(crate) fn of(
+        connection: &rusqlite::Connection,
+        sql: &Sql,
+        statement: &Statement<'_>,
+        is_readonly: bool,
+    ) -> Inspection {
         Inspection {
             parameters: (1..=statement.parameter_count())
                 .map(|index| statement.parameter_name(index).map(str::to_owned))
@@ -33,8 +40,18 @@ impl Inspection {
                 .collect(),
             is_explain: statement.is_explain() != 0,
             is_readonly,
+            is_no_op: sql.is_conditional() && matches!(opens_write_transaction(connection, sql), Ok(false)),
         }
     }
+}
+
+/// Looks for the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock. `sqlite3_stmt_readonly`
+/// is false for conditional statements even without it.
+fn opens_write_transaction(connection: &rusqlite::Connection, sql: &str) -> rusqlite::Result<bool> {
+    let mut program = connection.prepare(&format!("EXPLAIN {sql}"))?;
+    let mut writes =
+        program.query_map([], |row| Ok(row.get_ref("opcode")?.as_str()? == "Transaction" && row.get("p2")?))?;
+    writes.try_fold(false, |any, writes| Ok(any | writes?))
 }
 
 impl Readers {
@@ -58,5 +75,5 @@ fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, Ope
         Kind::Read => (Kind::Read, query::mode(sql)),
         Kind::Write => (Kind::Write, Mode::Write),
     };
-    Ok(connection.prepare(sql, mode, |statement| Inspection::of(statement, kind == Kind::Read))??)
+    Ok(connection.prepare(sql, mode, |it| Inspection::of(connection.connection(), sql, it, kind == Kind::Read))??)
 }

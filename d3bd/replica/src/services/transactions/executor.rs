@@ -222,7 +222,7 @@ impl Executor {
                 self.enter(id, db, deadline).await?.run(statement, deadline, time_max, cancelled).await
             }
             TransactionAction::Inspect { sql } => {
-                self.enter(id, db, deadline).await?.inspect(sql, time_max).await.map(TransactionReply::Inspected)
+                self.enter(id, db, deadline).await?.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
             }
             TransactionAction::Finish => {
                 self.enter(id, db, deadline).await?.finish().await.map(TransactionReply::Finished)
@@ -467,6 +467,24 @@ impl Request {
         blocking(open).await?
     }
 
+    /// Gets the snapshot, and the write lock if `intent` needs it.
+    async fn prepare_statement(
+        &mut self,
+        intent: Intent,
+        extension: Duration,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<(), Rejection> {
+        let step = self.executor.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
+        let ended = self.workspace.ended.clone();
+        tokio::select! {
+            biased;
+            prepared = self.prepare(step, extension) => prepared,
+            () = cancelled => Err(timed_out()),
+            // The host knows why, and reports that when it is next asked.
+            () = ended.cancelled() => Ok(()),
+        }
+    }
+
     /// Runs a statement until it finishes or is cancelled.
     async fn run(
         mut self,
@@ -476,23 +494,21 @@ impl Request {
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<TransactionReply, Rejection> {
-        let intent = Intent {
+        let mut intent = Intent {
             needs_lock: request.statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
             timeouts: self.executor.timeouts(deadline, request.busy_timeout),
         };
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
-        let step = self.executor.decide(|host, now| host.prepare(now, &mut self.turn, intent))?;
         let mut cancelled = std::pin::pin!(cancelled);
-        let ended = self.workspace.ended.clone();
-        tokio::select! {
-            biased;
-            prepared = self.prepare(step, extension) => prepared?,
-            () = &mut cancelled => return Err(timed_out()),
-            // The host knows why, and reports that below.
-            () = ended.cancelled() => {}
+        if statement.sql.is_conditional() {
+            self.prepare_statement(Intent { needs_lock: false, ..intent }, extension, &mut cancelled).await?;
+            let inspection;
+            (self, inspection) = Box::pin(self.inspect(statement.sql.clone(), time_max)).await?;
+            intent.needs_lock = !matches!(inspection, Ok(Some(Inspection { is_no_op: true, .. })));
         }
+        self.prepare_statement(intent, extension, &mut cancelled).await?;
         let fresh = StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
         let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
@@ -504,7 +520,7 @@ impl Request {
         {
             return self.reply(execution, Ok(result));
         }
-        let stop = ended.child_token();
+        let stop = self.workspace.ended.child_token();
         let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
         // If the client disconnects, the statement still finishes and leaves the overlay consistent.
         let mut reply = blocking(move || {
@@ -547,14 +563,25 @@ impl Request {
         })
     }
 
-    /// Inspects a statement against the transaction's overlay. Returns `None` if there is no overlay.
-    async fn inspect(mut self, sql: Sql, time_max: Duration) -> Result<Option<Inspection>, Rejection> {
+    /// Inspects a statement against the transaction's overlay, if it has one. After the outer error, the transaction can only be
+    /// rolled back.
+    async fn inspect(
+        mut self,
+        sql: Sql,
+        time_max: Duration,
+    ) -> Result<(Request, Result<Option<Inspection>, Rejection>), Rejection> {
         if !matches!(self.workspace.contents, Contents::Overlay(_)) {
-            return Ok(None);
+            return Ok((self, Ok(None)));
         }
-        let inspect = move || {
-            let inspected = self.workspace.overlay()?.inspect(&sql, time_max);
-            inspected.inspect_err(|_| self.executor.decide(|host, _| host.abort(&self.turn)))?.map(Some)
+        let inspect = move || match self.workspace.overlay()?.inspect(&sql, time_max) {
+            Ok(inspection) => Ok((self, inspection.map(Some))),
+            Err(rejection) if rejection.code == Code::Conflict => {
+                Err(self.executor.decide(|host, now| host.conflict(now, &self.turn, rejection)))
+            }
+            Err(rejection) => {
+                self.executor.decide(|host, _| host.abort(&self.turn));
+                Err(rejection)
+            }
         };
         blocking(inspect).await?
     }
