@@ -34,7 +34,7 @@ pub(crate) struct Entry<'a> {
 pub struct ApplyResult {
     /// Outcomes of the entries applied since the last call, in slot order.
     pub applied: Vec<Applied>,
-    /// An entry that is waiting for its blob. The caller fetches the blob and calls [`crate::Engine::retry`].
+    /// An entry that is waiting for its blob. The caller fetches the blob and calls [`crate::Scheduler::retry`].
     pub needs_blob: Option<(Slot, BlobReference)>,
 }
 

@@ -45,6 +45,7 @@ pub use database::storage::files::{
 };
 pub use engine::Engine;
 pub use engine::local_repair::LocalRepair;
+pub use engine::media_scan::MediaScan;
 pub use engine::replay::{Replay, ReplayError};
 pub use entry::ApplyResult;
 pub use error::{Corruption, DatabaseError, Fatal};
@@ -54,8 +55,9 @@ pub use image::snapshot::SnapshotSource;
 pub use image::{DatabaseImage, Pace, snapshot};
 pub use reader::Readers;
 pub use reader::scrub::{self, release};
+pub use schedule::failure::Failures;
 pub use schedule::job::Job;
-pub use schedule::{EngineLoad, ReplayScope};
+pub use schedule::{EngineLoad, ReplayScope, Scheduler};
 
 /// The newest execution version (version of the SQL semantics) that this build supports. Leaders record it in entries.
 ///

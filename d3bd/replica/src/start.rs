@@ -185,7 +185,7 @@ impl OpenReplica {
             if has_space { open_marks() } else { Err(error) }
         });
         let marks = marks.map_err(directory)?;
-        engine.set_possibly_applied(marks.crash_history().possibly_applied());
+        engine.scheduler.failures.possibly_applied = marks.crash_history().possibly_applied();
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
         let published =
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;
@@ -363,7 +363,7 @@ impl OpenReplica {
         });
         let reads = Arc::new(Reads {
             driver: Arc::clone(&driver_client),
-            watchers: EntryWatchers::of(readers.progress()),
+            watchers: EntryWatchers::of(&readers.progress),
             readers: readers.clone(),
             progress: progress_watch,
             permits: PermitPool::new("read permits", 96),

@@ -86,6 +86,7 @@ impl ShapeReader<'_> {
     /// for invalid columns and filters.
     pub fn plan(self, shape: &Shape) -> Result<ShapePlan, Rejection> {
         self.readers
+            .queries
             .in_snapshot(self.db, self.token, |connection| ShapePlan::new(connection, shape, self.token.reservation()))
     }
 
@@ -98,8 +99,9 @@ impl ShapeReader<'_> {
     /// `sql-error` if the filter fails for a row; or `overloaded` if the client's reads hold too much memory.
     pub fn read(self, plan: &ShapePlan, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
         let ShapeReader { readers, db, token } = self;
-        let committed = readers.progress().committed(db);
+        let committed = readers.progress.committed(db);
         readers
+            .queries
             .in_snapshot(db, token, |connection| {
                 if TableIdentity::read(connection, &plan.table)?.as_ref() != Some(&plan.identity) {
                     return Err(must_refetch("the table was changed or replaced"));

@@ -30,7 +30,7 @@ pub struct DatabaseList {
 }
 
 /// Response to `GET /v1/db/{db}`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseInfo {
     /// The database name.
     pub name: String,

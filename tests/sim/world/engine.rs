@@ -131,7 +131,7 @@ impl Machine for Real {
     }
 
     fn corrupt(&self) -> BTreeSet<DatabaseId> {
-        self.engine.borrow().corrupt().keys().copied().collect()
+        self.engine.borrow().scheduler.corrupt().keys().copied().collect()
     }
 
     fn stop_serving(&mut self, database: DatabaseId) -> Result<(), String> {
@@ -145,7 +145,8 @@ impl Machine for Real {
 
     fn copy_database(&self, database: DatabaseId, after: Slot) -> Result<TempDir, String> {
         let directory = temporary_directory();
-        let copied = self.readers().copy_database(database, after, &directory.path().join("copy"), &mut |_| Ok(()));
+        let copied =
+            self.readers().images.copy_database(database, after, &directory.path().join("copy"), &mut |_| Ok(()));
         copied.map_err(|error| error.to_string())?.map(|_| directory).ok_or_else(|| "not ready".to_owned())
     }
 
@@ -168,8 +169,8 @@ impl Machine for Real {
 
     fn apply(&mut self, entries: &[ChosenEntry<'_>], _: &dyn Blobs) -> Result<ApplyResult, String> {
         self.work(entries).map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))?;
-        if self.engine.get_mut().load().suspended > 0 {
-            return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().corrupt()));
+        if self.engine.get_mut().scheduler.load().suspended > 0 {
+            return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().pool.corrupt()));
         }
         Ok(ApplyResult { applied: self.results.take(), needs_blob: None })
     }
@@ -236,7 +237,7 @@ impl Machine for Real {
         let value = random.between(1 << 40, 1 << 50);
         let row = random.below(registers);
         let seen = random.percent(70);
-        let ids = self.readers().ids().map_err(|rejection| rejection.detail)?;
+        let ids = self.readers().catalogue.ids().map_err(|rejection| rejection.detail)?;
         let mut diverged = false;
         for id in ids.into_iter().filter(|id| *id != DatabaseId::catalogue()) {
             let path = self.directory.join(format!("{id}.sqlite3"));
@@ -261,17 +262,17 @@ impl Machine for Real {
     fn scrub(&self) -> Vec<ScrubbedContent> {
         let pace: Arc<dyn ScrubPace> = Arc::new(Unthrottled);
         let readers = self.readers();
-        let read = |database: DatabaseId| match readers.scrub(database, &pace) {
+        let read = |database: DatabaseId| match readers.scrubber.scrub(database, &pace) {
             Scrubbed::Intact { slot, chain, digest } => {
                 Some(ScrubbedContent { database, slot, chain: chain.0, digest })
             }
             Scrubbed::Corrupt { .. } | Scrubbed::Skipped(_) => None,
         };
-        readers.ids().unwrap_or_default().into_iter().filter_map(read).collect()
+        readers.catalogue.ids().unwrap_or_default().into_iter().filter_map(read).collect()
     }
 
     fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>> {
-        self.readers().chains(databases)
+        self.readers().scrubber.chains(databases)
     }
 
     fn random_values(&self) -> Vec<(u64, u64)> {
@@ -325,7 +326,7 @@ impl Machine for Real {
             Register::Row(row) => number(&format!("SELECT v FROM kv WHERE k = {row}"), DATABASE),
             Register::File(file) => {
                 let file_id = workload::file_id(file);
-                let found = self.readers_of(DATABASE).describe().media(&workload::name(DATABASE), &file_id);
+                let found = self.readers_of(DATABASE).metadata.media(&workload::name(DATABASE), &file_id);
                 let found = found.map_err(|rejection| rejection.detail)?;
                 Ok(found.map_or(0, |(_, digest)| file_value(&digest)))
             }
@@ -345,7 +346,7 @@ impl Machine for Real {
 
     fn overlay(&self, execution: u32) -> Result<Self::Overlay, String> {
         let overlay =
-            self.readers_of(DATABASE).overlay(&workload::name(DATABASE), true, Counters::default(), execution);
+            self.readers_of(DATABASE).overlays.begin(&workload::name(DATABASE), true, Counters::default(), execution);
         overlay.map_err(|rejection| rejection.detail)
     }
 
@@ -355,9 +356,8 @@ impl Machine for Real {
             return Ok(digests.clone());
         }
         let mut digests = Vec::new();
-        self.engine
-            .borrow()
-            .media_in_part(None, None, &|| false, &mut |file| digests.push(file.digest))
+        d3b_engine::MediaScan::default()
+            .advance(&self.engine.borrow(), &|| false, &mut |file| digests.push(file.digest))
             .map_err(|fatal| fatal.to_string())?;
         *self.referenced.borrow_mut() = Some((applied, digests.clone()));
         Ok(digests)
@@ -387,7 +387,7 @@ impl Machine for Real {
         ] {
             contents.push_str(&self.rows(db, sql)?.join("\n"));
         }
-        let media = self.readers().describe().media_list(&workload::name(DATABASE), None, 1_000);
+        let media = self.readers().metadata.media_list(&workload::name(DATABASE), None, 1_000);
         contents.push_str(&format!("{:?}", media.map_err(|rejection| rejection.detail)?));
         Ok(Audit { tokens, contents })
     }
@@ -478,10 +478,10 @@ impl Real {
     /// Returns the readers after applying the deferred entries that `demand` requires.
     fn readers_after(&self, demand: Demand<'_>) -> Readers {
         let readers = self.engine.borrow().readers();
-        if !readers.progress().ask(demand, self.applied()) {
+        if !readers.progress.ask(demand, self.applied()) {
             self.work(&[]).expect("failed to apply deferred entries");
             assert!(
-                readers.progress().ask(demand, self.applied()) || !self.corrupt().is_empty(),
+                readers.progress.ask(demand, self.applied()) || !self.corrupt().is_empty(),
                 "a read would block forever"
             );
         }
@@ -502,6 +502,7 @@ impl Real {
         let wanted = CancelToken::until(Instant::now() + Duration::from_secs(60));
         let mut lines = RowLines(Vec::new());
         self.readers_of(db)
+            .queries
             .query(&workload::name(db), &statement, &wanted, None, &mut lines)
             .map_err(|rejection| rejection.detail)?;
         Ok(lines.0)

@@ -193,7 +193,7 @@ pub trait Machine: Sized {
     /// Computes every database's content digest.
     fn scrub(&self) -> Vec<ScrubbedContent>;
 
-    /// See [`d3b_engine::Readers::chains`].
+    /// See [`d3b_engine::scrub::Scrubber::chains`].
     fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>>;
 
     /// The random values stored by entries, keyed by row.

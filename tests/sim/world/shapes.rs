@@ -37,7 +37,7 @@ impl SimCopy {
         let token = CancelToken::until(Instant::now() + Duration::from_secs(60));
         let offset = self.offset.clone().unwrap_or(ShapeOffset::Start);
         if let ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) = offset
-            && readers.progress().committed(&db) < slot
+            && readers.progress.committed(&db) < slot
         {
             return Ok(());
         }

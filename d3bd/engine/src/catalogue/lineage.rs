@@ -12,7 +12,8 @@ use d3b_sqlite::error::OperationError;
 use rusqlite::{CachedStatement, OptionalExtension as _, Row, params};
 
 use super::{
-    Changed, access, check_reserved, id_of, live, new_id, not_found, quotas, record_created, release_name, sinks,
+    Changed, access, check_reserved, decode, id_of, live, new_id, not_found, quotas, record_created, release_name,
+    sinks,
 };
 use crate::database::Database;
 use crate::entry::Entry;
@@ -48,11 +49,6 @@ pub(crate) fn find<'c>(
                JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
                LEFT JOIN sqlite_d3b_lineage AS l ON l.id = h.id WHERE t.name = ?";
     prepare(sql)?.query_row([name.as_str()], read).optional()
-}
-
-/// Decodes the `lineage` column.
-pub(crate) fn decode(row: &Row<'_>, column: usize) -> rusqlite::Result<Lineage> {
-    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
 }
 
 pub(super) fn of_branch(id: DatabaseId, parent: &Parent, entry: Entry<'_>) -> Lineage {

@@ -289,8 +289,16 @@ pub(crate) fn created_by(
 }
 
 fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, DatabaseName)> {
-    let name = DatabaseName::new(row.get::<_, String>(1)?).map_err(|error| access::broken(1, error))?;
-    Ok((id_of(row, 0)?, name))
+    Ok((id_of(row, 0)?, name_of(row, 1)?))
+}
+
+pub(crate) fn name_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseName> {
+    DatabaseName::new(row.get::<_, String>(column)?).map_err(|error| access::broken(column, error))
+}
+
+/// Decodes a column that [`access::encode`] wrote.
+pub(crate) fn decode<T: serde::de::DeserializeOwned>(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<T> {
+    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
 }
 
 /// Returns the database that currently has the name. The `+` rules out the index on `until_slot`, in which all existing
@@ -309,9 +317,7 @@ fn owner_of(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Optio
 }
 
 pub(crate) fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseId> {
-    row.get_ref(column)?.as_str()?.parse().map_err(|error: d3b::InvalidId| {
-        rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Text, error.into())
-    })
+    row.get_ref(column)?.as_str()?.parse().map_err(|error: d3b::InvalidId| access::broken(column, error))
 }
 
 /// Applies a change to the catalogue rows.
@@ -471,10 +477,7 @@ pub(crate) fn restore(
     let mut rows = tables.query([])?;
     let mut made = BTreeMap::new();
     while let Some(row) = rows.next()? {
-        let old = id_of(row, 0);
-        let name = row.get::<_, String>(1);
-        let name = name.ok().and_then(|name| DatabaseName::new(name).ok());
-        let (Ok(old), Some(name)) = (old, name) else {
+        let (Ok(old), Ok(name)) = (id_of(row, 0), name_of(row, 1)) else {
             return Err(invalid_backup("the backup's catalogue contains a malformed row".to_owned()).into());
         };
         check_reserved(&name)?;
@@ -604,25 +607,13 @@ pub(crate) fn mark(catalogue: &Database) -> rusqlite::Result<Slot> {
 pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
     let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials";
     let stored = catalogue.own(sql)?.query_row([], |row| row.get::<_, Vec<u8>>(0)).optional()?;
-    stored.map_or_else(
-        || Ok(Serials::default()),
-        |bytes| {
-            Serials::decode(&bytes).map_err(|error| {
-                rusqlite::Error::FromSqlConversionFailure(0, rusqlite::types::Type::Blob, Box::new(error))
-            })
-        },
-    )
+    stored.map_or(Ok(Serials::default()), |bytes| Serials::decode(&bytes).map_err(|error| access::broken(0, error)))
 }
 
 /// Loads the state stored by [`set_revoked`].
 pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
     let mut statement = catalogue.own("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked")?;
-    let stored = statement.query_row([], |row| {
-        let denied = postcard::from_bytes(row.get_ref(1)?.as_blob()?).map_err(|error| {
-            rusqlite::Error::FromSqlConversionFailure(1, rusqlite::types::Type::Blob, Box::new(error))
-        })?;
-        Ok(Revoked { changed: Slot(row.get(0)?), denied })
-    });
+    let stored = statement.query_row([], |row| Ok(Revoked { changed: Slot(row.get(0)?), denied: decode(row, 1)? }));
     Ok(stored.optional()?.unwrap_or_default())
 }
 
@@ -646,7 +637,7 @@ pub(crate) const SET_SERIALS: &str = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_s
 pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, Corruption)>> {
     catalogue
         .own("/*d3b*/SELECT id, corruption FROM sqlite_d3b_fenced")?
-        .query_map([], |row| Ok((id_of(row, 0)?, sinks::decode(row, 1)?)))?
+        .query_map([], |row| Ok((id_of(row, 0)?, decode(row, 1)?)))?
         .collect()
 }
 
@@ -706,10 +697,12 @@ pub(crate) fn exists(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<b
 }
 
 /// The name of a database that was neither dropped nor replaced.
-pub(crate) fn live_name(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<Option<DatabaseName>> {
+pub(crate) fn live_name<'c>(
+    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
+    id: DatabaseId,
+) -> rusqlite::Result<Option<DatabaseName>> {
     let sql = "/*d3b*/SELECT name FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
-    let name = catalogue.own(sql)?.query_row([id.to_string()], |row| row.get::<_, String>(0)).optional()?;
-    Ok(name.and_then(|name| DatabaseName::new(name).ok()))
+    prepare(sql)?.query_row([id.to_string()], |row| name_of(row, 0)).optional()
 }
 
 /// Returns up to `limit` databases that were dropped or replaced at or before `upto` and whose files may still exist.

@@ -40,8 +40,7 @@ pub(super) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
     let mut select = from.prepare("SELECT name, max(time_ms) FROM sqlite_d3b_released GROUP BY name ORDER BY name")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let db = row.get::<_, String>(0).ok().and_then(|name| DatabaseName::new(name).ok());
-        let (Some(db), Ok(time_ms)) = (db, row.get(1)) else { return Err(malformed().into()) };
+        let (Ok(db), Ok(time_ms)) = (super::name_of(row, 0), row.get(1)) else { return Err(malformed().into()) };
         if last_before(|sql| to.own(sql), &db, entry.slot)? < Some(time_ms) {
             insert(to, &db, entry.slot, time_ms)?;
         }

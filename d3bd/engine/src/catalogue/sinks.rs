@@ -6,10 +6,10 @@ use d3b::sink::{SINKS_EXECUTION, SINKS_MAX, SinkChange, SinkProgress, SinkTarget
 use d3b::{Code, Counters, DatabaseName, Digest, Rejection, Slot, StatementResult};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use rusqlite::{Connection, Row, params};
-use serde::de::DeserializeOwned;
+use rusqlite::{Connection, params};
 
 use super::access::{self, encode};
+use super::decode;
 use crate::database::{Database, create_reserved};
 use crate::entry::Entry;
 
@@ -103,8 +103,7 @@ pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) ->
     let mut select = from.prepare("SELECT db, target FROM sqlite_d3b_sinks WHERE dropped IS NULL ORDER BY id")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let db = row.get::<_, String>(0).ok().and_then(|name| DatabaseName::new(name).ok());
-        let (Some(db), Ok(target)) = (db, decode(row, 1)) else {
+        let (Ok(db), Ok(target)) = (super::name_of(row, 0), decode(row, 1)) else {
             return Err(invalid_backup("the backup's catalogue contains a malformed sink").into());
         };
         // Backups omit corrupt databases.
@@ -113,11 +112,6 @@ pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) ->
         }
     }
     Ok(())
-}
-
-/// Decodes the `target` or `progress` column.
-pub(crate) fn decode<T: DeserializeOwned>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
-    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
 }
 
 fn create_table(catalogue: &mut Database) -> rusqlite::Result<()> {

@@ -70,18 +70,19 @@ impl LocalRepair {
             return Ok(None);
         }
         // A renamed database inherits keys that an unfinished task may still be saving.
-        if catalogue::live_name(&router.catalogue, id)?.is_none_or(|name| router.handovers.concern(&name)) {
+        if catalogue::live_name(|sql| router.catalogue.own(sql), id)?.is_none_or(|name| router.handovers.concern(&name))
+        {
             return Ok(None);
         }
         // Without a watermark, no checkpoint has covered a write to the database.
         let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = engine.readers.watermarks.get(id)?.unwrap_or(unwritten);
-        let after = watermark.slot.max(catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(engine.durable));
+        let after = watermark.slot.max(catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(engine.resume_after()));
         Ok(Some(LocalRepair {
             id,
-            original: database::path(&engine.directory, id),
-            scratch: engine.directory.join(SCRATCH).join(REPLAYS.fetch_add(1, Ordering::Relaxed).to_string()),
-            last: engine.queued,
+            original: database::path(&scheduler.directory, id),
+            scratch: scheduler.directory.join(SCRATCH).join(REPLAYS.fetch_add(1, Ordering::Relaxed).to_string()),
+            last: scheduler.queued,
             watermark,
             unverified_after: after,
             has_verdicts: router.serials.duplicates.is_complete_after(after)
@@ -171,7 +172,12 @@ impl LocalRepair {
         self.is_verified |=
             reached.is_some_and(|it| (it.slot, it.fingerprint) == (expected.slot, expected.fingerprint));
         replay.apply(later, |_| None, blobs)?;
-        replay.engine.corrupt().get(&self.id).map_or(Ok(()), |it| Err(DatabaseError::Corrupt(it.clone()).into()))
+        replay
+            .engine
+            .scheduler
+            .corrupt()
+            .get(&self.id)
+            .map_or(Ok(()), |it| Err(DatabaseError::Corrupt(it.clone()).into()))
     }
 
     /// Makes the copy durable and returns its path, which is valid until the repair is dropped.

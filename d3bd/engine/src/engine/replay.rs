@@ -79,7 +79,7 @@ impl Replay {
         while entries.last().is_some_and(|last| self.engine.applied() < last.slot) {
             let queued = entries.partition_point(|entry| entry.slot <= self.engine.queued());
             let progress = self.engine.apply(&entries[queued..], blobs)?;
-            let load = self.engine.load();
+            let load = self.engine.scheduler.load();
             if load.waiting_for_space > 0 {
                 return Err(ReplayError::DiskFull);
             }
@@ -87,7 +87,7 @@ impl Replay {
                 return Err(ReplayError::MissingFile(slot, blob));
             }
             if load.suspended > 0 || progress.applied.is_empty() {
-                let failed = self.engine.failed_entries().first().map(|entry| entry.slot);
+                let failed = self.engine.scheduler.failures.entries().first().map(|entry| entry.slot);
                 return Err(ReplayError::Failed(failed.unwrap_or(self.engine.applied().next())));
             }
             for applied in &progress.applied {

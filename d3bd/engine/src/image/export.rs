@@ -10,7 +10,8 @@ use rusqlite::Connection;
 
 use super::DatabaseImage;
 use crate::error::DatabaseError;
-use crate::reader::{CancelToken, STEPS_PER_CALL};
+use crate::reader::pool::cancel_token::CancelToken;
+use crate::reader::pool::connection::STEPS_PER_CALL;
 
 impl DatabaseImage {
     /// Writes a copy without d3b's internal tables, and returns the names of the suspended indexes. The structure is not checked,

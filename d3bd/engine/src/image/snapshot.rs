@@ -15,7 +15,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use d3b::{BlobReference, DatabaseId, DatabaseName, Slot, mutant};
+use d3b::{BlobReference, DatabaseId, DatabaseName, Rejection, Slot, mutant};
 use d3b_sqlite::checksum;
 use rusqlite::Connection;
 
@@ -23,13 +23,16 @@ use super::{DatabaseImage, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
 use crate::error::DatabaseError;
-use crate::reader::Readers;
+use crate::reader::catalogue::CatalogueReader;
+use crate::reader::pool::cancel_token::CancelToken;
+use crate::reader::pool::{Pool, timed_out};
 
 const DISPUTED: &str = "this copy does not match a majority of replicas";
 
 /// Copies the databases of one snapshot, on any thread, concurrently with the engine. The engine deletes no database
 /// files while it exists.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("SnapshotSource {{ slot: {slot:?}, .. }}")]
 pub struct SnapshotSource {
     /// Whether structurally corrupt and disputed databases are copied as they are. By default that fails, so that the caller
     /// can try a replica with an intact copy.
@@ -39,7 +42,7 @@ pub struct SnapshotSource {
     pub(crate) slot: Slot,
     /// The encoded serials, which identify all duplicates after the slot.
     serials: Vec<u8>,
-    readers: Readers,
+    pool: Arc<Pool>,
     /// The engine checks this value's reference count.
     _pin: Arc<()>,
 }
@@ -66,8 +69,8 @@ impl Listed {
 }
 
 impl SnapshotSource {
-    pub(crate) fn new(slot: Slot, serials: Vec<u8>, readers: Readers, pin: Arc<()>) -> SnapshotSource {
-        SnapshotSource { accepts_corrupt: false, disputed: BTreeSet::new(), slot, serials, readers, _pin: pin }
+    pub(crate) fn new(slot: Slot, serials: Vec<u8>, pool: Arc<Pool>, pin: Arc<()>) -> SnapshotSource {
+        SnapshotSource { accepts_corrupt: false, disputed: BTreeSet::new(), slot, serials, pool, _pin: pin }
     }
 
     /// The snapshot's slot. Every copy contains everything up to it.
@@ -87,7 +90,7 @@ impl SnapshotSource {
     ) -> Result<impl Iterator<Item = (Listed, Result<DatabaseImage, DatabaseError>)>, DatabaseError> {
         let catalogue = self.image(&Listed::catalogue())?;
         // A fenced database stays listed, so that the snapshot reports it.
-        let has_file = |id| self.readers.watermarks.path(id).exists() || self.readers.fenced(id).is_some();
+        let has_file = |id| self.pool.watermarks.path(id).exists() || self.pool.fenced(id).is_some();
         let named = catalogue::in_snapshot(&catalogue.connection, self.slot, has_file)?;
         let listed: Vec<Listed> = named.into_iter().map(|(id, name)| Listed { id, name }).collect();
         if !self.accepts_corrupt {
@@ -99,7 +102,7 @@ impl SnapshotSource {
 
     pub(crate) fn image(&self, listed: &Listed) -> Result<DatabaseImage, DatabaseError> {
         self.check_trusted(listed)?;
-        DatabaseImage::open(&self.readers.watermarks, listed.id).map_err(|error| listed.blame(error))
+        DatabaseImage::open(&self.pool.watermarks, listed.id).map_err(|error| listed.blame(error))
     }
 
     /// Whether an earlier copy at the same slot may stand in for a database. The catalogue's copy holds the snapshot's slot.
@@ -151,14 +154,20 @@ impl SnapshotSource {
     /// A fenced database is never copied, because its file is missing the latest entries.
     fn check_trusted(&self, listed: &Listed) -> Result<(), DatabaseError> {
         let dispute = (self.disputed.contains(&listed.id) && !self.accepts_corrupt).then(|| DISPUTED.to_owned());
-        self.readers
+        self.pool
             .fenced(listed.id)
             .or(dispute)
             .map_or(Ok(()), |reason| Err(listed.blame(DatabaseError::corrupt(reason))))
     }
 }
 
-impl Readers {
+/// Copies single databases.
+pub struct Images {
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) catalogue: Arc<CatalogueReader>,
+}
+
+impl Images {
     /// Copies one database to a new file, for a branch or to repair another replica. The copy contains every entry up to `after`.
     /// Returns its media files, or `None` if the database does not exist or has not applied enough entries yet.
     ///
@@ -172,36 +181,47 @@ impl Readers {
         to: &Path,
         pace: Pace<'_>,
     ) -> Result<Option<Vec<BlobReference>>, DatabaseError> {
-        let Some(listed) = self.wait_committed(id, after).map(|name| Listed { id, name }) else { return Ok(None) };
-        let source = SnapshotSource::new(after, Vec::new(), self.clone(), Arc::default());
+        let Some(listed) = self.catalogue.wait_committed(id, after).map(|name| Listed { id, name }) else {
+            return Ok(None);
+        };
+        let source = SnapshotSource::new(after, Vec::new(), Arc::clone(&self.pool), Arc::default());
         let image = source.image(&listed)?;
         let media = image.media()?;
         image.copy(to, pace).map_err(|error| listed.blame(error))?;
         source.check_trusted(&listed).map(|()| Some(media))
     }
-}
 
-/// Whether a database is in service on this replica.
-#[must_use]
-pub fn is_served(readers: &Readers, id: DatabaseId) -> bool {
-    readers.fenced(id).is_none()
-}
+    /// Exports a consistent snapshot of a database to a standalone file in rollback journal mode, without d3b's
+    /// internal tables. Rowids are preserved. Returns the indexes that are [suspended](d3b_sqlite::indexes) in the
+    /// copy.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `db-not-found`, `request-timeout` if cancelled, or `disk-full`, or if the copy cannot be written.
+    pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
+        self.catalogue.read_database(db, token.deadline(), |connection| {
+            let image = DatabaseImage::open(&self.pool.watermarks, connection.id);
+            let exported = image.and_then(|image| image.export(to, token.clone()));
+            Ok(exported.map_err(|error| if token.is_cancelled() { timed_out() } else { Rejection::from(error) })?)
+        })
+    }
 
-/// Whether this replica's file of a database is durably in the given state, so that it can take the place of a
-/// snapshot's copy. If the state matches, also verifies every page. Never true for the catalogue, which holds the
-/// snapshot's slot.
-#[must_use]
-pub fn has_durable_copy(readers: &Readers, id: DatabaseId, slot: Slot, fingerprint: Fingerprint) -> bool {
-    let check = || -> Result<bool, DatabaseError> {
-        let (connection, _guard, state) = readers.watermarks.open_reader(id)?;
-        let durable = readers.watermarks.load(id)?.map_or(state.created, |watermark| watermark.slot);
-        if (state.slot, state.fingerprint, durable) != (slot, fingerprint, slot) {
-            return Ok(false);
-        }
-        checksum::read_all_pages(&connection)?;
-        Ok(true)
-    };
-    id != DatabaseId::catalogue() && readers.watermarks.path(id).exists() && check().unwrap_or(false)
+    /// Whether this replica's file of a database is durably in the given state, so that it can take the place of a
+    /// snapshot's copy. If the state matches, also verifies every page. Never true for the catalogue, which holds the
+    /// snapshot's slot.
+    #[must_use]
+    pub fn has_durable_copy(&self, id: DatabaseId, slot: Slot, fingerprint: Fingerprint) -> bool {
+        let check = || -> Result<bool, DatabaseError> {
+            let (connection, _guard, state) = self.pool.watermarks.open_reader(id)?;
+            let durable = self.pool.watermarks.load(id)?.map_or(state.created, |watermark| watermark.slot);
+            if (state.slot, state.fingerprint, durable) != (slot, fingerprint, slot) {
+                return Ok(false);
+            }
+            checksum::read_all_pages(&connection)?;
+            Ok(true)
+        };
+        id != DatabaseId::catalogue() && self.pool.watermarks.path(id).exists() && check().unwrap_or(false)
+    }
 }
 
 /// Removes databases from a copy of the catalogue, as if they had never existed.

@@ -31,18 +31,19 @@ use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::txid::TxidSource;
+use d3b_sqlite::wal::log_path;
 
-use crate::Readers;
 use crate::database::sql::rowids::RowidRecorder;
 use crate::database::sql::{statement, temporary, transaction};
-use crate::database::storage::files::fenced_rejection;
+use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::{Database, apply};
 use crate::entry::{self, Entry};
-use crate::reader::activity::CpuTimer;
-use crate::reader::{Inspection, NameReader, Origin, failed, timed_out};
+use crate::reader::activity::{Activity, CpuTimer};
+use crate::reader::catalogue::{CatalogueReader, Origin};
+use crate::reader::pool::{Pool, failed, timed_out};
+use crate::reader::query::inspect::Inspection;
 pub use pages::set_page_memory;
-pub(crate) use pool::OverlayPool;
-use pool::Pooled;
+use pool::{OverlayPool, Pooled};
 
 /// How long a statement may occupy a thread that must not block.
 pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
@@ -59,7 +60,8 @@ pub struct Overlay {
     /// The execution version under which the commit will be applied.
     execution: u32,
     slice: Arc<TimeSlice>,
-    readers: Readers,
+    catalogue: Arc<CatalogueReader>,
+    activity: Arc<Activity>,
     db: DatabaseName,
     /// The statements to replay at commit.
     transaction: Transaction,
@@ -105,20 +107,28 @@ impl From<Stop> for Rejection {
     }
 }
 
-impl Readers {
+/// Starts overlays, and manages the WALs that their snapshots hold back.
+pub struct Overlays {
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) catalogue: Arc<CatalogueReader>,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) idle: Arc<OverlayPool>,
+}
+
+impl Overlays {
     /// Resolves a database and checks that it supports interactive transactions.
     ///
     /// # Errors
     ///
     /// Fails if the database does not exist, is the catalogue, or is not served by this replica.
-    pub fn check_transactions_supported(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
-        let id = self.existing(db)?;
+    pub fn check_supported(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
+        let id = self.catalogue.existing(db)?;
         if id == DatabaseId::catalogue() {
             let rejection =
                 Rejection::new(Code::StatementDenied, "the catalogue does not support interactive transactions");
             return Err(rejection.with_hint("send each statement separately"));
         }
-        match self.fenced(id) {
+        match self.pool.fenced(id) {
             Some(reason) => Err(fenced_rejection(reason)),
             None => Ok(id),
         }
@@ -130,42 +140,54 @@ impl Readers {
     /// # Errors
     ///
     /// Fails if the database does not exist, is the catalogue, or cannot be read.
-    pub fn overlay(
+    pub fn begin(
         &self,
         db: &DatabaseName,
         foreign_keys: bool,
         counters: Counters,
         execution: u32,
     ) -> Result<Overlay, Rejection> {
-        let id = self.check_transactions_supported(db)?;
-        let pool = &self.shared.overlays;
-        let database = pool.take(id).map_or_else(|| pool.open(&self.watermarks, id), Ok)?;
+        let id = self.check_supported(db)?;
+        let pool = &self.idle;
+        let database = pool.take(id).map_or_else(|| pool.open(&self.pool.watermarks, id), Ok)?;
         Overlay::new(self, database, db, foreign_keys, counters, execution).map_err(|error| failed(&error))
     }
-}
 
-/// Whether a recent transaction found that plain `BEGIN` takes the write lock in a database. Does not block.
-#[must_use]
-pub fn recently_locked_by_default(readers: &Readers, db: &DatabaseName) -> bool {
-    readers.known_id(db).and_then(|id| readers.shared.overlays.was_concurrent(id)) == Some(false)
+    /// Whether a recent transaction found that plain `BEGIN` takes the write lock in a database. Does not block.
+    #[must_use]
+    pub fn recently_locked_by_default(&self, db: &DatabaseName) -> bool {
+        self.catalogue.known_id(db).and_then(|id| self.idle.was_concurrent(id)) == Some(false)
+    }
+
+    /// Like [`Self::begin`], if an idle connection can be reused. Does not block.
+    #[must_use]
+    pub fn reuse(&self, db: &DatabaseName, foreign_keys: bool, counters: Counters, execution: u32) -> Option<Overlay> {
+        let database = self.idle.take(self.catalogue.known_id(db)?)?;
+        Overlay::new(self, database, db, foreign_keys, counters, execution).ok()
+    }
+
+    /// The size of a database's WAL in bytes, or 0 if its name is not cached. Does not block.
+    #[must_use]
+    pub fn log_bytes(&self, db: &DatabaseName) -> u64 {
+        let log = self.catalogue.known_id(db).map(|id| log_path(&self.pool.watermarks.path(id)));
+        log.and_then(|log| log.metadata().ok()).map_or(0, |log| log.len())
+    }
+
+    /// Checkpoints a database's WAL as far as open reads and transactions allow. Returns whether the checkpoint is
+    /// complete, in which case the next write restarts the WAL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does not exist or cannot be written.
+    pub fn checkpoint_wal(&self, db: &DatabaseName) -> Result<bool, Rejection> {
+        let id = self.catalogue.existing(db)?;
+        files::checkpoint_wal(&self.pool.watermarks.path(id), true).map_err(|error| failed(&error))
+    }
 }
 
 impl Overlay {
-    /// Like [`Readers::overlay`], if an idle connection can be reused. Does not block.
-    #[must_use]
-    pub fn reuse(
-        readers: &Readers,
-        db: &DatabaseName,
-        foreign_keys: bool,
-        counters: Counters,
-        execution: u32,
-    ) -> Option<Overlay> {
-        let database = readers.shared.overlays.take(readers.known_id(db)?)?;
-        Overlay::new(readers, database, db, foreign_keys, counters, execution).ok()
-    }
-
     fn new(
-        readers: &Readers,
+        overlays: &Overlays,
         database: Pooled,
         db: &DatabaseName,
         foreign_keys: bool,
@@ -178,7 +200,8 @@ impl Overlay {
             database,
             execution,
             slice,
-            readers: readers.clone(),
+            catalogue: Arc::clone(&overlays.catalogue),
+            activity: Arc::clone(&overlays.activity),
             db: db.clone(),
             transaction: Transaction { began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
@@ -291,7 +314,7 @@ impl Overlay {
         {
             return None;
         }
-        NameReader(&self.readers).known_origin(&self.db).filter(|origin| *origin == self.origin())?;
+        self.catalogue.known_origin(&self.db).filter(|origin| *origin == self.origin())?;
         let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
         (!self.is_interrupted).then_some(step)
     }
@@ -414,7 +437,7 @@ impl Overlay {
     /// Prepares for the next statement, unless the database has lost its name. An interrupt rolls back SQLite's transaction, so after
     /// one this repeats everything on the same snapshot.
     fn resume(&mut self, time_max: Duration) -> Result<(), Rejection> {
-        if NameReader(&self.readers).origin(&self.db)? != Some(self.origin()) {
+        if self.catalogue.origin(&self.db)? != Some(self.origin()) {
             return Err(transaction::name_lost());
         }
         if !std::mem::take(&mut self.is_interrupted) {
@@ -492,7 +515,7 @@ impl Overlay {
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
         self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
-        self.readers.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
+        self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
         match outcome {
             _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },

@@ -1,13 +1,17 @@
 //! Reads a database's change feed, see [`crate::database::changes`].
 
+use std::sync::Arc;
+
 use d3b::position::{Position, PositionOffset};
-use d3b::{Code, DatabaseName, Rejection, Slot};
+use d3b::sink::SinkBacklog;
+use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::reservation::Reservation;
-use rusqlite::Row;
+use rusqlite::{OptionalExtension as _, Row};
 
 use super::pool::connection::ReadConnection;
-use super::{CancelToken, Readers};
+use super::{CancelToken, CatalogueReader, CommitProgress, deadline};
+use crate::catalogue::not_found;
 use crate::database::changes::changed_rows::Changes;
 
 /// The distance between milestones, see [`milestone`].
@@ -37,7 +41,21 @@ pub struct ChangedEntry {
     pub changes: Changes,
 }
 
-impl Readers {
+/// The next changes for a sink.
+#[derive(Debug)]
+pub struct SinkPage {
+    /// Set if some undelivered changes are no longer retained: the slot after which the change feed is complete.
+    pub gap: Option<Slot>,
+    pub page: ChangesPage,
+}
+
+/// Reads change feeds, for subscribers and sinks.
+pub struct ChangeFeeds {
+    pub(crate) catalogue: Arc<CatalogueReader>,
+    pub(crate) progress: Arc<CommitProgress>,
+}
+
+impl ChangeFeeds {
     /// Reads a page of the change feed, starting at slot `from`. The page ends once it uses about `bytes_max` bytes of
     /// memory.
     ///
@@ -45,20 +63,77 @@ impl Readers {
     ///
     /// Returns `db-not-found`; `precondition` if the change feed is disabled; `slot-compacted` if `from` is no longer
     /// retained; or `overloaded` if the client's reads hold too much memory.
-    pub fn changes(
+    pub fn page(
         &self,
         db: &DatabaseName,
         from: Slot,
         bytes_max: usize,
         token: &CancelToken,
     ) -> Result<ChangesPage, Rejection> {
-        let applied = self.progress().committed(db);
-        let id = self.existing(db)?;
-        self.on_database(id, token.deadline(), |connection| {
+        let applied = self.progress.committed(db);
+        self.catalogue.read_database(db, token.deadline(), |connection| {
             connection.snapshot(|connection| {
                 let applied = connection.state()?.0.max(applied);
                 check(connection, db, from, applied)?;
                 read(connection, from, applied, bytes_max, token.reservation())
+            })
+        })
+    }
+
+    /// Reads a page of the change feed, starting at `from` or at the first retained change. The page ends after about
+    /// `bytes_max` bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found` if `db` no longer refers to database `id`, or `precondition` if its change feed is
+    /// disabled.
+    pub fn sink_page(
+        &self,
+        db: &DatabaseName,
+        id: DatabaseId,
+        from: Slot,
+        bytes_max: usize,
+    ) -> Result<SinkPage, Rejection> {
+        let committed = self.progress.committed(db);
+        self.with_change_feed(db, id, from, |connection, first| {
+            let page =
+                read(connection, first, connection.state()?.0.max(committed), bytes_max, Reservation::default())?;
+            Ok(SinkPage { gap: (first > from).then(|| first.previous()), page })
+        })
+    }
+
+    /// Measures the retained changes starting at `from`. Reads only two rows, regardless of the backlog size.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::sink_page`].
+    pub fn backlog(&self, db: &DatabaseName, id: DatabaseId, from: Slot) -> Result<SinkBacklog, Rejection> {
+        let sql = "/*d3b*/SELECT (SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1) \
+                   - (SELECT total FROM sqlite_d3b_changes WHERE slot < ?1 ORDER BY slot DESC LIMIT 1), time_ms \
+                   FROM sqlite_d3b_changes WHERE slot >= ?1 ORDER BY slot LIMIT 1";
+        let backlog = |row: &Row<'_>| Ok(SinkBacklog { bytes: row.get(0)?, since_ms: row.get(1)? });
+        self.with_change_feed(db, id, from, |connection, first| {
+            Ok(connection.own(sql)?.query_row([first.0], backlog).optional()?.unwrap_or_default())
+        })
+    }
+
+    /// Runs `read` on a snapshot of a database, passing the first retained slot at or after `from`.
+    fn with_change_feed<T>(
+        &self,
+        db: &DatabaseName,
+        id: DatabaseId,
+        from: Slot,
+        read: impl FnOnce(&ReadConnection, Slot) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        self.catalogue.read_database(db, deadline(), |connection| {
+            if connection.id != id {
+                return Err(not_found(db).into());
+            }
+            connection.snapshot(|connection| {
+                let sql = "/*d3b*/SELECT coalesce(min(slot), 0) FROM sqlite_d3b_changes";
+                let first = from.max(Slot(connection.own(sql)?.query_row([], |row| row.get(0))?).next());
+                check(connection, db, first, first)?;
+                read(connection, first)
             })
         })
     }

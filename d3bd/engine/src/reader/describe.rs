@@ -1,19 +1,23 @@
 //! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
+use std::sync::Arc;
+use std::time::Instant;
+
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
-use d3b::entry::RecordedState;
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
+use super::activity::Activity;
 use super::pool::connection::ReadConnection;
-use super::{CancelToken, Readers, deadline, timed_out};
-use crate::catalogue::{live_ids_after, not_found};
-use crate::database;
+use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_out};
+use crate::catalogue::not_found;
+use crate::catalogue::quotas::CurrentQuotas;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests;
+use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::summary::Summary;
 use crate::database::storage::watermarks::Watermark;
 
@@ -46,56 +50,16 @@ pub struct StoredRequest {
     pub outcome: Outcome,
 }
 
-/// Reads database metadata: tables, media files and idempotency keys.
-#[derive(Debug)]
-pub struct Describer<'r>(pub(super) &'r Readers);
-
-impl Readers {
-    #[must_use]
-    pub fn describe(&self) -> Describer<'_> {
-        Describer(self)
-    }
-
-    /// Returns the IDs of all databases, including the catalogue.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn ids(&self) -> Result<Vec<DatabaseId>, Rejection> {
-        Ok(std::iter::once(DatabaseId::catalogue()).chain(self.describe().ids_after(None, u32::MAX)?).collect())
-    }
-
-    /// The name of an existing database.
-    pub(crate) fn name_of(&self, id: DatabaseId) -> Result<Option<String>, Rejection> {
-        if id == DatabaseId::catalogue() {
-            return Ok(Some(DatabaseName::catalogue().to_string()));
-        }
-        self.on_catalogue(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT name FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL")?
-                .query_row([id.to_string()], |row| row.get(0))
-                .optional()
-        })
-    }
+/// Reads database metadata: listings, usage, schemas, media files and idempotency keys.
+pub struct Describer {
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) catalogue: Arc<CatalogueReader>,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) warnings: Arc<IntegrityWarnings>,
+    pub(crate) outcomes: Arc<LastOutcomes>,
 }
 
-impl Describer<'_> {
-    /// Returns the next `limit` IDs after `after`, in order. The catalogue is not included.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn ids_after(&self, after: Option<DatabaseId>, limit: u32) -> Result<Vec<DatabaseId>, Rejection> {
-        self.0.on_catalogue(|catalogue| live_ids_after(|sql| catalogue.own(sql), after, limit))
-    }
-
-    /// The name of a database and the slot of its last committed write, if both are known.
-    #[must_use]
-    pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {
-        let name = DatabaseName::new(self.0.name_of(id).ok()??).ok()?;
-        Some((name, self.0.watermarks.get(id).ok()??.slot))
-    }
-
+impl Describer {
     /// Lists the selected databases, ordered by name. Only databases without a [`Summary`] are opened.
     ///
     /// # Errors
@@ -114,7 +78,7 @@ impl Describer<'_> {
              LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
              WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 AND {scope} ORDER BY t.name LIMIT ?3"
         );
-        let mut rows = self.0.on_catalogue(|catalogue| {
+        let mut rows = self.catalogue.read(|catalogue| {
             catalogue
                 .own(&sql)?
                 .query_map(params![page.after, page.find, limit, only], |row| {
@@ -140,7 +104,7 @@ impl Describer<'_> {
                 // It was dropped after the catalogue was read, or its file is still being built.
                 Err(rejection) if rejection.code == Code::DatabaseNotFound => {
                     let Ok(name) = DatabaseName::new(info.name.clone()) else { continue };
-                    databases.extend(self.0.resolve(&name)?.map(|_| info));
+                    databases.extend(self.catalogue.resolve(&name)?.map(|_| info));
                 }
                 Err(rejection) if rejection.code == Code::Overloaded => return Err(rejection),
                 // An unreadable database is listed with its catalogue metadata only.
@@ -152,26 +116,12 @@ impl Describer<'_> {
 
     /// Returns the committed state of a database with its summary. `stored` is its watermark in the catalogue.
     fn summarized(&self, id: DatabaseId, stored: Option<Watermark>) -> Result<Watermark, Rejection> {
-        let watermarks = &self.0.watermarks;
+        let watermarks = &self.pool.watermarks;
         let known = watermarks.get_or(id, stored).filter(|watermark| watermark.summary.is_some());
-        let is_served = self.0.fenced(id).is_none();
+        let is_served = self.pool.fenced(id).is_none();
         let found = if is_served { known.or_else(|| watermarks.summarize(id).ok()) } else { None };
         // The pool classifies errors, and decides whether a fenced database may be read.
-        found.map_or_else(|| self.0.on_database(id, deadline(), read_summary), Ok)
-    }
-
-    /// Returns the slot since which the database currently named `db` has had that name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
-        self.0.on_catalogue(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
-                .query_row([db], |row| row.get(0).map(Slot))
-                .optional()
-        })
+        found.map_or_else(|| self.pool.read(id, deadline(), read_summary), Ok)
     }
 
     /// Describes one database.
@@ -180,8 +130,8 @@ impl Describer<'_> {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
-        let id = self.0.existing(db)?;
-        let info = self.0.on_catalogue(|catalogue| {
+        let id = self.catalogue.existing(db)?;
+        let info = self.catalogue.read(|catalogue| {
             catalogue
                 .own("/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?")?
                 .query_row([db.as_str()], info_of)
@@ -189,11 +139,13 @@ impl Describer<'_> {
         })?;
         let info = match info {
             Some(info) => info,
-            None if db.is_catalogue() => new_info(db.as_str().to_owned(), id.to_string(), String::new(), String::new()),
+            None if db.is_catalogue() => {
+                DatabaseInfo { name: db.to_string(), id: id.to_string(), ..DatabaseInfo::default() }
+            }
             None => return Err(not_found(db)),
         };
-        let complaint = self.0.warnings().of(id);
-        let info = complete(info, self.0.on_database(id, deadline(), read_summary)?);
+        let complaint = self.warnings.of(id);
+        let info = complete(info, self.pool.read(id, deadline(), read_summary)?);
         Ok(DatabaseInfo { complaint, ..info })
     }
 
@@ -203,9 +155,9 @@ impl Describer<'_> {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
-        let id = self.0.existing(db)?;
-        self.0.on_database(id, token.deadline(), |_| {
-            let probe = connection::open_probe(&database::path(self.0.directory(), id))?;
+        let id = self.catalogue.existing(db)?;
+        self.pool.read(id, token.deadline(), |_| {
+            let probe = connection::open_probe(&self.pool.watermarks.path(id))?;
             Ok(token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?)
         })
     }
@@ -216,7 +168,7 @@ impl Describer<'_> {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn settings(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseSettings, Rejection> {
-        self.0.on_database(self.0.existing(db)?, token.deadline(), |connection| {
+        self.catalogue.read_database(db, token.deadline(), |connection| {
             let mut read = connection.own("/*d3b*/SELECT concurrent FROM sqlite_d3b_state")?;
             Ok(DatabaseSettings { begin_concurrent: read.query_row([], |row| row.get(0))? })
         })
@@ -228,7 +180,7 @@ impl Describer<'_> {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn schema(&self, db: &DatabaseName) -> Result<Schema, Rejection> {
-        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
+        self.catalogue.read_database(db, deadline(), |connection| {
             let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_schema \
                        WHERE substr(tbl_name, 1, 11) <> 'sqlite_d3b_' ORDER BY rowid";
             let object = |row: &Row<'_>| {
@@ -245,7 +197,7 @@ impl Describer<'_> {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
-        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
+        self.catalogue.read_database(db, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
             Ok(connection.own(sql)?.query_row([file_id.as_str()], |row| media_of(row, connection.id)).optional()?)
         })
@@ -258,7 +210,7 @@ impl Describer<'_> {
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn media_list(&self, db: &DatabaseName, after: Option<&str>, limit: u32) -> Result<MediaList, Rejection> {
         let limit = limit.clamp(1, MEDIA_PAGE_MAX);
-        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
+        self.catalogue.read_database(db, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id > ? \
                        ORDER BY file_id LIMIT ?";
             let mut media: Vec<MediaInfo> = connection
@@ -319,7 +271,7 @@ impl Describer<'_> {
     ///
     /// Fails if a database cannot be read.
     pub fn outcome_at(&self, db: &DatabaseName, slot: Slot) -> Result<Option<(String, Fingerprint)>, Rejection> {
-        if let Some((code, state)) = self.0.shared.outcomes.at(slot) {
+        if let Some((code, state)) = self.outcomes.at(slot) {
             return Ok(Some((code.to_owned(), Fingerprint(state.fingerprint))));
         }
         self.find_request(db, |connection, _| {
@@ -328,10 +280,34 @@ impl Describer<'_> {
         })
     }
 
-    /// Returns the state that the entry at a slot produced, if this process has executed it recently. Does not block.
+    /// Fills in the quota and activity of each database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn complete(&self, databases: &mut [DatabaseInfo]) -> Result<(), Rejection> {
+        self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
+            catalogue.snapshot(|catalogue| {
+                let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
+                for info in databases.iter_mut().filter(|info| info.name != DatabaseName::CATALOGUE) {
+                    info.usage.quota = quotas.of(&info.name)?.0;
+                    info.usage = info.id.parse().map_or(info.usage, |id| self.with_activity(id, info.usage));
+                }
+                Ok(())
+            })
+        })
+    }
+
+    /// Returns the few databases that have recently used the most CPU time. Only their activity is filled in.
     #[must_use]
-    pub fn recorded(&self, slot: Slot) -> Option<RecordedState> {
-        self.0.shared.outcomes.at(slot).map(|(_, state)| state)
+    pub fn busiest(&self) -> Vec<(DatabaseName, Usage)> {
+        let describe = |id| Some((self.catalogue.name_of(id)?, self.with_activity(id, Usage::default())));
+        self.activity.busiest(Instant::now()).into_iter().filter_map(describe).collect()
+    }
+
+    fn with_activity(&self, id: DatabaseId, usage: Usage) -> Usage {
+        let counts = self.activity.of(id);
+        Usage { reads: counts.reads, writes: counts.writes, cpu_us: counts.cpu_ns / 1_000, ..usage }
     }
 
     /// Looks for a request in a database, then in the catalogue.
@@ -340,8 +316,8 @@ impl Describer<'_> {
         db: &DatabaseName,
         find: impl Fn(&ReadConnection, DatabaseId) -> Result<Option<T>, OperationError>,
     ) -> Result<Option<T>, Rejection> {
-        for id in [self.0.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
-            let found = self.0.on_database(id, deadline(), |connection| find(connection, id))?;
+        for id in [self.catalogue.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
+            let found = self.pool.read(id, deadline(), |connection| find(connection, id))?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -366,28 +342,16 @@ fn complete(info: DatabaseInfo, watermark: Watermark) -> DatabaseInfo {
     DatabaseInfo { size, slot: slot.0, position, fingerprint: fingerprint.to_string(), media, usage, ..info }
 }
 
-/// Builds a [`DatabaseInfo`] from catalogue metadata only.
-fn new_info(name: String, id: String, owner: String, created: String) -> DatabaseInfo {
-    DatabaseInfo {
-        name,
-        id,
-        owner,
-        created,
-        size: 0,
-        slot: 0,
-        position: 0,
-        fingerprint: String::new(),
-        media: 0,
-        usage: Usage::default(),
-        complaint: None,
-        missing: Vec::new(),
-    }
-}
-
 /// Reads a row with the columns name, id, owner and created.
 fn info_of(row: &Row<'_>) -> rusqlite::Result<DatabaseInfo> {
     let text = |column| Ok::<_, rusqlite::Error>(row.get::<_, Option<String>>(column)?.unwrap_or_default());
-    Ok(new_info(row.get(0)?, text(1)?, text(2)?, row.get(3)?))
+    Ok(DatabaseInfo {
+        name: row.get(0)?,
+        id: text(1)?,
+        owner: text(2)?,
+        created: row.get(3)?,
+        ..DatabaseInfo::default()
+    })
 }
 
 fn media_of(row: &Row<'_>, database: DatabaseId) -> rusqlite::Result<(MediaInfo, Digest)> {

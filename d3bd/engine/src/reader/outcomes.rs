@@ -14,10 +14,11 @@ const OUTCOMES_MAX: usize = 16_384;
 
 /// The outcome code and resulting state, by slot.
 #[derive(Default)]
-pub(super) struct LastOutcomes(Mutex<BTreeMap<Slot, (&'static str, RecordedState)>>);
+pub struct LastOutcomes(Mutex<BTreeMap<Slot, (&'static str, RecordedState)>>);
 
 impl LastOutcomes {
-    pub fn add(&self, results: &[Applied]) {
+    /// Call it before the slots are published.
+    pub(crate) fn add(&self, results: &[Applied]) {
         let mut outcomes = lock(&self.0);
         for applied in results {
             if let (Some(outcome), Some(state)) = (&applied.outcome, applied.state()) {
@@ -29,7 +30,13 @@ impl LastOutcomes {
         }
     }
 
-    pub fn at(&self, slot: Slot) -> Option<(&'static str, RecordedState)> {
+    /// Returns the state that the entry at a slot produced, if this process has executed it recently. Does not block.
+    #[must_use]
+    pub fn recorded(&self, slot: Slot) -> Option<RecordedState> {
+        self.at(slot).map(|(_, state)| state)
+    }
+
+    pub(super) fn at(&self, slot: Slot) -> Option<(&'static str, RecordedState)> {
         lock(&self.0).get(&slot).copied()
     }
 }

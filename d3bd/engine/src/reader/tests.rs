@@ -3,6 +3,7 @@
 use std::fs;
 
 use d3b::{Arguments, Code, IdempotencyKey, InsertMode, MediaChange, SinkClosed, Value, ValueRef};
+use d3b::{Rejection, RowSink, Slot, Statement};
 
 use super::*;
 use crate::tests::check_upload;
@@ -47,7 +48,7 @@ fn shop() -> (Lab, Readers) {
 
 fn query(readers: &Readers, text: &str) -> Result<(Slot, CollectedRows), Rejection> {
     let mut collected = CollectedRows::default();
-    let slot = readers.query(&name("shop"), &statement(text, vec![]), &soon(), None, &mut collected)?;
+    let slot = readers.queries.query(&name("shop"), &statement(text, vec![]), &soon(), None, &mut collected)?;
     Ok((slot, collected))
 }
 
@@ -56,7 +57,7 @@ fn read_sees_applied_entries() {
     let (mut lab, readers) = shop();
     let (slot, collected) = query(&readers, "SELECT id, x FROM t ORDER BY id").unwrap();
     assert_eq!(slot, Slot(3));
-    assert_eq!(readers.progress().queued(), Slot(3));
+    assert_eq!(readers.progress.queued(), Slot(3));
     assert_eq!(
         (collected.names, collected.types),
         (vec!["id".to_owned(), "x".to_owned()], vec!["INTEGER".to_owned(), "TEXT".to_owned()])
@@ -107,7 +108,11 @@ fn classify_sees_schema_change_from_another_connection() {
         // The idle connection loads the schema before the change.
         query(&readers, "SELECT count(*) FROM t").unwrap();
         results(&lab.one(sql("shop", &[change])));
-        assert_eq!(readers.classify(&name("shop"), &next.into(), &soon()), Ok(Kind::Write), "{next} after {change}");
+        assert_eq!(
+            readers.queries.classify(&name("shop"), &next.into(), &soon()),
+            Ok(Kind::Write),
+            "{next} after {change}"
+        );
     }
 }
 
@@ -116,17 +121,17 @@ fn no_op_ddl_is_classified_as_write() {
     let (mut lab, readers) = shop();
     let create = "CREATE TRIGGER IF NOT EXISTS keeps AFTER INSERT ON t BEGIN SELECT 1; END";
     let drop = "DROP TRIGGER IF EXISTS keeps";
-    assert_eq!(readers.classify(&name("shop"), &drop.into(), &soon()), Ok(Kind::Write));
+    assert_eq!(readers.queries.classify(&name("shop"), &drop.into(), &soon()), Ok(Kind::Write));
     results(&lab.one(sql("shop", &[create])));
     for text in [create, drop, "REINDEX", "ANALYZE t", "CREATE TABLE IF NOT EXISTS t(x)", "DROP VIEW IF EXISTS v"] {
-        assert_eq!(readers.classify(&name("shop"), &text.into(), &soon()), Ok(Kind::Write), "{text}");
+        assert_eq!(readers.queries.classify(&name("shop"), &text.into(), &soon()), Ok(Kind::Write), "{text}");
     }
 }
 
 #[test]
 fn statements_are_classified() {
     let (_lab, readers) = shop();
-    let classify = |text: &str| readers.classify(&name("shop"), &text.into(), &soon());
+    let classify = |text: &str| readers.queries.classify(&name("shop"), &text.into(), &soon());
     for text in [
         "SELECT 1",
         "-- c\nSELECT * FROM t;",
@@ -164,7 +169,7 @@ fn statements_are_classified() {
     let rejection = classify("BEGIN").unwrap_err();
     assert!(rejection.hint.unwrap().contains("batch"));
     assert_eq!(
-        readers.classify(&name("nowhere"), &"SELECT 1".into(), &soon()).unwrap_err().code,
+        readers.queries.classify(&name("nowhere"), &"SELECT 1".into(), &soon()).unwrap_err().code,
         Code::DatabaseNotFound
     );
 }
@@ -178,7 +183,7 @@ fn read_cannot_write_and_times_out() {
     let mut collected = CollectedRows::default();
     let started = Instant::now();
     let soon = CancelToken::until(started + Duration::from_millis(50));
-    let result = readers.query(&name("shop"), &statement(long, vec![]), &soon, None, &mut collected);
+    let result = readers.queries.query(&name("shop"), &statement(long, vec![]), &soon, None, &mut collected);
     assert_eq!(result.unwrap_err().code, Code::RequestTimeout);
     assert_eq!(
         query(&readers, "SELECT count(*) FROM t").unwrap().1.rows,
@@ -203,7 +208,8 @@ fn cancellation_does_not_affect_the_next_read() {
             Ok(())
         }
     }
-    let result = readers.query(&name("shop"), &statement(long, vec![]), &token, None, &mut Cancels(token.clone()));
+    let result =
+        readers.queries.query(&name("shop"), &statement(long, vec![]), &token, None, &mut Cancels(token.clone()));
     assert_eq!(result.unwrap_err().code, Code::RequestTimeout);
     token.cancel();
     assert_eq!(query(&readers, "SELECT count(*) FROM t").unwrap().1.rows, [[Value::Integer(3)]]);
@@ -213,10 +219,10 @@ fn cancellation_does_not_affect_the_next_read() {
 fn query_non_blocking(readers: &Readers, text: &str, arguments: Vec<Value>) -> Option<Vec<Vec<Value>>> {
     let statement = statement(text, arguments);
     for _ in 0..2 {
-        readers.query(&name("shop"), &statement, &soon(), None, &mut CollectedRows::default()).unwrap();
+        readers.queries.query(&name("shop"), &statement, &soon(), None, &mut CollectedRows::default()).unwrap();
     }
     let mut collected = CollectedRows::default();
-    readers.query_now(&name("shop"), &statement, &mut collected).map(|_| collected.rows)
+    readers.queries.query_now(&name("shop"), &statement, &mut collected).map(|_| collected.rows)
 }
 
 #[test]
@@ -233,6 +239,7 @@ fn only_quick_statements_run_without_blocking() {
     let point = "SELECT x FROM t WHERE id = ?";
     assert!(
         readers
+            .queries
             .query_now(&name("shop"), &statement(point, vec![Value::Integer(2)]), &mut CollectedRows::default())
             .is_none()
     );
@@ -258,7 +265,7 @@ fn only_quick_statements_run_without_blocking() {
     // After a schema change the statement must be re-prepared, which could be slow.
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD COLUMN y"])));
     let again = statement(point, vec![Value::Integer(2)]);
-    assert!(readers.query_now(&name("shop"), &again, &mut CollectedRows::default()).is_none());
+    assert!(readers.queries.query_now(&name("shop"), &again, &mut CollectedRows::default()).is_none());
 }
 
 #[test]
@@ -268,13 +275,13 @@ fn quick_read_returns_its_snapshot_slot() {
     query_non_blocking(&readers, text, vec![]).unwrap();
     for value in ["one", "two"] {
         let slot = lab.one(sql("shop", &[&format!("UPDATE t SET x = '{value}'")])).slot;
-        let mut lease = readers.shared.pool.take_idle(readers.known_id(&name("shop")).unwrap()).unwrap();
+        let mut lease = readers.pool.take_idle(readers.catalogue.known_id(&name("shop")).unwrap()).unwrap();
         for _ in 0..2 {
             let mut collected = CollectedRows::default();
-            let found = query::query_quick(
+            let found = query::run::query_quick(
                 lease.connection(),
                 &statement(text, vec![]),
-                readers.origin(&name("shop")).unwrap().1,
+                readers.catalogue.existing_origin(&name("shop")).unwrap().1,
                 100,
                 &mut collected,
             )
@@ -290,7 +297,7 @@ fn quick_read_never_uses_stale_schema() {
     let (mut lab, readers) = shop();
     let at_once = |text| {
         let mut collected = CollectedRows::default();
-        readers.query_now(&name("shop"), &statement(text, vec![]), &mut collected).map(|_| collected.names)
+        readers.queries.query_now(&name("shop"), &statement(text, vec![]), &mut collected).map(|_| collected.names)
     };
     // Both strings share one prepared statement.
     let plain = "SELECT * FROM t";
@@ -310,14 +317,14 @@ fn results_are_bounded() {
     let many =
         statement("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n", vec![]);
     let mut collected = CollectedRows::default();
-    let result = readers.query(&name("shop"), &many, &soon(), Some(100), &mut collected);
+    let result = readers.queries.query(&name("shop"), &many, &soon(), Some(100), &mut collected);
     assert_eq!(result.unwrap_err().code, Code::TooLarge);
     let mut collected = CollectedRows { rows_max: Some(10), ..CollectedRows::default() };
-    assert!(readers.query(&name("shop"), &many, &soon(), None, &mut collected).is_err());
+    assert!(readers.queries.query(&name("shop"), &many, &soon(), None, &mut collected).is_err());
     assert_eq!(collected.rows.len(), 10);
     let mut collected = CollectedRows::default();
     let arguments = Statement { arguments: Arguments::Positional(vec![]), ..statement("SELECT ?", vec![]) };
-    let result = readers.query(&name("shop"), &arguments, &soon(), None, &mut collected);
+    let result = readers.queries.query(&name("shop"), &arguments, &soon(), None, &mut collected);
     assert_eq!(result.unwrap_err().code, Code::BadRequest);
 }
 
@@ -330,23 +337,23 @@ fn databases_are_listed_and_described() {
         let change = MediaChange::Upload { file_id: file_id(id), blob, media_type: "image/jpeg".to_owned() };
         results(&lab.one(with_media(sql("shop", &[]), change)));
     }
-    let databases = readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
+    let databases = readers.metadata.databases(&DatabasePage::default(), &soon()).unwrap().databases;
     assert_eq!(databases.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["another", "shop"]);
     assert_eq!(databases[0].id, id.to_string());
-    let info = readers.describe().database(&name("shop")).unwrap();
+    let info = readers.metadata.database(&name("shop")).unwrap();
     assert_eq!(info, databases[1]);
     assert_eq!((info.owner.as_str(), info.slot, info.media), ("ann", 7, 3));
     assert_eq!((info.size % 4096, info.fingerprint.len(), info.created.as_str()), (0, 32, "2023-11-14T22:13:20.001Z"));
-    assert_eq!(readers.describe().database(&name("schemas")).unwrap().name, "schemas");
-    assert_eq!(readers.describe().database(&name("nowhere")).unwrap_err().code, Code::DatabaseNotFound);
-    let schema = readers.describe().schema(&name("shop")).unwrap();
+    assert_eq!(readers.metadata.database(&name("schemas")).unwrap().name, "schemas");
+    assert_eq!(readers.metadata.database(&name("nowhere")).unwrap_err().code, Code::DatabaseNotFound);
+    let schema = readers.metadata.schema(&name("shop")).unwrap();
     assert_eq!(schema.objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), ["t"]);
-    let (media, digest) = readers.describe().media(&name("shop"), &file_id("cat")).unwrap().unwrap();
+    let (media, digest) = readers.metadata.media(&name("shop"), &file_id("cat")).unwrap().unwrap();
     assert_eq!((media.size, media.slot, digest), (4, 5, blob.digest));
-    assert_eq!(readers.describe().media(&name("shop"), &file_id("cow")).unwrap(), None);
-    let page = readers.describe().media_list(&name("shop"), None, 2).unwrap();
+    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cow")).unwrap(), None);
+    let page = readers.metadata.media_list(&name("shop"), None, 2).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (2, Some("dog")));
-    let page = readers.describe().media_list(&name("shop"), Some("dog"), 2).unwrap();
+    let page = readers.metadata.media_list(&name("shop"), Some("dog"), 2).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (1, None));
 }
 
@@ -354,15 +361,15 @@ fn databases_are_listed_and_described() {
 fn listing_opens_no_database() {
     let (mut lab, readers) = shop();
     let (closed, _) = catalogue_result(&lab.one(create("closed")));
-    let list = || readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
+    let list = || readers.metadata.databases(&DatabasePage::default(), &soon()).unwrap().databases;
 
     // If the listing opened this database, it would fail to find it.
-    fs::remove_file(database::path(readers.directory(), closed)).unwrap();
+    fs::remove_file(readers.watermarks.path(closed)).unwrap();
     let before = list();
     assert_eq!(before.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["closed", "shop"]);
     let written = lab.one(sql("shop", &["INSERT INTO t(x) VALUES(hex(zeroblob(10000)))"]));
     let after = list();
-    assert_eq!(after, [before[0].clone(), readers.describe().database(&name("shop")).unwrap()]);
+    assert_eq!(after, [before[0].clone(), readers.metadata.database(&name("shop")).unwrap()]);
     assert!(after[1].slot == written.slot.0 && after[1].size > before[1].size, "{after:?}");
 }
 
@@ -374,7 +381,7 @@ fn databases_are_listed_in_pages() {
     }
     let list = |after: &str, find: &str, limit| {
         let page = DatabasePage { after: after.to_owned(), find: find.to_owned(), limit, ..DatabasePage::default() };
-        let list = readers.describe().databases(&page, &soon()).unwrap();
+        let list = readers.metadata.databases(&page, &soon()).unwrap();
         (list.databases.into_iter().map(|info| info.name).collect::<Vec<_>>().join(" "), list.next)
     };
     assert_eq!(list("", "", None), ("Shoes a b shop workshop".to_owned(), None));
@@ -384,7 +391,7 @@ fn databases_are_listed_in_pages() {
     assert_eq!(list("", "SHO", Some(2)), ("Shoes shop".to_owned(), Some("shop".to_owned())));
     assert_eq!(list("", "%", Some(2)), (String::new(), None));
     let only = DatabasePage { only: vec![name("b"), name("nowhere")], ..DatabasePage::default() };
-    assert_eq!(readers.describe().databases(&only, &soon()).unwrap().databases.len(), 1);
+    assert_eq!(readers.metadata.databases(&only, &soon()).unwrap().databases.len(), 1);
 }
 
 #[test]
@@ -393,16 +400,16 @@ fn requests_and_outcomes_are_found() {
     let applied = lab.one_keyed("k", sql("shop", &["DELETE FROM t WHERE id = 1"]));
     let lost = lab.one_keyed("l", sql("nowhere", &["DELETE FROM t"]));
     let key = |text| IdempotencyKey::new(text).unwrap();
-    let stored = readers.describe().request(&name("shop"), &key("k")).unwrap().unwrap();
+    let stored = readers.metadata.request(&name("shop"), &key("k")).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (applied.slot, applied.outcome));
     assert_eq!(stored.time_ms, lab.log[3].time_ms);
-    let stored = readers.describe().request(&name("nowhere"), &key("l")).unwrap().unwrap();
+    let stored = readers.metadata.request(&name("nowhere"), &key("l")).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (lost.slot, lost.outcome));
-    assert_eq!(readers.describe().request(&name("shop"), &key("never")).unwrap(), None);
-    let (code, fingerprint) = readers.describe().outcome_at(&name("shop"), applied.slot).unwrap().unwrap();
+    assert_eq!(readers.metadata.request(&name("shop"), &key("never")).unwrap(), None);
+    let (code, fingerprint) = readers.metadata.outcome_at(&name("shop"), applied.slot).unwrap().unwrap();
     assert_eq!((code.as_str(), Some(fingerprint.0)), ("ok", applied.fingerprint));
-    assert_eq!(readers.describe().outcome_at(&name("nowhere"), lost.slot).unwrap().unwrap().0, "db-not-found");
-    assert_eq!(readers.describe().outcome_at(&name("shop"), Slot(99)).unwrap(), None);
+    assert_eq!(readers.metadata.outcome_at(&name("nowhere"), lost.slot).unwrap().unwrap().0, "db-not-found");
+    assert_eq!(readers.metadata.outcome_at(&name("shop"), Slot(99)).unwrap(), None);
 }
 
 #[test]
@@ -415,13 +422,49 @@ fn reads_fail_after_database_is_dropped() {
     assert_eq!(query(&readers, "SELECT 1").err().unwrap().code, Code::DatabaseNotFound);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn no_open_file_outlives_its_database() {
+    for end in [delete("shop"), upload("shop", None, InsertMode::Replace)] {
+        let (mut lab, readers) = shop();
+        let prefix = lab.databases().canonicalize().unwrap().join(lab.id("shop").to_string());
+        let open_files = || {
+            let targets = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+            targets.filter(|target| target.to_string_lossy().starts_with(prefix.to_str().unwrap())).count()
+        };
+        let begin = || readers.overlays.begin(&name("shop"), true, Default::default(), crate::EXECUTION).unwrap();
+        let running = begin();
+        drop(begin());
+        readers
+            .queries
+            .in_snapshot(&name("shop"), &soon(), |_| {
+                query(&readers, "SELECT 1").unwrap();
+                catalogue_result(&lab.one(end));
+                lab.engine().checkpoint().unwrap();
+                Ok(())
+            })
+            .unwrap();
+        assert_ne!(open_files(), 0);
+        drop(running);
+        assert_eq!(open_files(), 0);
+    }
+}
+
+#[test]
+fn snapshot_read_fails_if_its_database_is_renamed_meanwhile() {
+    let (mut lab, readers) = shop();
+    let read =
+        readers.queries.in_snapshot(&name("shop"), &soon(), |_| Ok(lab.one(crate::tests::rename("shop", "other"))));
+    assert_eq!(read.unwrap_err().code, Code::DatabaseNotFound);
+}
+
 #[test]
 fn export_is_a_plain_sqlite_database() {
     let (mut lab, readers) = shop();
     results(&lab.one(sql("shop", &["DELETE FROM t WHERE id = 2"])));
     let to = lab.directory.path().join("export.sqlite3");
     fs::write(&to, b"").unwrap();
-    readers.export(&name("shop"), &to, &soon()).unwrap();
+    readers.images.export(&name("shop"), &to, &soon()).unwrap();
     assert_eq!(fs::read(&to).unwrap()[18..20], [1, 1], "a rollback-mode header");
     assert!(!lab.directory.path().join("export.sqlite3-wal").exists());
     check_upload(&to, &soon()).unwrap();
@@ -435,7 +478,7 @@ fn export_is_a_plain_sqlite_database() {
     catalogue_result(&lab.one(upload("copy", Some(blob), InsertMode::CreateOnly)));
     let past = CancelToken::until(Instant::now());
     let big = lab.directory.path().join("late.sqlite3");
-    assert!(readers.export(&name("nowhere"), &big, &past).is_err());
+    assert!(readers.images.export(&name("nowhere"), &big, &past).is_err());
 }
 
 #[test]
@@ -451,7 +494,7 @@ fn export_contains_no_expired_results() {
     }
     lab.catch_up(10);
     let to = lab.directory.path().join("export.sqlite3");
-    readers.export(&name("shop"), &to, &soon()).unwrap();
+    readers.images.export(&name("shop"), &to, &soon()).unwrap();
     let bytes = fs::read(&to).unwrap();
     assert!(!bytes.windows(secret.len()).any(|window| window == secret.as_bytes()));
     check_upload(&to, &soon()).unwrap();
@@ -484,16 +527,18 @@ fn many_threads_read_while_the_engine_writes() {
 #[test]
 fn read_under_an_old_name_sees_no_write_to_the_new_one() {
     let (mut lab, readers) = shop();
-    let (id, named) = readers.origin(&name("shop")).unwrap();
+    let (id, named) = readers.catalogue.existing_origin(&name("shop")).unwrap();
     let select = statement("SELECT * FROM t", vec![]);
     let read = || {
-        readers.on_database(id, soon().deadline(), |connection| {
-            query::query(connection, &select, named, None, &mut CollectedRows::default())
+        readers.pool.read(id, soon().deadline(), |connection| {
+            connection.named_snapshot(named, |connection, slot| {
+                query::run::query(connection, &select, slot, None, &mut CollectedRows::default())
+            })
         })
     };
     read().unwrap();
     lab.one(crate::tests::rename("shop", "store"));
     results(&lab.one(sql("store", &["INSERT INTO t(x) VALUES('secret')"])));
     assert_eq!(read().unwrap_err().code, Code::DatabaseNotFound);
-    readers.query(&name("store"), &select, &soon(), None, &mut CollectedRows::default()).unwrap();
+    readers.queries.query(&name("store"), &select, &soon(), None, &mut CollectedRows::default()).unwrap();
 }

@@ -63,14 +63,14 @@ pub(crate) struct Promise {
 
 /// The failure state of all databases.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
-    pub by_database: BTreeMap<DatabaseId, FailureHistory>,
+pub struct Failures {
+    pub(crate) by_database: BTreeMap<DatabaseId, FailureHistory>,
     /// Databases with a failed fsync. Their WAL may have holes on disk, so the durable mark cannot advance until a job has
     /// checkpointed and truncated it. The value says whether such a job has started since the failure.
-    pub unsynced: BTreeMap<DatabaseId, bool>,
-    pub poisoned: BTreeMap<Slot, Promise>,
+    pub(crate) unsynced: BTreeMap<DatabaseId, bool>,
+    pub(crate) poisoned: BTreeMap<Slot, Promise>,
     /// Entries that the cluster voided after they were queued.
-    pub voided: BTreeSet<Slot>,
+    pub(crate) voided: BTreeSet<Slot>,
     /// An earlier process may have applied and acknowledged the entries up to this slot.
     pub possibly_applied: Slot,
 }
@@ -90,7 +90,7 @@ impl Failures {
     }
 
     /// Passes a database's failure state to its new job.
-    pub fn prepare(&mut self, job: &mut Job) {
+    pub(crate) fn prepare(&mut self, job: &mut Job) {
         job.failures = self.by_database.get(&job.id).map_or(0, |history| history.attempts);
         if let Some(is_flushing) = self.unsynced.get_mut(&job.id) {
             *is_flushing = true;
@@ -112,12 +112,12 @@ impl Failures {
     }
 
     /// The databases that are out of service until a retry or a repair succeeds.
-    pub fn out_of_service(&self) -> impl Iterator<Item = DatabaseId> {
+    pub(crate) fn out_of_service(&self) -> impl Iterator<Item = DatabaseId> {
         let failing = self.by_database.iter().filter(|(_, history)| history.is_out_of_service());
         failing.map(|(id, _)| *id).filter(|id| *id != DatabaseId::catalogue())
     }
 
-    pub fn is_out_of_service(&self, id: DatabaseId) -> bool {
+    pub(crate) fn is_out_of_service(&self, id: DatabaseId) -> bool {
         id != DatabaseId::catalogue() && self.by_database.get(&id).is_some_and(FailureHistory::is_out_of_service)
     }
 

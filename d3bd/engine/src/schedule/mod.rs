@@ -28,14 +28,15 @@ use std::sync::atomic::Ordering;
 use d3b::entry::Applied;
 use d3b::fair_share::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot, mutant};
+use d3b_sqlite::checksum;
 use foldhash::HashMap;
 
-use crate::Options;
 use crate::catalogue::file_task::TaskKind;
 use crate::database::storage::files::fenced_rejection;
-use crate::error::{ApplyError, Corruption, DatabaseError, FailureKind, Fatal};
+use crate::error::{ApplyError, Corruption, CorruptionKind, DatabaseError, FailureKind, Fatal};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;
+use crate::{Blobs, Options};
 use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
@@ -80,18 +81,18 @@ pub enum ReplayScope {
 }
 
 /// The records of all active databases, with indexes over them.
-pub(crate) struct Scheduler {
-    pub options: Options,
-    pub scope: ReplayScope,
-    directory: Arc<Path>,
-    readers: Readers,
+pub struct Scheduler {
+    pub(crate) options: Options,
+    pub(crate) scope: ReplayScope,
+    pub(crate) directory: Arc<Path>,
+    pub(crate) readers: Readers,
     /// The databases that are open, have entries, or are under repair.
     records: HashMap<DatabaseId, DatabaseRecord>,
     /// The databases that this replica has fenced as corrupt, each with the reason.
-    pub fenced: BTreeMap<DatabaseId, Corruption>,
+    pub(crate) fenced: BTreeMap<DatabaseId, Corruption>,
     pub failures: Failures,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
-    pub without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
+    pub(crate) without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
     /// The records that are [`RecordState::Ready`], oldest first.
     ready: VecDeque<DatabaseId>,
     /// The running jobs, each with the client and slot of the first entry it executes.
@@ -105,11 +106,13 @@ pub(crate) struct Scheduler {
     /// The non-deferred entries that have no result yet.
     awaited: BTreeSet<Slot>,
     /// The results since the last [`Scheduler::publish`].
-    pub results: Vec<Applied>,
+    pub(crate) results: Vec<Applied>,
     /// Approximate memory used by all queued entries, in bytes.
     bytes: usize,
     /// Every database has been requested to commit its entries up to this slot.
-    asked: Slot,
+    pub(crate) asked: Slot,
+    /// Slot of the last queued entry.
+    pub(crate) queued: Slot,
     /// The log time of the newest entry, in milliseconds.
     now_ms: u64,
     /// Number of finished jobs.
@@ -119,7 +122,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub fn new(directory: &Path, options: Options, readers: Readers) -> Scheduler {
+    pub(crate) fn new(directory: &Path, options: Options, readers: Readers) -> Scheduler {
         Scheduler {
             options,
             scope: ReplayScope::All,
@@ -138,18 +141,19 @@ impl Scheduler {
             results: Vec::new(),
             bytes: 0,
             asked: Slot::ZERO,
+            queued: Slot::ZERO,
             now_ms: 0,
             jobs: 0,
             unused: 0..0,
         }
     }
 
-    pub fn record(&self, id: DatabaseId) -> Option<&DatabaseRecord> {
+    pub(crate) fn record(&self, id: DatabaseId) -> Option<&DatabaseRecord> {
         self.records.get(&id)
     }
 
     /// Modifies a record and updates the indexes. Every record mutation goes through here.
-    pub fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
+    pub(crate) fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
         let record = self.records.entry(id).or_default();
         let first = record.first();
         let bytes = record.bytes;
@@ -196,7 +200,7 @@ impl Scheduler {
     }
 
     /// Appends an entry to a database's queue, unless the database is out of scope.
-    pub fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
+    pub(crate) fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
         let is_catalogue = id == DatabaseId::catalogue();
         let is_in_scope = match &self.scope {
             ReplayScope::All => true,
@@ -235,7 +239,7 @@ impl Scheduler {
     }
 
     /// Schedules a job that commits a database's entries, and applies it eagerly for [`EAGER_AFTER_READ_MS`].
-    pub fn request_flush(&mut self, id: DatabaseId) {
+    pub(crate) fn request_flush(&mut self, id: DatabaseId) {
         let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
         self.change(id, |record| {
             record.eager_until_ms = record.eager_until_ms.max(until_ms);
@@ -244,18 +248,63 @@ impl Scheduler {
         });
     }
 
-    /// Schedules jobs that commit the entries of all databases up to a slot.
-    pub fn request_flush_all(&mut self, upto: Slot) {
-        self.asked = self.asked.max(upto);
+    /// Marks a database's running job as slow. Stale reads and checkpoints do not wait for it.
+    pub fn set_slow(&mut self, id: DatabaseId) {
+        self.change(id, DatabaseRecord::set_slow);
     }
 
-    /// Schedules jobs that close the databases that had no job since the last call.
+    /// Resumes the databases whose blob has arrived or whose backoff has expired. Call it frequently while any are
+    /// waiting.
+    pub fn retry(&mut self, blobs: &dyn Blobs) {
+        let arrived = self.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
+        for id in arrived.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.change(id, |record| record.state = RecordState::Idle);
+        }
+        self.retry_suspended(false);
+    }
+
+    /// The databases that this replica has fenced as corrupt, each with the reason.
+    #[must_use]
+    pub fn corrupt(&self) -> &BTreeMap<DatabaseId, Corruption> {
+        &self.fenced
+    }
+
+    /// The databases that a copy from a peer could return to service: the corrupt ones, and those whose jobs keep failing.
+    #[must_use]
+    pub fn out_of_service(&self) -> BTreeSet<DatabaseId> {
+        self.corrupt().keys().copied().chain(self.failures.out_of_service()).collect()
+    }
+
+    /// Returns the in-service databases in which a checksum mismatch was detected since the last call, each with a
+    /// description. A report about the catalogue is kept for [`crate::is_corruption_reported`].
+    #[must_use]
+    pub fn take_corrupt(&self) -> Vec<(DatabaseId, Corruption)> {
+        let served = |found: checksum::Corruption| {
+            let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
+            if id == DatabaseId::catalogue() {
+                checksum::report_again(found.clone());
+            }
+            (!self.corrupt().contains_key(&id))
+                .then_some((id, Corruption { kind: CorruptionKind::Checksum, reason: found.reason }))
+        };
+        checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
+    }
+
+    /// Requests a flush of deferred work up to `upto`. Returns whether all of it is committed, ignoring slow databases.
+    pub fn request_flush_all(&mut self, upto: Slot) -> bool {
+        self.asked = self.asked.max(upto);
+        self.committed_soon(upto) == upto
+    }
+
+    /// Schedules jobs that close the databases that had no job since the last call, and closes idle read connections.
     pub fn close_unused(&mut self) {
         self.unused = self.unused.end..self.jobs;
+        self.readers.pool.close_stale();
+        self.readers.overlays.idle.close_stale();
     }
 
     /// The next job on a database other than the catalogue.
-    pub fn next_job(&mut self) -> Option<Job> {
+    pub(crate) fn next_job(&mut self) -> Option<Job> {
         let least_recently_used = || self.open.iter().find(|(_, id)| self.may_start(**id));
         if self.open.len() > self.options.connections_max
             && let Some((_, id)) = least_recently_used()
@@ -278,7 +327,7 @@ impl Scheduler {
         Some(self.start(id, ending))
     }
 
-    pub fn has_state(&self, id: DatabaseId, state: RecordState) -> bool {
+    pub(crate) fn has_state(&self, id: DatabaseId, state: RecordState) -> bool {
         self.record(id).is_some_and(|record| record.state == state)
     }
 
@@ -297,7 +346,7 @@ impl Scheduler {
     }
 
     /// Starts a job for a record.
-    pub fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
+    pub(crate) fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
         debug_assert!(!self.fenced.contains_key(&id), "a fenced database has no jobs");
         let record = &self.records[&id];
         let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
@@ -330,7 +379,7 @@ impl Scheduler {
     /// # Errors
     ///
     /// Fails if the catalogue has failed.
-    pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
+    pub(crate) fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
         assert!(self.running.iter().any(|(running, _)| *running == id), "the job was started by another engine");
         debug_assert!(job.results.is_sorted_by_key(|applied| applied.slot), "a job applies entries in slot order");
@@ -434,7 +483,7 @@ impl Scheduler {
                 tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
                 self.readers.fence(id, &reason);
                 // The file is intact, only behind.
-                self.readers.allow_degraded_reads(id);
+                self.readers.pool.allow_degraded_reads(id);
             }
             (true, false) => self.readers.forget(id),
             (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
@@ -443,7 +492,7 @@ impl Scheduler {
     }
 
     /// Clears a database's failure history, and returns it to service unless it is fenced.
-    pub fn clear_failures(&mut self, id: DatabaseId) {
+    pub(crate) fn clear_failures(&mut self, id: DatabaseId) {
         if self.failures.is_out_of_service(id) && !self.fenced.contains_key(&id) {
             tracing::info!(database = %id, "database is back in service");
             self.readers.forget(id);
@@ -452,7 +501,7 @@ impl Scheduler {
     }
 
     /// Schedules the recovery from a failed fsync.
-    pub fn set_unsynced(&mut self, id: DatabaseId) {
+    pub(crate) fn set_unsynced(&mut self, id: DatabaseId) {
         if !self.fenced.contains_key(&id) {
             self.failures.unsynced.insert(id, false);
             self.request_flush(id);
@@ -460,7 +509,7 @@ impl Scheduler {
     }
 
     /// Retries the suspended databases whose backoff has expired, or all of them.
-    pub fn retry_suspended(&mut self, all: bool) {
+    pub(crate) fn retry_suspended(&mut self, all: bool) {
         let is_suspended = |id: &DatabaseId| self.has_state(*id, RecordState::Suspended);
         let due =
             self.failures.by_database.iter().filter(|(id, history)| is_suspended(id) && (all || history.is_due()));
@@ -471,7 +520,7 @@ impl Scheduler {
     }
 
     /// Gives up on a failing database that has been replaced or dropped.
-    pub fn discard_if_failing(&mut self, id: DatabaseId) {
+    pub(crate) fn discard_if_failing(&mut self, id: DatabaseId) {
         if !self.has_state(id, RecordState::Abandoned) && !self.has_state(id, RecordState::Suspended) {
             return;
         }
@@ -488,7 +537,7 @@ impl Scheduler {
     }
 
     /// Stops serving a corrupt database. Its entries are rejected until a repair starts.
-    pub fn fence(&mut self, id: DatabaseId, corruption: Corruption) {
+    pub(crate) fn fence(&mut self, id: DatabaseId, corruption: Corruption) {
         tracing::error!(database = %id, reason = corruption.reason, "database is corrupt; taking it out of service on this replica");
         self.readers.fence(id, &corruption.reason);
         self.fenced.entry(id).or_insert(corruption);
@@ -502,7 +551,7 @@ impl Scheduler {
     }
 
     /// Ends a database's repair, if any. If it is still fenced, the held-back entries are rejected.
-    pub fn end_repair(&mut self, id: DatabaseId) {
+    pub(crate) fn end_repair(&mut self, id: DatabaseId) {
         self.change(id, |record| {
             if let RecordState::Repairing { .. } = record.state {
                 record.state = RecordState::Idle;
@@ -513,7 +562,7 @@ impl Scheduler {
 
     /// Whether the queues can accept another entry. They may only grow long because of a slow database, which must not
     /// block the others. When they are full, repairs are abandoned.
-    pub fn has_capacity(&mut self) -> bool {
+    pub(crate) fn has_capacity(&mut self) -> bool {
         if self.bytes >= QUEUED_BYTES_MAX {
             // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
             let is_large = |id: &DatabaseId| self.record(*id).is_some_and(|it| it.bytes >= QUEUED_BYTES_MAX / 2);
@@ -531,18 +580,18 @@ impl Scheduler {
     }
 
     /// The slot up to which the records selected by `counts` are committed, capped at `last`.
-    pub fn committed(&self, last: Slot, counts: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
+    pub(crate) fn committed(&self, last: Slot, counts: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
         let first = self.uncommitted.range(..=last).find(|(_, id)| counts(**id, &self.records[id]));
         first.map_or(last, |(first, _)| first.previous())
     }
 
     /// Like [`Scheduler::committed`], for the records that can commit soon.
-    pub fn committed_soon(&self, last: Slot) -> Slot {
+    pub(crate) fn committed_soon(&self, last: Slot) -> Slot {
         self.committed(last, |id, record| !record.is_long_running() && (record.is_running() || self.may_start(id)))
     }
 
     /// The slot up to which every entry has a result or was deferred, capped at `last`.
-    pub fn applied(&self, last: Slot) -> Slot {
+    pub(crate) fn applied(&self, last: Slot) -> Slot {
         self.awaited.first().map_or(last, |first| first.previous())
     }
 
@@ -563,10 +612,10 @@ impl Scheduler {
 
     /// Publishes commit progress to readers and returns the new results in slot order. Every entry up to `reported`
     /// must have been routed to its record.
-    pub fn publish(&mut self, reported: Slot) -> Vec<Applied> {
+    pub(crate) fn publish(&mut self, reported: Slot) -> Vec<Applied> {
         let mut results = std::mem::take(&mut self.results);
         results.sort_unstable_by_key(|applied| applied.slot);
-        self.readers.add_outcomes(&results);
+        self.readers.outcomes.add(&results);
         if !self.failures.poisoned.is_empty() {
             self.failures.poisoned.retain(|slot, _| results.binary_search_by_key(slot, |it| it.slot).is_err());
         }
@@ -578,7 +627,7 @@ impl Scheduler {
             soon: self.committed_soon(reported),
             is_crowded: self.bytes >= CROWDED_BYTES,
         };
-        self.readers.progress().publish(overview, |lags| {
+        self.readers.progress.publish(overview, |lags| {
             for id in self.changed.drain(..) {
                 let record = self.records.get_mut(&id).expect("only this loop removes records");
                 record.is_changed = false;

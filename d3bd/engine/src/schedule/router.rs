@@ -81,7 +81,7 @@ impl Router {
         let mut entry = QueuedEntry::new(chosen, command);
         entry.auth_failure = self.revoked.authorize(&self.catalogue, entry.entry())?;
         let name = entry.operation().database();
-        let progress = scheduler.readers.progress();
+        let progress = &scheduler.readers.progress;
         progress.note_entry(&name, slot);
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
@@ -163,19 +163,10 @@ impl Router {
         self.was_last = true;
         // A barrier is the last entry in the queue.
         self.barrier = self.barrier.filter(|_| first.is_some());
-        scheduler.readers.catalogue_changed(self.revoked.changed != work.revoked.changed);
+        scheduler.readers.catalogue.invalidate(self.revoked.changed != work.revoked.changed);
         self.revoked.changed = work.revoked.changed;
         self.quotas = QuotaCache::default();
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
-    }
-
-    /// See [`Handovers::advance`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if a catalogue query fails.
-    pub fn advance_handovers(&mut self, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
-        self.handovers.advance(&self.catalogue, scheduler)
     }
 
     /// Returns the databases replaced or dropped after `slot` whose files still exist but are not needed by any task.

@@ -15,7 +15,7 @@ fn keep(lab: &mut Lab, keep: bool) -> Applied {
 }
 
 fn page(lab: &mut Lab, from: Slot) -> Result<crate::reader::ChangesPage, Rejection> {
-    lab.engine().readers().changes(&name("shop"), from, usize::MAX, &soon())
+    lab.engine().readers().feeds.page(&name("shop"), from, usize::MAX, &soon())
 }
 
 /// The last entry's changes, formatted like `t: - [1] + [2]`.
@@ -107,7 +107,7 @@ fn omits_rolled_back_changes() {
         // SQLite 3.54.1 failed this statement without rolling it back.
         ("DELETE FROM code WHERE id = '03'", vec![r#"code: - [Text("03")] + []"#.to_owned()]),
     ] {
-        let overlay = lab.engine().readers().overlay(&name("shop"), true, d3b::Counters::default(), EXECUTION);
+        let overlay = lab.engine().readers().overlays.begin(&name("shop"), true, d3b::Counters::default(), EXECUTION);
         let mut overlay = overlay.unwrap();
         for text in [text, "INSERT INTO t(x) VALUES(NULL)"] {
             let step = overlay.run(
@@ -148,7 +148,7 @@ fn records_column_names_at_time_of_change() {
     assert!(changes.schema);
     assert_eq!(columns_of(&changes, 0), "a=Integer(1) s=Integer(2)");
     assert_eq!(columns_of(&changes, 1), "b=Integer(2) s=Integer(3) c=Integer(3)");
-    let overlay = lab.engine().readers().overlay(&name("shop"), true, d3b::Counters::default(), EXECUTION);
+    let overlay = lab.engine().readers().overlays.begin(&name("shop"), true, d3b::Counters::default(), EXECUTION);
     let mut overlay = overlay.unwrap();
     for text in [
         "SAVEPOINT s",
@@ -209,7 +209,7 @@ struct Mirror {
 impl Mirror {
     /// Applies the changes since the last call. Returns their count, or `None` if the tables had to be reread.
     fn follow(&mut self, lab: &mut Lab, db: &str) -> Option<usize> {
-        let page = lab.engine().readers().changes(&name(db), self.next, usize::MAX, &soon());
+        let page = lab.engine().readers().feeds.page(&name(db), self.next, usize::MAX, &soon());
         let rows = |entry: &crate::reader::ChangedEntry| entry.changes.rows.clone();
         let mut followed = None;
         if let Ok(page) = &page
@@ -262,7 +262,7 @@ impl Mirror {
 
 /// Reads all non-empty ordinary tables.
 fn read(lab: &mut Lab, db: &str) -> HashMap<String, Vec<String>> {
-    let id = lab.engine().readers().existing(&name(db)).unwrap();
+    let id = lab.engine().readers().catalogue.existing(&name(db)).unwrap();
     let path = lab.databases().join(format!("{id}.sqlite3"));
     let connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
     let sql = "SELECT l.name, group_concat('\"' || replace(x.name, '\"', '\"\"') || '\"') FROM pragma_table_list AS l, \

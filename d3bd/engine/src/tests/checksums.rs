@@ -52,7 +52,7 @@ fn bit_flip_fences_database_without_changing_outcomes() {
                 check_code(applied, Code::DatabaseFenced);
             }
         }
-        assert!(lab.engine().corrupt().contains_key(&id), "page {page}");
+        assert!(lab.engine().scheduler.corrupt().contains_key(&id), "page {page}");
     }
 }
 
@@ -64,11 +64,13 @@ fn bit_flip_is_reported_and_never_copied() {
     for page in 0..pages {
         corrupt_file(&mut lab, id, |bytes| bytes[page * 4096 + 4095] ^= 1);
         let readers = lab.engine().readers();
-        let rejected = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
+        let rejected = readers.images.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
         assert_eq!(rejected.unwrap_err().code, Code::DatabaseFenced, "page {page}");
-        let copied = readers.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
+        let copied =
+            readers.images.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
         assert!(matches!(copied, Err(crate::DatabaseError::Corrupt(_))), "page {page}: {copied:?}");
-        let reported: Vec<_> = lab.engine().take_corrupt().into_iter().map(|(id, it)| (id, it.reason)).collect();
+        let reported: Vec<_> =
+            lab.engine().scheduler.take_corrupt().into_iter().map(|(id, it)| (id, it.reason)).collect();
         assert_eq!(reported, [(id, format!("checksum mismatch in page {}", page + 1))]);
         drop(readers);
         lab.engine = None;
@@ -93,7 +95,7 @@ fn uploads_of_every_page_size_are_covered() {
         let (id, _) = shop_path(&mut lab);
         let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
         let download = lab.directory.path().join("download");
-        lab.engine().readers().export(&name("shop"), &download, &token).unwrap();
+        lab.engine().readers().images.export(&name("shop"), &download, &token).unwrap();
         crate::checksum::VerifiedFile::open(&download).unwrap().read_all(&mut |_| Ok(())).unwrap();
         corrupt_file(&mut lab, id, |bytes| {
             let at = bytes.windows(8).position(|window| window == b"precious").unwrap();

@@ -133,7 +133,7 @@ fn recovers_from_crash_at_any_write() {
         check_outcomes(&lab.pull(7).applied, &expected);
         d3b_sqlite::testing::fail_writes_after(Some(writes));
         let result = lab.try_pull(12);
-        let crashed = result.is_err() || lab.engine().load().suspended > 0;
+        let crashed = result.is_err() || lab.engine().scheduler.load().suspended > 0;
         lab.engine = None;
         d3b_sqlite::testing::fail_writes_after(None);
         check_outcomes(&result.map_or(Vec::new(), |progress| progress.applied), &expected);
@@ -267,18 +267,18 @@ fn durable_mark_waits_for_unsynced_entries_of_earlier_process() {
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
     lab.engine().checkpoint().unwrap();
-    assert!(!lab.engine().dirty.contains_key(&id));
+    assert!(!lab.engine().checkpointer.dirty.contains_key(&id));
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
-    assert!(lab.engine().dirty.contains_key(&id));
+    assert!(lab.engine().checkpointer.dirty.contains_key(&id));
     // Only the process is killed, not the machine: the entry is in the WAL but not synced.
     lab.restart();
     lab.catch_up(10);
     assert!(
-        lab.engine().dirty.contains_key(&id),
+        lab.engine().checkpointer.dirty.contains_key(&id),
         "the durable mark would pass an entry that a power failure could lose"
     );
     lab.engine().checkpoint().unwrap();
-    assert!(!lab.engine().dirty.contains_key(&id));
+    assert!(!lab.engine().checkpointer.dirty.contains_key(&id));
 }
 
 #[test]
@@ -290,15 +290,15 @@ fn checkpoint_covers_entries_applied_before_it_started() {
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     work.run();
     assert_eq!(lab.engine().end_checkpoint(work).unwrap(), started_at, "a power failure could lose the later entry");
-    assert!(lab.engine().dirty.contains_key(&id));
+    assert!(lab.engine().checkpointer.dirty.contains_key(&id));
     assert_eq!(lab.engine().resume_after(), started_at);
     // A checkpoint that never ran has synced nothing.
     drop(lab.engine().begin_checkpoint());
-    assert!(lab.engine().dirty.contains_key(&id));
+    assert!(lab.engine().checkpointer.dirty.contains_key(&id));
     let work = lab.engine().begin_checkpoint();
     let applied = lab.engine().applied();
     assert_eq!(lab.engine().end_checkpoint(work).unwrap(), applied);
-    assert!(!lab.engine().dirty.contains_key(&id));
+    assert!(!lab.engine().checkpointer.dirty.contains_key(&id));
 }
 
 /// SQLite ignores a failed sync in the automatic checkpoint after a commit. The next sync succeeds even though data may

@@ -40,7 +40,7 @@ fn read(readers: &crate::Readers, database: &str) -> Value {
     let mut only = Only(None);
     let token = CancelToken::until(Instant::now() + Duration::from_secs(10));
     let count = statement("SELECT count(*) FROM t", vec![]);
-    readers.query(&name(database), &count, &token, None, &mut only).unwrap();
+    readers.queries.query(&name(database), &count, &token, None, &mut only).unwrap();
     only.0.unwrap()
 }
 
@@ -48,7 +48,7 @@ fn read(readers: &crate::Readers, database: &str) -> Value {
 fn read_waits_for_commit() {
     let mut lab = lazy();
     let (waiting, waits) = channel();
-    lab.engine().readers().progress().set_on_flush_request(move || waiting.send(()).unwrap());
+    lab.engine().readers().progress.set_on_flush_request(move || waiting.send(()).unwrap());
     insert(&mut lab, "shop");
     insert(&mut lab, "shop");
     insert(&mut lab, "depot");
@@ -104,7 +104,7 @@ fn media_scan_sees_all_references() {
     lab.append(with_media(sql("shop", &["INSERT INTO t VALUES(1)"]), change));
     results(&lab.pull(1).applied[0]);
     let mut found = Vec::new();
-    lab.engine().media_in_part(None, None, &|| false, &mut |file| found.push(file.digest)).unwrap();
+    crate::MediaScan::default().advance(lab.engine(), &|| false, &mut |file| found.push(file.digest)).unwrap();
     assert_eq!(found, [blob.digest]);
 }
 
@@ -113,7 +113,7 @@ fn catalogue_change_does_not_flush_other_databases() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     insert(&mut lab, "depot");
-    let id = lab.engine().readers().resolve(&name("shop")).unwrap().unwrap();
+    let id = lab.engine().readers().catalogue.resolve(&name("shop")).unwrap().unwrap();
     for change in [create("new"), delete("depot")] {
         lab.append(change);
         catalogue_result(&lab.pull(1).applied[0]);
@@ -148,7 +148,7 @@ fn acknowledged_entries_survive_full_disk() {
     insert(&mut lab, "shop");
     let full = d3b_sqlite::testing::FullDisk::of(crate::database::path(&lab.databases(), lab.id("shop")));
     assert!(lab.finish().is_empty() && !lab.ask("shop", 5));
-    assert_eq!((lab.engine().load().waiting_for_space, lab.engine().checkpoint().unwrap()), (1, Slot(4)));
+    assert_eq!((lab.engine().scheduler.load().waiting_for_space, lab.engine().checkpoint().unwrap()), (1, Slot(4)));
     drop(full);
     assert!(lab.finish().is_empty(), "no entry is acknowledged twice");
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(1));
@@ -163,11 +163,15 @@ fn defers_entries_of_other_replicas_until_needed() {
         let append =
             |lab: &mut Lab, count| (0..count).for_each(|_| lab.append(sql("shop", &["INSERT INTO t VALUES(1)"])));
         append(&mut lab, 3);
-        assert_eq!((lab.pull(100).applied, lab.engine().load().open), (vec![], 0), "the database is not even opened");
+        assert_eq!(
+            (lab.pull(100).applied, lab.engine().scheduler.load().open),
+            (vec![], 0),
+            "the database is not even opened"
+        );
         assert_eq!((lab.engine().applied(), lab.engine().checkpoint().unwrap()), (Slot(7), Slot(4)));
         match need {
             "read" => assert!(lab.ask("depot", 7) && !lab.ask("shop", 7)),
-            "checkpoint" => assert!(!lab.engine().request_flush_all(Slot(7))),
+            "checkpoint" => assert!(!lab.engine().scheduler.request_flush_all(Slot(7))),
             "bound" => append(&mut lab, 14),
             "schema" => lab.append(sql("shop", &["CREATE INDEX i ON t(x)"])),
             "drop" => lab.append(delete("shop")),
@@ -186,6 +190,6 @@ fn busy_database_evicts_idle_one() {
     for database in ["shop", "depot", "shop"] {
         (0..100).for_each(|_| _ = lab.one(sql(database, &["INSERT INTO t VALUES(1)"])));
         let id = lab.id(database);
-        assert_eq!((lab.open_database(id).id, lab.engine().load().open), (id, 1));
+        assert_eq!((lab.open_database(id).id, lab.engine().scheduler.load().open), (id, 1));
     }
 }

@@ -55,7 +55,7 @@ fn missing_features_fail_only_when_used() {
     );
     let readers = lab.engine().readers().clone();
     assert_eq!(
-        readers.describe().missing(&name("shop"), &soon()).unwrap().join(", "),
+        readers.metadata.missing(&name("shop"), &soon()).unwrap().join(", "),
         "collation backwards, collation phonebook, \
          function first, function own, function second, function valid, module spatial, \
          tokenizer mozporter"
@@ -66,11 +66,11 @@ fn missing_features_fail_only_when_used() {
             true
         }
     }
-    let scrubbed = readers.scrub(lab.id("shop"), &(Arc::new(Unpaced) as _));
+    let scrubbed = readers.scrubber.scrub(lab.id("shop"), &(Arc::new(Unpaced) as _));
     assert!(matches!(scrubbed, Scrubbed::Intact { .. }), "{scrubbed:?}");
-    assert_eq!(readers.integrity_warnings(), [].into());
+    assert_eq!(readers.warnings.by_name(), [].into());
     let download = lab.directory.path().join("download");
-    readers.export(&name("shop"), &download, &soon()).unwrap();
+    readers.images.export(&name("shop"), &download, &soon()).unwrap();
     upload_file(&mut lab, &download);
 
     // Missing functions must not hide corruption from the check. The third page holds the table `checked`.
@@ -96,7 +96,10 @@ fn computed_indexes_are_valid_after_upload_and_download() {
         SELECT x FROM t INDEXED BY sine WHERE sin(x) = sin(2) AND x > 0 => 2.0
         SELECT sql FROM sqlite_schema WHERE name = 'digits' => CREATE INDEX digits ON t('EUR ' || x)";
     play(&mut lab, script);
-    assert_eq!(lab.engine().readers().export(&name("shop"), &download, &soon()).unwrap(), ["digits", "sine", "long"]);
+    assert_eq!(
+        lab.engine().readers().images.export(&name("shop"), &download, &soon()).unwrap(),
+        ["digits", "sine", "long"]
+    );
     let sql = "SELECT * FROM pragma_integrity_check, t WHERE sin(x) = sin(2) AND x > 0";
     assert_eq!(open_as_application(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
     upload_file(&mut lab, &download);

@@ -177,22 +177,22 @@ fn replacement_inherits_media() {
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: picture, media_type: "image/jpeg".to_owned() };
     lab.one(with_media(sql("shop", &[]), change));
     let readers = lab.engine().readers();
-    let before = readers.describe().media(&name("shop"), &file_id("cat")).unwrap();
+    let before = readers.metadata.media(&name("shop"), &file_id("cat")).unwrap();
     assert_eq!(before.as_ref().unwrap().1, picture.digest);
 
     let image = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x)"));
     for blob in [Some(image), None] {
         assert!(catalogue_result(&lab.one(upload("shop", blob, InsertMode::Replace))).1);
-        assert_eq!(readers.describe().media(&name("shop"), &file_id("cat")).unwrap(), before);
+        assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat")).unwrap(), before);
     }
     let mut named = Vec::new();
-    lab.engine().media_in_part(None, None, &|| false, &mut |file| named.push(file.digest)).unwrap();
+    crate::MediaScan::default().advance(lab.engine(), &|| false, &mut |file| named.push(file.digest)).unwrap();
     assert_eq!(named, [picture.digest], "the file is still referenced");
 
     // A dropped database loses its media.
     lab.one(delete("shop"));
     lab.one(create("shop"));
-    assert_eq!(readers.describe().media(&name("shop"), &file_id("cat")).unwrap(), None);
+    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat")).unwrap(), None);
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn insert(lab: &mut Lab, rows: u32) -> Slot {
 }
 
 fn changes_at(lab: &mut Lab, slot: Slot) -> Changes {
-    lab.engine().readers().changes(&name("shop"), slot, 1, &soon()).unwrap().entries.remove(0).changes
+    lab.engine().readers().feeds.page(&name("shop"), slot, 1, &soon()).unwrap().entries.remove(0).changes
 }
 
 fn empty_columns() -> String {
@@ -74,7 +74,7 @@ fn long_column_names_count_in_every_row() {
     let mut lab = lab_with(&"c".repeat(10_000));
     let slot = insert(&mut lab, 500);
     check_code(&lab.one(sql("shop", &["DELETE FROM t RETURNING *"])), Code::TooLarge);
-    let batch = lab.engine().readers().batch(&name("shop"), &[statement("SELECT * FROM t", vec![])], &soon());
+    let batch = lab.engine().readers().queries.batch(&name("shop"), &[statement("SELECT * FROM t", vec![])], &soon());
     assert_eq!(batch.unwrap_err().code, Code::TooLarge);
 
     let part = read_shape(&mut lab, &whole_table(), &ShapeOffset::Start, &soon()).unwrap();
@@ -121,7 +121,7 @@ fn charges_concurrent_reads_to_their_client() {
 
     drop(pages);
     let readers = lab.engine().readers();
-    let mut feed = (0..100).map(|_| readers.changes(&name("shop"), slot, 1, &token)).collect::<Vec<_>>();
+    let mut feed = (0..100).map(|_| readers.feeds.page(&name("shop"), slot, 1, &token)).collect::<Vec<_>>();
     assert!(feed[0].is_ok(), "dropped pages free their memory");
     assert_eq!(feed.pop().unwrap().unwrap_err().code, Code::Overloaded);
 }

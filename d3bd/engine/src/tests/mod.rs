@@ -273,7 +273,7 @@ impl Lab {
         let order = self.order.take();
         let mut all = Vec::new();
         self.slow = None;
-        self.engine().request_flush_all(queued);
+        self.engine().scheduler.request_flush_all(queued);
         loop {
             let ApplyResult { applied, needs_blob } = self.pull(0);
             assert_eq!(needs_blob, None);
@@ -286,12 +286,12 @@ impl Lab {
     }
 
     pub fn id(&mut self, database: &str) -> DatabaseId {
-        self.engine().readers().resolve(&name(database)).unwrap().unwrap()
+        self.engine().readers().catalogue.resolve(&name(database)).unwrap().unwrap()
     }
 
     /// Whether a read of a database would see every entry up to `slot`. If not, requests them.
     pub fn ask(&mut self, database: &str, slot: u64) -> bool {
-        self.engine().readers().progress().ask(Demand::All(Some(&name(database))), Slot(slot))
+        self.engine().readers().progress.ask(Demand::All(Some(&name(database))), Slot(slot))
     }
 
     pub fn open_database(&mut self, id: DatabaseId) -> &Database {
@@ -309,12 +309,12 @@ impl Lab {
         let from = usize::try_from(engine.queued().0).unwrap();
         let end = self.log.len().min(from + batch);
         let mut below = |bound: usize| self.order.as_mut().map_or(0, |rng| rng.below(bound as u64) as usize);
-        engine.retry(&self.files);
+        engine.scheduler.retry(&self.files);
         loop {
             engine.queue(self.log[engine.queued().0 as usize..end].iter().map(Entry::borrow))?;
             while let Some(job) = engine.next_job()? {
                 if Some(job.database()) == self.slow || below(20) == 1 {
-                    engine.set_slow(job.database());
+                    engine.scheduler.set_slow(job.database());
                 }
                 self.jobs.push((job, false));
             }
@@ -395,9 +395,9 @@ impl Lab {
 
     /// The fingerprints of all databases.
     pub fn fingerprints(&mut self) -> Vec<(DatabaseId, Slot, Fingerprint)> {
-        let mut ids = self.engine().readers().ids().unwrap();
+        let mut ids = self.engine().readers().catalogue.ids().unwrap();
         let directory = self.databases();
-        ids.retain(|id| !self.engine().corrupt().contains_key(id));
+        ids.retain(|id| !self.engine().scheduler.corrupt().contains_key(id));
         ids.sort();
         let read = |id| {
             let (connection, _) = d3b_sqlite::connection::open_reader(&crate::database::path(&directory, id)).unwrap();
@@ -591,10 +591,11 @@ fn play(lab: &mut Lab, script: &str) {
         let readers = lab.engine().readers().clone();
         let db = name("shop");
         let mut lines = Lines(Vec::new());
-        let kind = if texts.len() > 1 { Ok(Kind::Write) } else { readers.classify(&db, &texts[0].into(), &soon()) };
+        let kind =
+            if texts.len() > 1 { Ok(Kind::Write) } else { readers.queries.classify(&db, &texts[0].into(), &soon()) };
         let done = kind.and_then(|kind| {
             if kind == Kind::Read {
-                return readers.query(&db, &statement(texts[0], vec![]), &soon(), None, &mut lines).map(drop);
+                return readers.queries.query(&db, &statement(texts[0], vec![]), &soon(), None, &mut lines).map(drop);
             }
             let applied = lab.one(sql("shop", &texts));
             applied.outcome.clone().unwrap()?;

@@ -207,12 +207,12 @@ fn media_change_is_atomic_with_sql() {
     check_code(&applied, Code::MediaNotFound);
     assert_eq!(count(&mut lab), Value::Integer(1));
     let mut found = Vec::new();
-    lab.engine().media_in_part(None, None, &|| false, &mut |file| found.push(file.digest)).unwrap();
+    crate::MediaScan::default().advance(lab.engine(), &|| false, &mut |file| found.push(file.digest)).unwrap();
     assert_eq!(found, [blob.digest]);
     let cat = MediaChange::Delete { file_id: file_id("cat") };
     results(&lab.one(with_media(sql("shop", &["DELETE FROM t"]), cat)));
-    lab.engine()
-        .media_in_part(None, None, &|| false, &mut |file| panic!("{file:?} should no longer be referenced"))
+    crate::MediaScan::default()
+        .advance(lab.engine(), &|| false, &mut |file| panic!("{file:?} should no longer be referenced"))
         .unwrap();
     let huge = BlobReference { digest: blob.digest, size: u64::MAX };
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: huge, media_type: String::new() };
@@ -363,14 +363,14 @@ fn idle_databases_hold_no_file_descriptors() {
     };
     let busy = &applied[1];
     let idle = &applied[3];
-    lab.engine().close_unused();
-    lab.engine().close_unused();
+    lab.engine().scheduler.close_unused();
+    lab.engine().scheduler.close_unused();
     assert!(open_files(&lab, idle) > 0, "a database stays open until it is durable");
     lab.engine().checkpoint().unwrap();
     lab.append(sql("busy", &["INSERT INTO t VALUES(2)"]));
     lab.catch_up(1);
     lab.engine().checkpoint().unwrap();
-    lab.engine().close_unused();
+    lab.engine().scheduler.close_unused();
     assert!(open_files(&lab, busy) > 0);
     assert_eq!(open_files(&lab, idle), 0);
     lab.append(sql("idle", &["INSERT INTO t VALUES(2)"]));

@@ -215,7 +215,7 @@ fn readers_see_at_least_the_published_slot() {
         let last_slots = |lab: &mut Lab| {
             let readers = lab.engine().readers();
             DATABASES.map(|database| {
-                let id = readers.resolve(&name(database)).unwrap()?;
+                let id = readers.catalogue.resolve(&name(database)).unwrap()?;
                 let path = crate::database::path(&lab.databases(), id);
                 let (connection, _) = d3b_sqlite::connection::open_reader(&path).unwrap();
                 Some(crate::database::read_state(&connection, id).unwrap().slot)
@@ -238,7 +238,7 @@ fn readers_see_at_least_the_published_slot() {
                 );
             }
             for (at, seen) in last_slots(&mut lab).into_iter().enumerate() {
-                let committed = lab.engine().readers().progress().committed(&name(DATABASES[at]));
+                let committed = lab.engine().readers().progress.committed(&name(DATABASES[at]));
                 let possible = &history[committed.0 as usize..=lab.engine().queued().0 as usize];
                 assert!(
                     possible.iter().any(|then| then[at] == seen),

@@ -14,7 +14,7 @@ const SLOW: &str =
     "(WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s WHERE i < 50000) SELECT max(i) FROM s)";
 
 fn pooled(lab: &mut Lab) -> Option<Overlay> {
-    Overlay::reuse(&lab.engine().readers(), &name("shop"), true, Counters::default(), EXECUTION)
+    lab.engine().readers().overlays.reuse(&name("shop"), true, Counters::default(), EXECUTION)
 }
 
 /// Returns the commit of a lock holder that runs on top of `earlier`, as it appears in the next grant.
@@ -60,7 +60,7 @@ fn pooled_connection_behaves_like_a_new_one() {
         (&["INSERT INTO f VALUES('word')"], true),
     ] {
         let mut overlay =
-            lab.engine().readers().overlay(&name("shop"), is_reused, Counters::default(), EXECUTION).unwrap();
+            lab.engine().readers().overlays.begin(&name("shop"), is_reused, Counters::default(), EXECUTION).unwrap();
         let cancel = overlay.canceller();
         earlier.iter().for_each(|text| drop(run(&mut overlay, text)));
         drop(overlay);
@@ -83,7 +83,8 @@ fn pooled_connection_keeps_the_time_limit_and_the_clients_settings() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"])));
     for foreign_keys in [false, true, false] {
-        let overlay = lab.engine().readers().overlay(&name("shop"), foreign_keys, Counters::default(), EXECUTION);
+        let overlay =
+            lab.engine().readers().overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION);
         assert_eq!(run(&mut overlay.unwrap(), "INSERT INTO c VALUES(1)").result.is_err(), foreign_keys);
     }
     let slow = statement(&format!("SELECT {SLOW}"), vec![]);

@@ -20,7 +20,8 @@ fn commit_that_read_schema_succeeds_despite_different_page_numbers() {
     other.restart();
     lab.one(sql("shop", &["CREATE TABLE later(x)"]));
 
-    let mut overlay = lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+    let mut overlay =
+        lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
     for text in ["SELECT * FROM sqlite_master", "INSERT INTO t(x) VALUES('paid')"] {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
         overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();

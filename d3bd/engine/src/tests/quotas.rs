@@ -10,7 +10,7 @@ use crate::database::size;
 /// Compares each database's incrementally maintained size with a full measurement.
 pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
     lab.finish();
-    for id in lab.engine().readers().ids().unwrap().into_iter().filter(|id| *id != DatabaseId::catalogue()) {
+    for id in lab.engine().readers().catalogue.ids().unwrap().into_iter().filter(|id| *id != DatabaseId::catalogue()) {
         let connection = open_file(crate::database::path(&lab.databases(), id));
         let measured = size::measure(&connection).unwrap();
         let measured = (measured.rows, measured.schema, measured.media);
@@ -32,7 +32,7 @@ fn insert(db: &str, bytes: u32) -> Operation {
 }
 
 fn used(lab: &mut Lab) -> u64 {
-    lab.engine().readers().describe().database(&name("shop")).unwrap().usage.stored()
+    lab.engine().readers().metadata.database(&name("shop")).unwrap().usage.stored()
 }
 
 #[test]

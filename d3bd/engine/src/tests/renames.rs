@@ -137,11 +137,11 @@ fn new_name_waits_for_the_writes_to_the_old_one() {
     lab.pull(2);
     let readers = lab.engine().readers();
     assert!(!lab.ask("store", 5));
-    assert_eq!(readers.resolve(&name("store")), Ok(None));
-    assert_eq!(readers.wait_committed(id, Slot(5)), None);
+    assert_eq!(readers.catalogue.resolve(&name("store")), Ok(None));
+    assert_eq!(readers.catalogue.wait_committed(id, Slot(5)), None);
     lab.finish();
     assert!(lab.ask("store", 6) && lab.ask("shop", 6));
-    assert_eq!(readers.wait_committed(id, Slot(6)), Some(name("store")));
+    assert_eq!(readers.catalogue.wait_committed(id, Slot(6)), Some(name("store")));
     assert_eq!(rows(&mut lab, "store"), Value::Integer(1));
 }
 
@@ -165,7 +165,7 @@ fn old_name_of_a_fenced_database_needs_a_repair() {
     catalogue_result(&lab.one(rename("shop", "store")));
     // Without its keys, this replica could execute a retry that its peers recognize.
     let (next, _) = catalogue_result(&lab.one(create("shop")));
-    assert_eq!(lab.engine().out_of_service(), [id, next].into());
+    assert_eq!(lab.engine().scheduler.out_of_service(), [id, next].into());
 }
 
 #[test]
@@ -180,13 +180,13 @@ fn transaction_ends_when_its_database_loses_its_name() {
     for change in changes {
         let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
         let readers = lab.engine().readers();
-        let mut overlay = readers.overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+        let mut overlay = readers.overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
         let stamp = StepStamp { time_ms: START_MS, seed: 1 };
         let time_max = Duration::from_secs(60);
         let read = statement("SELECT * FROM t", vec![]);
         assert!(overlay.run(statement("INSERT INTO t VALUES(1)", vec![]), ResultParts::NOTHING, stamp, time_max).open);
         change.into_iter().for_each(|operation| _ = catalogue_result(&lab.one(operation)));
-        let is_named = readers.resolve(&name("shop")).unwrap().is_some();
+        let is_named = readers.catalogue.resolve(&name("shop")).unwrap().is_some();
         assert_eq!(overlay.run_now(&read, ResultParts::ALL, stamp), None);
         let step = overlay.run(read, ResultParts::ALL, stamp, time_max);
         assert_eq!((step.result.unwrap_err().code, step.open), (Code::Conflict, false));

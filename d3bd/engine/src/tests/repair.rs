@@ -31,7 +31,7 @@ fn write_rebuilds_mismatched_indexes() {
     let applied = lab.catch_up(100);
     assert!(applied.iter().all(|applied| matches!(applied.outcome, Some(Ok(_)))), "{applied:?}");
     assert_eq!(lab.value("shop", "SELECT group_concat(x) FROM t WHERE x + 2 > 0"), Value::Text("1,3,4".to_owned()));
-    assert!(lab.engine().corrupt().is_empty());
+    assert!(lab.engine().scheduler.corrupt().is_empty());
 }
 
 /// Returns a lab with a corrupt, fenced database, a second lab with an intact copy, and the database's ID.
@@ -42,7 +42,7 @@ fn corrupt() -> (Lab, Lab, DatabaseId) {
     lab.one(create("other"));
     lab.engine().checkpoint().unwrap();
     let healthy = lab.replica(100);
-    let id = lab.engine().readers().resolve(&name("shop")).unwrap().unwrap();
+    let id = lab.engine().readers().catalogue.resolve(&name("shop")).unwrap().unwrap();
     // Corrupt a leaf page of the table. Search from the end, because the schema comes first in the file.
     change_file(&mut lab, id, |bytes| {
         let leaf =
@@ -52,7 +52,7 @@ fn corrupt() -> (Lab, Lab, DatabaseId) {
     lab.append(sql("shop", &["UPDATE t SET x = x || 'y'"]));
     let applied = lab.pull(100).applied;
     check_code(&applied[0], Code::DatabaseFenced);
-    assert_eq!(lab.engine().corrupt().keys().collect::<Vec<_>>(), [&id]);
+    assert_eq!(lab.engine().scheduler.corrupt().keys().collect::<Vec<_>>(), [&id]);
     (lab, healthy, id)
 }
 
@@ -62,7 +62,7 @@ fn copy_from(healthy: Lab, lab: &Lab, id: DatabaseId, after: Slot, upto: usize) 
     healthy.log.truncate(upto);
     healthy.catch_up(100);
     let copy = lab.databases().join("copy.tmp");
-    healthy.engine().readers().copy_database(id, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    healthy.engine().readers().images.copy_database(id, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
     (healthy, copy)
 }
 
@@ -88,7 +88,7 @@ fn peer_copy_replaces_corrupt_database_while_entries_wait() {
         assert_eq!(results(&applied[2])[0].rows, [[Value::Integer(292)]]);
         let mut healthy = healthy.with_log_of(&lab);
         for _ in 0..2 {
-            assert!(lab.engine().corrupt().is_empty());
+            assert!(lab.engine().scheduler.corrupt().is_empty());
             for text in ["UPDATE t SET x = 'z' || id", "DELETE FROM t WHERE id % 3 = 0"] {
                 results(&lab.one(sql("shop", &[text])));
             }

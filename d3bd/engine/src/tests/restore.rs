@@ -72,7 +72,9 @@ fn restores_all_rows_and_keys() {
     }
     check_code(&lab.one(sql("gone", &["SELECT 1"])), Code::DatabaseNotFound);
     let mut media = Vec::new();
-    lab.engine().media_in_part(None, None, &|| false, &mut |reference| media.push(reference.digest)).unwrap();
+    crate::MediaScan::default()
+        .advance(lab.engine(), &|| false, &mut |reference| media.push(reference.digest))
+        .unwrap();
     assert_eq!(media, [Digest::of(b"cat")]);
     // The key of the restore itself is stored too.
     assert_eq!(lab.one_keyed("the restore", restore(manifest)).executed_at, Slot(1));
@@ -232,6 +234,6 @@ fn replay_distrusts_a_database_that_only_it_has_replaced() {
     let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
     replay.apply(&entries, |slot| applied[slot.0 as usize - 1].state(), &lab.files).unwrap();
     let readers = replay.engine.readers();
-    let mismatch = |db| replay.mismatches.get(&readers.resolve(&name(db)).unwrap().unwrap()).copied();
+    let mismatch = |db| replay.mismatches.get(&readers.catalogue.resolve(&name(db)).unwrap().unwrap()).copied();
     assert_eq!([mismatch("shop"), mismatch("other")], [Some(Slot(4)), None]);
 }

@@ -127,7 +127,7 @@ fn deleted_token_cannot_create_tokens() {
         NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false, public_key: None };
     lab.append_by("ann", token("t"), known, Operation::from(AccessChange::CreateToken(new)));
     check_code(lab.catch_up(10).last().unwrap(), Code::Unauthorized);
-    assert_eq!(lab.engine().readers().accounts().unwrap().tokens.values().len(), 0);
+    assert_eq!(lab.engine().readers().catalogue.accounts().unwrap().tokens.values().len(), 0);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn password_change_revokes_tokens_except_listed_ones() {
         let known = lab.last();
         lab.append_by(author, proof, known, Operation::from(change));
         assert_eq!(results(&lab.catch_up(1)[0])[0].rows_affected, revoked);
-        assert_eq!(lab.engine().readers().accounts().unwrap().tokens.values().len() as u64, 1 - revoked);
+        assert_eq!(lab.engine().readers().catalogue.accounts().unwrap().tokens.values().len() as u64, 1 - revoked);
     }
 }
 

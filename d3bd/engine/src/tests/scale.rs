@@ -11,7 +11,7 @@ use d3b::{AccessChange, AccountName, Author, Identity, Rights, Role};
 use rusqlite::ffi;
 
 use super::*;
-use crate::reader::{DatabasePage, Readers, UsageReader};
+use crate::reader::{DatabasePage, ReadServices};
 
 /// Virtual machine steps and page fetches. `count(*)` is a single step, so only its pages show.
 type Work = [u64; 2];
@@ -113,7 +113,7 @@ fn run(lab: &mut Lab, token: Option<(&str, &str)>, operation: Operation) -> Appl
 
 fn media(lab: &mut Lab) -> Vec<Digest> {
     let mut found = Vec::new();
-    lab.engine().media_in_part(None, None, &|| false, &mut |file| found.push(file.digest)).unwrap();
+    crate::MediaScan::default().advance(lab.engine(), &|| false, &mut |file| found.push(file.digest)).unwrap();
     found
 }
 
@@ -155,10 +155,10 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
     lab.restart();
     let mut all = vec![("start".to_owned(), take_work())];
     let readers = lab.engine().readers();
-    readers.accounts().unwrap();
+    readers.catalogue.accounts().unwrap();
     let (id, _) = catalogue_result(&run(&mut lab, None, create("shop")));
     let copy = lab.directory.path().join("copy");
-    readers.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    readers.images.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
     let copy = lab.blob(&fs::read(copy).unwrap());
     let restore = |db: &str, origin| CatalogueChange::RestoreDatabase {
         name: name(db),
@@ -199,14 +199,14 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
         take_work();
         run(&mut lab, None, change);
         lab.engine().checkpoint().unwrap();
-        readers.accounts().unwrap();
-        let mut list = readers.describe().databases(&page, &soon()).unwrap();
-        UsageReader(&readers).complete(&mut list.databases).unwrap();
+        readers.catalogue.accounts().unwrap();
+        let mut list = readers.metadata.databases(&page, &soon()).unwrap();
+        readers.metadata.complete(&mut list.databases).unwrap();
         assert_eq!(list.databases.len(), 1);
-        assert_eq!(media(&mut lab), []);
+        let mut scan = crate::MediaScan::default();
+        assert!(scan.advance(lab.engine(), &|| false, &mut |file| panic!("{file:?}")).unwrap() && !scan.is_incomplete);
         all.push((what, take_work()));
     }
-    assert_eq!(lab.engine().media_unlisted(), 0);
     all
 }
 
@@ -242,8 +242,8 @@ fn cached_accounts_follow_every_change() {
     changes.push((None, Operation::from(AccessChange::DeleteAccount { name: account("ann") }), 0));
     for (token, change, revoked) in changes {
         assert_eq!(results(&run(&mut lab, token, change))[0].rows_affected, revoked);
-        let accounts = lab.engine().readers().accounts().unwrap();
-        assert_eq!(accounts, Readers::new(&lab.databases(), 1).accounts().unwrap());
+        let accounts = lab.engine().readers().catalogue.accounts().unwrap();
+        assert_eq!(accounts, ReadServices::new(&lab.databases(), 1).catalogue.accounts().unwrap());
         assert_eq!(accounts.orphaned_tokens().len(), 0);
     }
 }
@@ -280,11 +280,11 @@ fn missing_files_are_found_on_first_use_or_by_the_audit() {
     paths.iter().for_each(|path| fs::remove_file(path).unwrap());
     lab.restart();
     let engine = lab.engine();
-    assert_eq!(engine.readers().describe().schema(&name("shop")).unwrap_err().code, Code::DatabaseFenced);
+    assert_eq!(engine.readers().metadata.schema(&name("shop")).unwrap_err().code, Code::DatabaseFenced);
     engine.fence_regressed().unwrap();
-    assert_eq!(engine.corrupt().keys().collect::<Vec<_>>(), [&ids[0]]);
+    assert_eq!(engine.scheduler.corrupt().keys().collect::<Vec<_>>(), [&ids[0]]);
     assert!(!engine.audit().unwrap());
-    assert_eq!(engine.corrupt().len(), 2);
+    assert_eq!(engine.scheduler.corrupt().len(), 2);
 }
 
 #[test]

@@ -44,11 +44,11 @@ fn lab() -> Lab {
 fn scrub(lab: &mut Lab, should_continue: bool) -> Vec<Scrubbed> {
     let pace: Arc<dyn ScrubPace> = Arc::new(FixedPace(should_continue));
     let readers = lab.engine().readers();
-    readers.ids().unwrap().into_iter().map(|id| readers.scrub(id, &pace)).collect()
+    readers.catalogue.ids().unwrap().into_iter().map(|id| readers.scrubber.scrub(id, &pace)).collect()
 }
 
 pub(super) fn shop_path(lab: &mut Lab) -> (DatabaseId, PathBuf) {
-    let id = lab.engine().readers().ids().unwrap()[1];
+    let id = lab.engine().readers().catalogue.ids().unwrap()[1];
     (id, database::path(&lab.databases(), id))
 }
 
@@ -114,7 +114,7 @@ fn fences_structurally_corrupt_database() {
     let Scrubbed::Corrupt { reason, .. } = scrub(&mut lab, true).remove(1) else { panic!("expected corruption") };
     lab.engine().set_corrupt(id, reason).unwrap();
     for _ in 0..2 {
-        let rejected = lab.engine().readers().describe().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
+        let rejected = lab.engine().readers().metadata.schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
         assert_eq!(rejected.code, Code::DatabaseFenced);
         lab.restart();
     }
@@ -140,14 +140,14 @@ fn user_caused_inconsistency_is_a_warning_not_corruption() {
         lab.engine().checkpoint().unwrap();
         assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Intact { .. }), "{statements:?}");
         let readers = lab.engine().readers();
-        let warning = readers.describe().database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
-        assert_eq!(readers.integrity_warnings().get("shop"), warning.as_ref());
+        let warning = readers.metadata.database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
+        assert_eq!(readers.warnings.by_name().get("shop"), warning.as_ref());
         if !reason.is_empty() {
             let warning = warning.expect("expected an integrity warning");
             assert!(warning.problem.contains(reason) && warning.hint.contains(hint), "{warning:?}");
             results(&lab.one(sql("shop", &["INSERT INTO lagging(lagging) VALUES('rebuild')"])));
             scrub(&mut lab, true);
-            assert!(lab.engine().readers().integrity_warnings().is_empty());
+            assert!(lab.engine().readers().warnings.by_name().is_empty());
         }
     }
 }
@@ -173,8 +173,8 @@ fn comparison_pins_state_at_its_slot_without_side_effects() {
     assert_eq!(readers.comparisons.in_flight(), 4, "the others are skipped");
     let id = stopped.id("shop");
     let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
-    let expected = stopped.engine().readers().scrub(id, &pace);
+    let expected = stopped.engine().readers().scrubber.scrub(id, &pace);
     assert!(matches!(expected, Scrubbed::Intact { slot: Slot(5), .. }), "{expected:?}");
-    snapshots.try_iter().for_each(|snapshot| assert_eq!(readers.scrub_pinned(snapshot, &pace), expected));
+    snapshots.try_iter().for_each(|snapshot| assert_eq!(readers.scrubber.scrub_pinned(snapshot, &pace), expected));
     assert_eq!(readers.comparisons.in_flight(), 0);
 }

@@ -4,7 +4,7 @@ use d3b::sink::{SINKS_EXECUTION, SinkChange, SinkProgress, SinkSource, SinkTarge
 
 use super::restore::{back_up, restore};
 use super::*;
-use crate::reader::{SinkPage, SinkReader};
+use crate::reader::SinkPage;
 
 pub(super) fn add(db: &str, url: &str) -> Operation {
     let target = Box::new(SinkTarget { url: url.to_owned(), ..SinkTarget::default() });
@@ -16,7 +16,7 @@ fn report(id: u64, next: Slot) -> Operation {
 }
 
 fn sinks(lab: &mut Lab) -> Vec<StoredSink> {
-    SinkReader(&lab.engine().readers()).all().unwrap()
+    lab.engine().readers().catalogue.sinks().unwrap()
 }
 
 /// The page that the first sink would send next.
@@ -24,7 +24,7 @@ fn page(lab: &mut Lab) -> SinkPage {
     let sink = sinks(lab).remove(0);
     let id = lab.id("shop");
     assert_eq!(sink.source, SinkSource::Database(id));
-    SinkReader(&lab.engine().readers()).page(&sink.db, id, sink.progress.next, usize::MAX).unwrap()
+    lab.engine().readers().feeds.sink_page(&sink.db, id, sink.progress.next, usize::MAX).unwrap()
 }
 
 /// A lab with a sink on the database `shop`, and the sink's ID.
@@ -61,7 +61,7 @@ fn backlog_is_bounded_and_overflow_is_a_gap() {
     let (mut lab, _) = shop_with_sink();
     let from = sinks(&mut lab)[0].progress.next;
     let id = lab.id("shop");
-    let backlog = |lab: &mut Lab| SinkReader(&lab.engine().readers()).backlog(&name("shop"), id, from).unwrap();
+    let backlog = |lab: &mut Lab| lab.engine().readers().feeds.backlog(&name("shop"), id, from).unwrap();
     assert_eq!(backlog(&mut lab), Default::default());
     let insert = || sql("shop", &["INSERT INTO t(x) VALUES(randomblob(10000))"]);
     lab.one(insert());

@@ -40,8 +40,8 @@ fn other_databases_do_not_wait_for_a_long_operation() {
     assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(8)));
     assert!(lab.ask("shop", 8) && !lab.ask("busy", 5));
     let readers = lab.engine().readers();
-    assert!(!readers.progress().ask(Demand::All(None), Slot(5)));
-    assert!(readers.progress().ask(Demand::Quick(Some(&name("busy"))), Slot(8)), "a stale read does not wait");
+    assert!(!readers.progress.ask(Demand::All(None), Slot(5)));
+    assert!(readers.progress.ask(Demand::Quick(Some(&name("busy"))), Slot(8)), "a stale read does not wait");
     // Entries for the busy database are queued, while others are applied.
     lab.append(sql("busy", &["DELETE FROM t"]));
     lab.append(sql("shop", &["SELECT x FROM t"]));
@@ -53,20 +53,20 @@ fn other_databases_do_not_wait_for_a_long_operation() {
     assert_eq!(results(&applied[2])[0].rows, [[Value::Integer(LONG_ROWS + 1)]]);
     assert_eq!(results(&applied[3])[0].rows_affected, LONG_ROWS.unsigned_abs() + 1);
     assert_eq!(lab.engine().applied(), Slot(10));
-    assert!(lab.ask("busy", 10) && readers.progress().ask(Demand::All(None), Slot(10)));
+    assert!(lab.ask("busy", 10) && readers.progress.ask(Demand::All(None), Slot(10)));
 }
 
 /// This lets a drop of another database free space.
 #[test]
 fn full_disk_suspends_only_its_database_until_space_is_free() {
     let mut lab = two_databases();
-    let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
+    let busy = lab.engine().readers().catalogue.resolve(&name("busy")).unwrap().unwrap();
     let full = FullDisk::of(database::path(&lab.databases(), busy));
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("busy", &["SELECT count(*) FROM t"]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
-    assert_eq!(lab.engine().load().waiting_for_space, 1);
+    assert_eq!(lab.engine().scheduler.load().waiting_for_space, 1);
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     assert_eq!(slots(&lab.pull(100).applied), [8]);
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the durable mark stays below the waiting entry");
@@ -74,7 +74,7 @@ fn full_disk_suspends_only_its_database_until_space_is_free() {
     let applied = lab.finish();
     assert_eq!(slots(&applied), [5, 7]);
     assert_eq!(results(&applied[1])[0].rows, [[Value::Integer(1)]]);
-    assert_eq!(lab.engine().load().waiting_for_space, 0);
+    assert_eq!(lab.engine().scheduler.load().waiting_for_space, 0);
 }
 
 /// Otherwise the drop could never free space.
@@ -82,14 +82,14 @@ fn full_disk_suspends_only_its_database_until_space_is_free() {
 fn database_waiting_for_space_can_be_dropped() {
     for batch in [1, 100] {
         let mut lab = two_databases();
-        let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
+        let busy = lab.engine().readers().catalogue.resolve(&name("busy")).unwrap().unwrap();
         let _full = FullDisk::of(database::path(&lab.databases(), busy));
         lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
         lab.append(delete("busy"));
         lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
         let applied = lab.catch_up(batch);
         assert!(applied[1..].iter().all(|applied| matches!(applied.outcome, Some(Ok(_)))), "{applied:?}");
-        assert_eq!((lab.engine().load().waiting_for_space, lab.engine().checkpoint().unwrap()), (0, Slot(7)));
+        assert_eq!((lab.engine().scheduler.load().waiting_for_space, lab.engine().checkpoint().unwrap()), (0, Slot(7)));
     }
 }
 
@@ -218,7 +218,7 @@ fn other_databases_and_the_catalogue_do_not_wait_while_a_file_is_built() {
     lab.append(sql("schemas", &["SELECT count(*) FROM tables"]));
     lab.append(create("small"));
     assert_eq!(slots(&lab.pull(100).applied), [6, 8, 9]);
-    assert_eq!(lab.engine().readers().resolve(&name("large")).unwrap(), None, "reads do not see it yet");
+    assert_eq!(lab.engine().readers().catalogue.resolve(&name("large")).unwrap(), None, "reads do not see it yet");
     let applied = lab.finish();
     assert_eq!(slots(&applied), [5, 7]);
     catalogue_result(&applied[0]);
@@ -294,7 +294,7 @@ fn queue_of_busy_database_is_bounded() {
     (0..3).for_each(|_| _ = lab.pull(200));
     assert!((90..110).contains(&lab.engine().queued().0), "{:?}", lab.engine());
     let readers = lab.engine().readers();
-    assert!(readers.progress().is_crowded(&name("busy")) && !readers.progress().is_crowded(&name("shop")));
+    assert!(readers.progress.is_crowded(&name("busy")) && !readers.progress.is_crowded(&name("shop")));
     lab.finish();
     assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(200));
 }
@@ -306,7 +306,7 @@ fn shutdown_interrupt_is_not_an_outcome() {
     lab.append(sql("busy", &[LONG]));
     lab.pull(2);
     let (mut job, _) = lab.jobs.pop().unwrap();
-    lab.engine().interrupt();
+    lab.engine().scheduler.interrupt();
     job.run(&lab.files);
     lab.engine().end_job(job).unwrap();
     assert_eq!((lab.engine().publish().applied, lab.engine().checkpoint().unwrap()), (vec![], Slot(4)));

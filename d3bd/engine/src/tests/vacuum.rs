@@ -43,7 +43,7 @@ fn vacuum_is_applied_once_despite_write_failures() {
         lab.pull(before);
         lab.finish();
         fail_writes_after(Some(writes));
-        let has_failed = lab.try_pull(1).is_err() || lab.engine().load().suspended > 0;
+        let has_failed = lab.try_pull(1).is_err() || lab.engine().scheduler.load().suspended > 0;
         lab.engine = None;
         fail_writes_after(None);
         lab.restart();
@@ -61,6 +61,6 @@ fn listing_shows_the_state_after_vacuum() {
     let mut lab = with_free_pages();
     results(&lab.one(sql("shop", &["VACUUM"])));
     let readers = lab.engine().readers();
-    let listed = readers.describe().databases(&crate::reader::DatabasePage::default(), &soon()).unwrap();
-    assert_eq!(listed.databases, [readers.describe().database(&name("shop")).unwrap()]);
+    let listed = readers.metadata.databases(&crate::reader::DatabasePage::default(), &soon()).unwrap();
+    assert_eq!(listed.databases, [readers.metadata.database(&name("shop")).unwrap()]);
 }

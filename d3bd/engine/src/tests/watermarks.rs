@@ -72,13 +72,14 @@ pub(super) fn lose_wal_and_replay(lab: &mut Lab) {
 
 #[track_caller]
 fn check_unreadable(lab: &mut Lab) {
-    let read = lab.engine().readers().batch(&name("shop"), &[statement("SELECT count(*) FROM t", vec![])], &soon());
+    let read =
+        lab.engine().readers().queries.batch(&name("shop"), &[statement("SELECT count(*) FROM t", vec![])], &soon());
     assert_eq!(read.unwrap_err().code, Code::DatabaseFenced);
 }
 
 #[track_caller]
 fn check_healed(lab: &mut Lab, rows: i64) {
-    assert!(lab.engine().corrupt().is_empty());
+    assert!(lab.engine().scheduler.corrupt().is_empty());
     assert_eq!(count(lab), Value::Integer(rows));
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
@@ -98,15 +99,15 @@ fn regressed_file_serves_nothing() {
         let db = name("shop");
         let to = lab.directory.path().join("copy");
         check_unreadable(&mut lab);
-        assert_eq!(readers.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
-        let overlay = readers.overlay(&db, true, Counters::default(), EXECUTION);
+        assert_eq!(readers.images.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
+        let overlay = readers.overlays.begin(&db, true, Counters::default(), EXECUTION);
         assert_eq!(overlay.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
-        let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
+        let copied = readers.images.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
         assert!(matches!(copied, Err(DatabaseError::Corrupt(_))), "{copied:?}");
-        assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Skipped(_)));
-        assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::FingerprintRead::Unserved)]));
+        assert!(matches!(readers.scrubber.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Skipped(_)));
+        assert_eq!(readers.scrubber.chains(Some(vec![id])), Some(vec![(id, d3b::entry::FingerprintRead::Unserved)]));
         check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
-        readers.allow_degraded_reads(id);
+        readers.pool.allow_degraded_reads(id);
         check_unreadable(&mut lab);
         results(&lab.one(sql("other", INSERT)));
     }
@@ -155,7 +156,7 @@ fn ignores_wal_truncated_after_its_checkpoint() {
     lab.one(sql("shop", &["CREATE TABLE late(n)", "INSERT INTO late VALUES(0)"]));
     (0..3 * ROWS).for_each(|_| drop(lab.one(sql("shop", INSERT))));
     lab.one(sql("shop", &["UPDATE late SET n = n + 1"]));
-    lab.engine().readers().checkpoint_wal(&name("shop")).unwrap();
+    lab.engine().readers().overlays.checkpoint_wal(&name("shop")).unwrap();
     crash(&mut lab, &path, truncate_wal);
     lab.catch_up(100);
     assert_eq!(lab.value("shop", "SELECT n FROM late"), Value::Integer(1));
@@ -169,7 +170,7 @@ fn replays_wal_frame_corrupted_at_runtime() {
     *wal.last_mut().unwrap() ^= 1;
     fs::write(log_path(&path), wal).unwrap();
     check_unreadable(&mut lab);
-    for (id, reason) in lab.engine().take_corrupt() {
+    for (id, reason) in lab.engine().scheduler.take_corrupt() {
         lab.engine().set_corrupt(id, reason).unwrap();
     }
     replay(&mut lab, id, 1).unwrap();
@@ -184,10 +185,10 @@ fn detects_regression_on_reopen() {
         let wal = fs::read(log_path(&path)).unwrap();
         lab.one(sql("shop", INSERT));
         for _ in 0..2 {
-            lab.engine().close_unused();
+            lab.engine().scheduler.close_unused();
             lab.finish();
         }
-        assert_eq!(lab.engine().load().open, 0);
+        assert_eq!(lab.engine().scheduler.load().open, 0);
         fs::write(log_path(&path), wal).unwrap();
         if by_writer {
             check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
@@ -203,9 +204,9 @@ fn detects_regression_on_reopen() {
 fn the_audit_finds_lost_commits_in_an_idle_database() {
     let (mut lab, id, path) = filled();
     crash(&mut lab, &path, truncate_wal);
-    assert!(lab.engine().corrupt().is_empty());
+    assert!(lab.engine().scheduler.corrupt().is_empty());
     assert!(!lab.engine().audit().unwrap());
-    assert!(lab.engine().corrupt().contains_key(&id));
+    assert!(lab.engine().scheduler.corrupt().contains_key(&id));
     replay(&mut lab, id, 1).unwrap();
     check_healed(&mut lab, ROWS);
 }
@@ -249,7 +250,7 @@ fn rejects_snapshot_with_stale_copy() {
     let (mut lab, id, _) = filled();
     let restored = TempDir::new().unwrap();
     let path = |id| crate::database::path(restored.path(), id);
-    lab.engine().readers().copy_database(id, Slot::ZERO, &path(id), &mut |_| Ok(())).unwrap().unwrap();
+    lab.engine().readers().images.copy_database(id, Slot::ZERO, &path(id), &mut |_| Ok(())).unwrap().unwrap();
     lab.one(sql("shop", INSERT));
     let source = lab.engine().begin_snapshot().unwrap();
     let (catalogue, image) = source.images().unwrap().next().unwrap();

@@ -52,7 +52,7 @@ impl Checkpoints {
     /// Returns whether a restart would have to replay too many entries. Always false during a catalogue change, so that
     /// a slow one does not block other databases.
     pub(super) fn is_overdue(&self, engine: &Engine) -> bool {
-        engine.queued().0 >= self.upto.0 + SLOTS_MAX && !engine.load().is_changing_catalogue
+        engine.queued().0 >= self.upto.0 + SLOTS_MAX && !engine.scheduler.load().is_changing_catalogue
     }
 
     /// Advances the checkpoint as far as possible. If it finished, returns the requests that were waiting for it.
@@ -70,7 +70,7 @@ impl Checkpoints {
                 Some(CurrentCheckpoint { started_at: now, requests: std::mem::take(&mut self.asked), synced: None });
         }
         let Some(current) = &mut self.current else { return Ok(None) };
-        if current.synced.is_none() && engine.request_flush_all(self.upto) {
+        if current.synced.is_none() && engine.scheduler.request_flush_all(self.upto) {
             let mut checkpoint = engine.begin_checkpoint();
             let waker = waker.clone();
             let (sender, synced) = channel();
@@ -82,7 +82,7 @@ impl Checkpoints {
                 waker.wake();
             });
         }
-        let synced = current.synced.as_ref().filter(|_| !engine.load().is_changing_catalogue);
+        let synced = current.synced.as_ref().filter(|_| !engine.scheduler.load().is_changing_catalogue);
         let Some(Ok(checkpoint)) = synced.map(Receiver::try_recv) else { return Ok(None) };
         engine.end_checkpoint(checkpoint)?;
         self.due = Instant::now() + (current.started_at.elapsed() * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);

@@ -10,8 +10,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
-use d3b::{BlobReference, DatabaseId, Digest, Slot};
-use d3b_engine::{Engine, Fatal};
+use d3b::{BlobReference, Digest, Slot};
+use d3b_engine::{Engine, Fatal, MediaScan};
 use d3b_paxos::types::Record;
 
 use super::ApplierParts;
@@ -47,18 +47,13 @@ impl Sweeps {
 pub(super) struct Sweep {
     /// Live blobs found so far.
     referenced: HashSet<Digest>,
-    /// Restricts the current pass to databases created after this slot. `None` scans all databases.
-    created_after: Option<Slot>,
-    /// The current pass resumes after this database.
-    after: Option<DatabaseId>,
+    scan: MediaScan,
     /// A lower bound on the applied slot at the start of the current pass.
     began_at: Slot,
     /// The last slot whose deletions the full pass may have observed. `None` until that pass finishes.
     seen: Option<Slot>,
     /// Time spent so far.
     took: Duration,
-    /// [`Engine::media_unlisted`] when the sweep started.
-    unlisted: u64,
     census: Option<CensusRequest>,
 }
 
@@ -80,7 +75,7 @@ impl Sweep {
     fn read(&mut self, engine: &Engine) -> Result<bool, Fatal> {
         let started_at = Instant::now();
         loop {
-            let is_new_pass = self.after.is_none();
+            let is_new_pass = self.scan.after.is_none();
             let mut visit = |reference: BlobReference| {
                 self.referenced.insert(reference.digest);
                 if let Some(census) = self.census.as_mut().filter(|census| reference.size >= census.size_min) {
@@ -88,13 +83,12 @@ impl Sweep {
                 }
             };
             let enough = || started_at.elapsed() >= PART;
-            self.after = engine.media_in_part(self.created_after, self.after, &enough, &mut visit)?;
-            if self.after.is_some() {
+            if !self.scan.advance(engine, &enough, &mut visit)? {
                 return Ok(false);
             }
             self.seen.get_or_insert(engine.queued());
             // The next pass covers databases created since this one started.
-            self.created_after = Some(std::mem::replace(&mut self.began_at, engine.applied()));
+            self.scan.created_after = Some(std::mem::replace(&mut self.began_at, engine.applied()));
             if is_new_pass {
                 // No entry was applied during this pass.
                 return Ok(true);
@@ -168,16 +162,8 @@ impl ApplierParts {
             let size_min = bucket.settings.size_min;
             Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });
-        let sweep = Sweep {
-            referenced,
-            created_after: None,
-            after: None,
-            began_at,
-            seen: None,
-            took: Duration::ZERO,
-            unlisted: self.engine.media_unlisted(),
-            census,
-        };
+        let sweep =
+            Sweep { referenced, scan: MediaScan::default(), began_at, seen: None, took: Duration::ZERO, census };
         Ok(Some(sweep).filter(|_| !is_empty))
     }
 
@@ -188,7 +174,7 @@ impl ApplierParts {
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
         sweep.referenced.extend(&files);
         // An unreadable database may reference any blob, and this replica may have the only copy.
-        let is_complete = sweep.unlisted == self.engine.media_unlisted();
+        let is_complete = !sweep.scan.is_incomplete;
         match self.blobs.collect(
             &|digest| !is_complete || sweep.referenced.contains(digest),
             self.grace,

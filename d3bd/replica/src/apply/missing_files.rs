@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, DatabaseId, Slot};
-use d3b_engine::{Engine, Fatal};
+use d3b::{BlobReference, Slot};
+use d3b_engine::{Engine, Fatal, MediaScan};
 
 use crate::error::with_causes;
 use crate::storage::blobs::{BlobStore, Prefetcher};
@@ -56,8 +56,7 @@ pub(crate) struct MissingFiles {
 struct Scan {
     /// The applied slot when the scan started.
     began_at: Slot,
-    /// The last database scanned.
-    after: Option<DatabaseId>,
+    media: MediaScan,
     /// End of the pause after the last time slice, and the last slot before that pause. An idle replica does not pause.
     pause: Option<(Instant, Slot)>,
     /// Number of missing files found so far.
@@ -109,8 +108,9 @@ impl MissingFiles {
         }
         self.needs_scan |= !has_role;
         let pause = self.scan.as_ref().and_then(|scan| scan.pause);
-        let pauses = pause
-            .is_some_and(|(until, last)| Instant::now() < until && (engine.queued() > last || engine.load().ready > 0));
+        let pauses = pause.is_some_and(|(until, last)| {
+            Instant::now() < until && (engine.queued() > last || engine.scheduler.load().ready > 0)
+        });
         if self.needs_scan
             && !pauses
             && (self.is_scanning() || self.is_due(waiting))
@@ -156,11 +156,11 @@ impl MissingFiles {
                 prefetcher.want(reference);
             }
         };
-        let more = engine.media_in_part(None, scan.after, &|| started_at.elapsed() >= PART, &mut visit)?;
+        let has_ended = scan.media.advance(engine, &|| started_at.elapsed() >= PART, &mut visit)?;
         scan.took += started_at.elapsed();
-        if more.is_some() {
+        if !has_ended {
             let pause = Some((Instant::now() + started_at.elapsed() * PART_PAUSE, engine.queued()));
-            self.scan = Some(Scan { after: more, pause, ..scan });
+            self.scan = Some(Scan { pause, ..scan });
             return Ok(());
         }
         let least = scan.took * SWEEP_PAUSE;

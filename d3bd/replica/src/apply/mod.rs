@@ -191,7 +191,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
     let waker = ApplierWaker(Arc::downgrade(&work));
     let now = Instant::now();
     let on_asked = waker.clone();
-    parts.engine.readers().progress().set_on_flush_request(move || on_asked.wake());
+    parts.engine.readers().progress.set_on_flush_request(move || on_asked.wake());
     let mut applier = Applier {
         checkpoints: Checkpoints::new(parts.engine.queued()),
         parts,
@@ -240,7 +240,7 @@ struct Applier {
     fetching: Option<AbortOnDropHandle<()>>,
     /// The out-of-service databases last reported to the driver.
     reported_corrupt: BTreeSet<DatabaseId>,
-    /// The last reported values of [`Engine::failed_entries`] and [`Engine::accounts_changed`].
+    /// The last reported values of [`d3b_engine::Failures::entries`] and [`Engine::accounts_changed`].
     reported_failed: Vec<FailedEntry>,
     reported_accounts: Slot,
     missing_files: MissingFiles,
@@ -281,7 +281,7 @@ impl Applier {
         let step = match self.stage {
             ApplierStage::Running => self.advance(),
             ApplierStage::Stopping { deadline }
-                if Instant::now() < deadline && !engine.request_flush_all(engine.queued()) =>
+                if Instant::now() < deadline && !engine.scheduler.request_flush_all(engine.queued()) =>
             {
                 self.report();
                 self.next_job().map(|job| job.map_or(NextStep::Wait(BUSY_POLL_INTERVAL), NextStep::Run))
@@ -291,7 +291,7 @@ impl Applier {
                 if let ApplierStage::Stopping { deadline } = &mut self.stage {
                     *deadline = Instant::now();
                 }
-                engine.interrupt();
+                engine.scheduler.interrupt();
                 Ok(NextStep::Stop)
             }
         };
@@ -320,7 +320,7 @@ impl Applier {
             return Ok(NextStep::Run(job));
         }
         self.round = None;
-        if self.parts.engine.load().results > 0 {
+        if self.parts.engine.scheduler.load().results > 0 {
             metrics::APPLIES.add_since(started_at);
         }
         self.report();
@@ -328,7 +328,7 @@ impl Applier {
         if let Some(job) = self.next_job()? {
             return Ok(NextStep::Run(job));
         }
-        let load = self.parts.engine.load();
+        let load = self.parts.engine.scheduler.load();
         let is_busy = self.sweeps.sweep.is_some() || self.missing_files.is_scanning() || self.fetching.is_some();
         Ok(NextStep::Wait(if self.queue()? || load.results > 0 {
             Duration::ZERO
@@ -350,7 +350,9 @@ impl Applier {
         let crash_history = marks.crash_history();
         let Some(range) = self.range.as_ref().filter(|range| next <= *range.slots.end()) else { return Ok(false) };
         let is_alone = crash_history.suspects(last) || crash_history.suspects(next);
-        if is_alone && !(engine.request_flush_all(last) && self.is_idle) || self.checkpoints.is_overdue(engine) {
+        if is_alone && !(engine.scheduler.request_flush_all(last) && self.is_idle)
+            || self.checkpoints.is_overdue(engine)
+        {
             return Ok(false);
         }
         if self.unqueued.is_empty() {
@@ -362,10 +364,10 @@ impl Applier {
         let entry = |record| chosen_entry(record, range.voided.contains(&record.slot));
         if crash_history.suspects(next) {
             self.unmarked = engine.has_applied(&entry(end))?.then_some(next);
-            engine.request_flush_all(next);
+            engine.scheduler.request_flush_all(next);
         }
         if self.unmarked != Some(next) {
-            marks.set(&(engine.load().first_running.unwrap_or(next)..=end.slot));
+            marks.set(&(engine.scheduler.load().first_running.unwrap_or(next)..=end.slot));
         }
         // An unknown execution version is not a crash: a newer build can apply the entry.
         let count = engine.queue(self.unqueued.iter().map(entry)).inspect_err(|fatal| {
@@ -384,7 +386,7 @@ impl Applier {
 
     fn next_job(&mut self) -> Result<Option<Job>, Failure> {
         let job = self.parts.engine.next_job()?;
-        self.is_idle = self.parts.engine.load().running == 0;
+        self.is_idle = self.parts.engine.scheduler.load().running == 0;
         self.mark();
         Ok(job)
     }
@@ -398,7 +400,7 @@ impl Applier {
     /// Records which entries may be executing. They become the suspects after a crash.
     fn mark(&self) {
         let ApplierParts { engine, marks, .. } = &self.parts;
-        match engine.load().first_running.filter(|first| Some(*first) != self.unmarked) {
+        match engine.scheduler.load().first_running.filter(|first| Some(*first) != self.unmarked) {
             Some(first) => marks.set(&(first..=engine.queued())),
             None => marks.clear(engine.queued()),
         }
@@ -406,7 +408,7 @@ impl Applier {
 
     /// Publishes the engine's progress to readers and the driver.
     fn report(&mut self) {
-        let load = self.parts.engine.load();
+        let load = self.parts.engine.scheduler.load();
         let ApplyResult { applied: results, needs_blob } = self.parts.engine.publish();
         for result in &results {
             self.parts.marks.set_acknowledged(result.slot);
@@ -456,8 +458,8 @@ impl Applier {
     fn fail(&mut self, failure: Failure) {
         let ApplierParts { engine, marks, stop, .. } = &self.parts;
         self.stage = ApplierStage::Failed;
-        engine.interrupt();
-        if engine.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
+        engine.scheduler.interrupt();
+        if engine.scheduler.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
             marks.clear(engine.queued());
             tracing::error!(cause = failure.cause, "the catalogue is corrupt; restarting to recover it");
             if !stop.asked() {
@@ -525,15 +527,15 @@ impl Applier {
     }
 
     fn maintain(&mut self) -> Result<(), Failure> {
-        self.parts.engine.retry(&self.parts.blobs);
+        self.parts.engine.scheduler.retry(&self.parts.blobs);
         crate::storage::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
-        for (database, reason) in self.parts.engine.take_corrupt() {
+        for (database, reason) in self.parts.engine.scheduler.take_corrupt() {
             self.parts.engine.set_corrupt(database, reason)?;
         }
         // A lone replica cannot repair from a peer, so let stale reads use the pages that are still intact.
         let ApplierParts { engine, status, .. } = &self.parts;
-        if !engine.corrupt().is_empty() && status.borrow().members.len() == 1 {
-            engine.corrupt().keys().for_each(|id| engine.readers().allow_degraded_reads(*id));
+        if !engine.scheduler.corrupt().is_empty() && status.borrow().members.len() == 1 {
+            engine.scheduler.corrupt().keys().for_each(|id| engine.readers().pool.allow_degraded_reads(*id));
         }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
@@ -562,7 +564,7 @@ impl Applier {
         let parts = &mut self.parts;
         if self.closed.elapsed() >= UNUSED_MAX {
             self.closed = Instant::now();
-            parts.engine.close_unused();
+            parts.engine.scheduler.close_unused();
         }
         let cut_due = |extra: u64| parts.log.cut_due(parts.retain.bytes.saturating_add(extra), 0);
         let now = Instant::now();
@@ -575,7 +577,7 @@ impl Applier {
             parts.cut_at(due);
         }
         // Without the catalogue, every blob would look unused.
-        if parts.engine.load().is_changing_catalogue || !parts.has_catalogue {
+        if parts.engine.scheduler.load().is_changing_catalogue || !parts.has_catalogue {
             return Ok(());
         }
         let has_role = parts.status.borrow().has_final_role(parts.process.replica);
@@ -613,13 +615,13 @@ impl Applier {
 
     /// Reports changes in out-of-service databases and failed entries to the driver.
     fn report_failures(&mut self) {
-        let corrupt = self.parts.engine.out_of_service();
+        let corrupt = self.parts.engine.scheduler.out_of_service();
         if corrupt != self.reported_corrupt {
-            self.parts.published.withdraw_if_contains(|id| self.parts.engine.corrupt().contains_key(id));
+            self.parts.published.withdraw_if_contains(|id| self.parts.engine.scheduler.corrupt().contains_key(id));
             self.reported_corrupt = corrupt.clone();
             self.parts.events.send(Event::Corrupt(corrupt));
         }
-        let failed = self.parts.engine.failed_entries();
+        let failed = self.parts.engine.scheduler.failures.entries();
         if failed != self.reported_failed {
             self.reported_failed = failed.clone();
             self.parts.events.send(Event::FailedEntries(failed));

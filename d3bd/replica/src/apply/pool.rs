@@ -25,7 +25,7 @@ const SEATS_MAX: usize = 5;
 const JOBS_PER_SEAT: usize = 8;
 /// A thread loses its seat if its job runs longer than this.
 const SEATED_MAX: Duration = Duration::from_millis(5);
-/// A job that runs longer than this is slow. See [`d3b_engine::Engine::set_slow`].
+/// A job that runs longer than this is slow. See [`d3b_engine::Scheduler::set_slow`].
 const QUICK_MAX: Duration = Duration::from_millis(100);
 /// A job's priority is lowered after this time. Lowering it sooner could starve short jobs on a busy machine.
 const USUAL_PRIORITY_MAX: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl ApplyPool {
                 applier.start_shutdown();
             }
             let next = applier.next_step(received.ok());
-            let ready = applier.parts.engine.load().ready;
+            let ready = applier.parts.engine.scheduler.load().ready;
             drop(applier);
             timeout = match next {
                 NextStep::Stop => return self.end(),
@@ -170,7 +170,7 @@ impl ApplyPool {
         } else if has_slow && let Ok(mut applier) = self.applier.lock() {
             for job in lock(&self.watched).iter_mut().filter(|job| became_slow(job)) {
                 job.is_slow = true;
-                applier.parts.engine.set_slow(job.database);
+                applier.parts.engine.scheduler.set_slow(job.database);
             }
             self.waker.wake();
         }

@@ -94,7 +94,7 @@ impl Copier {
             std::thread::sleep(self.rate.wait(bytes, Instant::now()));
             Ok(())
         };
-        match self.readers.copy_database(id, after, &to.0, &mut pace) {
+        match self.readers.images.copy_database(id, after, &to.0, &mut pace) {
             Ok(None) => CopyResponse::Failed(format!("database {id} is not available for copying")),
             Ok(Some(_)) => match self.blobs.import_database(&to.0, &mut pace) {
                 Ok((reference, _pin)) => CopyResponse::Blob(reference),

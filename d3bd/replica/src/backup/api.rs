@@ -18,7 +18,7 @@ use d3b::{
 use d3b_backup::archive::{ArchivedMember, Header};
 use d3b_backup::repository::Repository;
 use d3b_backup::restore::{Inventory, RestorePlan};
-use d3b_engine::reader::{DatabasePage, Demand, LineageReader};
+use d3b_engine::reader::{DatabasePage, Demand};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -285,7 +285,7 @@ impl Backups {
         plan.voided.extend(self.driver.status.borrow().voided.slots().map(|slot| slot.0));
         let from = Slot(plan.snapshot.header.from);
         let to = Slot(plan.slot);
-        let skipped_writes = || self.reads.look_up(move |readers| LineageReader(readers).skipped_writes(from, to));
+        let skipped_writes = || self.reads.look_up(move |readers| readers.catalogue.skipped_writes(from, to));
         let mut skipped = skipped_writes().await?;
         for _ in 0..CHECKPOINTS_MAX {
             if skipped.is_some() {

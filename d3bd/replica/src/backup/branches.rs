@@ -16,7 +16,7 @@ use d3b::{
     Rejection, Role, Slot,
 };
 use d3b_backup::restore::{Inventory, RestorePlan};
-use d3b_engine::reader::{Demand, LineageReader};
+use d3b_engine::reader::Demand;
 use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
@@ -159,7 +159,7 @@ impl Branches {
         may_read: impl Fn(&DatabaseName) -> bool,
     ) -> Result<LineageInfo, ApiError> {
         let Lineage { root, since_ms, parent, former_names, .. } = self.find_owned(db, author, deadline).await?.lineage;
-        let branches = self.on_catalogue(deadline, move |readers| LineageReader(readers).branches(root)).await?;
+        let branches = self.on_catalogue(deadline, move |readers| readers.catalogue.branches(root)).await?;
         let describe = |name: &DatabaseName, time_ms| BranchInfo { name: name.to_string(), time: rfc3339(time_ms) };
         let mut branches: Vec<BranchInfo> = branches
             .into_iter()
@@ -226,7 +226,7 @@ impl Branches {
         author_of(options)?;
         let Some(key) = options.key.clone() else { return Ok(None) };
         let stored =
-            self.on_catalogue(deadline, move |readers| readers.describe().request(&DatabaseName::catalogue(), &key));
+            self.on_catalogue(deadline, move |readers| readers.metadata.request(&DatabaseName::catalogue(), &key));
         let Some(stored) = stored.await?.filter(|stored| stored.request == options.request) else { return Ok(None) };
         let result = stored.outcome?;
         if let OperationResult::Catalogue { name, .. } = &result {
@@ -253,7 +253,7 @@ impl Branches {
     ) -> Result<LiveDatabase, ApiError> {
         fence_catalogue(db)?;
         let options = ReadOptions::linearizable(deadline);
-        let found = self.reads.on_database(db.clone(), options, |readers, db, _| LineageReader(readers).find(db));
+        let found = self.reads.on_database(db.clone(), options, |readers, db, _| readers.catalogue.find(db));
         let Some(found) = found.await? else {
             return Err(
                 ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str())
@@ -270,7 +270,7 @@ impl Branches {
     async fn check_unused(&self, name: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         fence_catalogue(name)?;
         let wanted = name.clone();
-        if self.on_catalogue(deadline, move |readers| LineageReader(readers).find(&wanted)).await?.is_none() {
+        if self.on_catalogue(deadline, move |readers| readers.catalogue.find(&wanted)).await?.is_none() {
             return Ok(());
         }
         let error = ApiError::new(Code::Exists, format!("database {name} already exists"));
@@ -304,9 +304,10 @@ impl Branches {
         self.on_copy_thread(deadline, move |readers, blobs| {
             let time_ms = now_ms();
             let copy = TempFile::new(blobs);
-            let copied = readers.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
+            let copied =
+                readers.images.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
             if let Err(DatabaseError::Corrupt(_)) = copied {
-                readers.suspect(id);
+                readers.pool.suspect(id);
             }
             let gone = || ApiError::new(Code::Conflict, "the database was replaced or dropped in the meantime");
             let media = copied.map_err(copy_error)?.ok_or_else(gone)?;

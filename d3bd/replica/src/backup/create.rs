@@ -176,7 +176,7 @@ pub(crate) fn copy_all(
     }
     // No copy contains an entry above `slot`, and the log holds every entry up to there.
     let from = source.slot();
-    let slot = context.readers.progress().queued();
+    let slot = context.readers.progress.queued();
     let time_at = |slot: Slot| {
         let slot = slot.max(context.log.base());
         let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
@@ -288,7 +288,7 @@ impl PreparedBackup {
             let Some(end) = records.last().map(|record| record.slot) else {
                 return Err(io::Error::other(format!("slot {next} is missing from the log")));
             };
-            let recorded: Vec<_> = records.iter().map(|record| self.readers.describe().recorded(record.slot)).collect();
+            let recorded: Vec<_> = records.iter().map(|record| self.readers.outcomes.recorded(record.slot)).collect();
             writer.log(next.0, end.0, &records::encode(&records.into_iter().zip(recorded).collect::<Vec<_>>()))?;
             next = end.next();
         }

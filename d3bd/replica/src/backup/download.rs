@@ -16,7 +16,7 @@ use crate::services::cluster::backup_status::SEGMENT_BYTES;
 use crate::storage::blobs::{BlobPin, BlobStore};
 
 /// Downloads what `plan` needs. `skipped` is the result of
-/// [`skipped_writes`](d3b_engine::reader::LineageReader::skipped_writes); without it, every database's entries are needed.
+/// [`skipped_writes`](d3b_engine::reader::CatalogueReader::skipped_writes); without it, every database's entries are needed.
 /// Blocks.
 ///
 /// # Errors

@@ -83,8 +83,9 @@ pub(crate) fn replay(
     }
     let only = target.database.as_ref().map(|(name, _)| name);
     let described =
-        only.map(|name| replay.engine.readers().describe().database(name)).transpose().map_err(|rejection| {
-            ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
+        only.map(|name| replay.engine.readers().metadata.database(name)).transpose().map_err(|rejection| ApiError {
+            detail: format!("at slot {slot} of the backup, {}", rejection.detail),
+            ..rejection.into()
         })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
     Collector { unpacked, store, pins: Vec::new() }.collect(replay, target, slot, time_ms, owner)
@@ -258,7 +259,7 @@ impl Collector<'_> {
             let detail = format!("the catalogue cannot be restored: {problem}");
             return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
         }
-        let accounts = engine.readers().accounts()?;
+        let accounts = engine.readers().catalogue.accounts()?;
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         // No connection may be open when a file is moved.
         drop(engine);

@@ -98,16 +98,17 @@ impl EffectRunner {
             Effect::ReadChains { asker, databases } => {
                 let readers = self.repairer.readers.clone();
                 let events = self.events.clone();
-                self.runtime
-                    .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
+                self.runtime.spawn_blocking(move || {
+                    events.send(Event::ChainsRead { asker, found: readers.scrubber.chains(databases) })
+                });
             }
             Effect::StopServing { database, reason } => self.order(EngineOrder::StopServing { database, reason }),
             Effect::Void(entry) => self.order(EngineOrder::Void(entry)),
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }
-            Effect::CheckDatabase { database } => self.repairer.readers.suspect(database),
-            Effect::ServeRemains { database } => self.repairer.readers.allow_degraded_reads(database),
+            Effect::CheckDatabase { database } => self.repairer.readers.pool.suspect(database),
+            Effect::ServeRemains { database } => self.repairer.readers.pool.allow_degraded_reads(database),
             Effect::Connect(configuration) => {
                 self.peers.connect_with(&addresses(&configuration, &self.given_addresses, self.peers.replica()));
                 self.peers.set_configuration(configuration);

@@ -103,13 +103,14 @@ impl Queries {
 
     async fn classify(&self, db: &DatabaseName, statement: &Statement, deadline: Instant) -> Result<Kind, Rejection> {
         let readers = &self.reads.readers;
-        if let Some(kind) = readers.known_kind(db, &statement.sql) {
+        if let Some(kind) = readers.queries.known_kind(db, &statement.sql) {
             return Ok(kind);
         }
         let db = db.clone();
         let sql = statement.sql.clone();
         // Boxed, like the other slow paths here, to keep every request's future small.
-        Box::pin(self.reads.on_readers(deadline, move |readers, token| readers.classify(&db, &sql, token))).await
+        Box::pin(self.reads.on_readers(deadline, move |readers, token| readers.queries.classify(&db, &sql, token)))
+            .await
     }
 
     /// Runs one read-only statement.
@@ -139,7 +140,7 @@ impl Queries {
     /// Runs a read on the calling thread if it is known to take only microseconds. Call [`Reads::wait_until_fresh`] first.
     /// On `None`, the sink may hold part of the result.
     pub fn read_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut impl RowSink) -> Option<Slot> {
-        self.reads.readers.query_now(db, statement, sink).filter(|_| self.driver.check_release().is_ok())
+        self.reads.readers.queries.query_now(db, statement, sink).filter(|_| self.driver.check_release().is_ok())
     }
 
     async fn query<S: RowSink + 'static>(
@@ -188,7 +189,7 @@ impl Queries {
             .on_database(db, options, move |readers, db, token| {
                 let _stream = stream;
                 let mut counted = Counted { sink: &mut sink, statement: &listed };
-                let slot = readers.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
+                let slot = readers.queries.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
                 Ok((sink, slot))
             })
             .await
@@ -207,6 +208,8 @@ impl Queries {
     ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
         let _running = self.statements.begin(&db, StatementKind::read(&texts.join("; ")));
-        self.reads.on_database(db, options, move |readers, db, token| readers.batch(db, &statements, token)).await
+        self.reads
+            .on_database(db, options, move |readers, db, token| readers.queries.batch(db, &statements, token))
+            .await
     }
 }

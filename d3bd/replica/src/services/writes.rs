@@ -240,8 +240,8 @@ impl Writes {
         deadline: Instant,
     ) -> Result<Option<Permit>, ApiError> {
         let readers = &self.reads.readers;
-        if readers.progress().is_crowded(db) {
-            self.reads.wait_for_engine(deadline, || !readers.progress().is_crowded(db)).await?;
+        if readers.progress.is_crowded(db) {
+            self.reads.wait_for_engine(deadline, || !readers.progress.is_crowded(db)).await?;
         }
         if bytes <= SMALL_WRITE {
             return Ok(None);

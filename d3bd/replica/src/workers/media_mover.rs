@@ -143,7 +143,7 @@ impl MediaMover {
         });
         self.bucket.cache_space.store(bound.saturating_sub(held), Ordering::Relaxed);
 
-        let is_intact = self.reads()?.readers.corrupt().is_empty() && status.divergences.is_empty();
+        let is_intact = self.reads()?.readers.pool.corrupt().is_empty() && status.divergences.is_empty();
         let referenced = census.referenced.as_ref().filter(|_| leads && is_intact);
         uploaded.and(evicted).and(referenced.map_or(Ok(()), |referenced| self.collect(&folder, ids, referenced)))
     }

@@ -84,7 +84,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
     // A round can take hours, so databases in which a read hit corruption are checked immediately.
     let check_suspects = move || {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
-        readers.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrub(id, &pace)));
+        readers.pool.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrubber.scrub(id, &pace)));
         speed.rest();
         Ok(Next::After(SUSPECT_INTERVAL))
     };
@@ -125,7 +125,7 @@ impl Comparer {
                 lock(&planner).note_compared(snapshot.database, snapshot.image.slot());
                 let scrub = || {
                     let snapshot = snapshot;
-                    report(&events, snapshot.database, readers.scrub_pinned(snapshot, &pace));
+                    report(&events, snapshot.database, readers.scrubber.scrub_pinned(snapshot, &pace));
                 };
                 if let Err(error) =
                     std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)
@@ -224,7 +224,7 @@ struct ScrubRound {
 impl ScrubRound {
     /// Runs one round, and returns the pause before the next.
     fn run(&mut self) -> Duration {
-        lock(&self.planner).begin_round(self.scrubber.readers.progress().reported());
+        lock(&self.planner).begin_round(self.scrubber.readers.progress.reported());
         if self.is_active_member() {
             self.log();
             self.databases();
@@ -290,7 +290,7 @@ impl ScrubRound {
     fn databases(&self) {
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
         // The structure check runs at full speed, and a large catalogue would compete with the start of the replica.
-        let catalogue = self.scrubber.readers.describe().database(&DatabaseName::catalogue());
+        let catalogue = self.scrubber.readers.metadata.database(&DatabaseName::catalogue());
         if !self.speed.read(catalogue.map_or(0, |info| info.size)) || !self.speed.rest() {
             return;
         }
@@ -299,13 +299,13 @@ impl ScrubRound {
         while !ids.is_empty() {
             for id in ids {
                 if !self.is_compared_through_log(id) {
-                    report(&self.scrubber.driver.events, id, self.scrubber.readers.scrub(id, &pace));
+                    report(&self.scrubber.driver.events, id, self.scrubber.readers.scrubber.scrub(id, &pace));
                 }
                 if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
                     return;
                 }
             }
-            ids = match self.scrubber.readers.describe().ids_after(after, IDS_PER_PAGE) {
+            ids = match self.scrubber.readers.catalogue.ids_after(after, IDS_PER_PAGE) {
                 Ok(ids) => ids,
                 Err(rejection) => return tracing::warn!(reason = rejection.detail, "cannot list the databases"),
             };
@@ -315,7 +315,7 @@ impl ScrubRound {
 
     /// Whether a comparison entry replaces this round's scrub of a database. Proposes the entry if that is due.
     fn is_compared_through_log(&self, id: DatabaseId) -> bool {
-        let Some((name, last_write)) = self.scrubber.readers.describe().last_write(id) else { return false };
+        let Some((name, last_write)) = self.scrubber.readers.catalogue.last_write(id) else { return false };
         let may_propose = {
             let status = self.scrubber.driver.status.borrow();
             status.phase == Phase::Leader && status.members.len() > 1

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use d3b::fs::{if_exists, sync_directory};
@@ -25,7 +25,7 @@ pub struct Checkpoint {
     pub(crate) number: u64,
     /// Every database was committed up to this slot when the checkpoint started.
     pub(crate) slot: Slot,
-    pub(crate) directory: PathBuf,
+    pub(crate) directory: std::sync::Arc<Path>,
     /// The databases to sync, and whether each is open for writing.
     pub(crate) databases: Vec<(DatabaseId, bool)>,
     /// `None` until it has run.

@@ -1,6 +1,7 @@
 //! Runs `PRAGMA integrity_check` or `PRAGMA quick_check` and classifies the findings by cause.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
@@ -131,21 +132,21 @@ pub(crate) fn shorten(finding: &str) -> String {
 
 /// Integrity warnings for databases that remain in service, each with the database name.
 #[derive(Debug, Default)]
-pub(crate) struct IntegrityWarnings(BTreeMap<DatabaseId, (String, IntegrityWarning)>);
+pub struct IntegrityWarnings(Mutex<BTreeMap<DatabaseId, (String, IntegrityWarning)>>);
 
 impl IntegrityWarnings {
     pub fn of(&self, id: DatabaseId) -> Option<IntegrityWarning> {
-        self.0.get(&id).map(|(_, warning)| warning.clone())
+        d3b::lock(&self.0).get(&id).map(|(_, warning)| warning.clone())
     }
 
     pub fn by_name(&self) -> BTreeMap<String, IntegrityWarning> {
-        self.0.values().cloned().collect()
+        d3b::lock(&self.0).values().cloned().collect()
     }
 
-    pub fn set(&mut self, id: DatabaseId, found: Option<(String, IntegrityWarning)>) {
+    pub(crate) fn set(&self, id: DatabaseId, found: Option<(String, IntegrityWarning)>) {
         match found {
-            None => drop(self.0.remove(&id)),
-            Some(found) => drop(self.0.insert(id, found)),
+            None => drop(d3b::lock(&self.0).remove(&id)),
+            Some(found) => drop(d3b::lock(&self.0).insert(id, found)),
         }
     }
 }

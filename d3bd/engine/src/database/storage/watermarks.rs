@@ -69,7 +69,7 @@ impl From<State> for Watermark {
 
 /// The watermarks of all databases in a directory, shared by the writer and the readers.
 pub(crate) struct Watermarks {
-    directory: PathBuf,
+    pub directory: PathBuf,
     /// Loads stored watermarks. It is not from the read pool, whose connections are checked while they hold a permit.
     catalogue: Mutex<Option<(Connection, Guard)>>,
     table: Mutex<Table>,

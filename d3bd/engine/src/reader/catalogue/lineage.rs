@@ -6,26 +6,23 @@ use d3b::lineage::Lineage;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
 use rusqlite::{OptionalExtension as _, Row, params};
 
+use super::CatalogueReader;
 use crate::catalogue::access::broken;
 use crate::catalogue::lineage::{self, LiveDatabase};
 use crate::catalogue::serials::Serials;
-use crate::reader::Readers;
+use crate::catalogue::{decode, name_of};
 
 /// Maximum number of branches in a listing.
 const BRANCHES_MAX: u32 = 1_000;
 
-/// Read access to lineages.
-#[derive(Debug, Clone, Copy)]
-pub struct LineageReader<'r>(pub &'r Readers);
-
-impl LineageReader<'_> {
+impl CatalogueReader {
     /// Looks up the database that currently has a name.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn find(self, name: &DatabaseName) -> Result<Option<LiveDatabase>, Rejection> {
-        self.0.on_catalogue(|catalogue| lineage::find(|sql| catalogue.own(sql), name))
+    pub fn find(&self, name: &DatabaseName) -> Result<Option<LiveDatabase>, Rejection> {
+        self.read(|catalogue| lineage::find(|sql| catalogue.own(sql), name))
     }
 
     /// Returns existing branches of the lineage with this root, in no particular order.
@@ -33,16 +30,11 @@ impl LineageReader<'_> {
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn branches(self, root: DatabaseId) -> Result<Vec<(DatabaseName, Lineage)>, Rejection> {
+    pub fn branches(&self, root: DatabaseId) -> Result<Vec<(DatabaseName, Lineage)>, Rejection> {
         let sql = "/*d3b*/SELECT name, lineage FROM sqlite_d3b_lineage JOIN sqlite_d3b_history USING(id) \
                    WHERE parent = ? LIMIT ?";
-        let read = |row: &Row<'_>| {
-            let name = DatabaseName::new(row.get::<_, String>(0)?).map_err(|error| broken(0, error))?;
-            Ok((name, lineage::decode(row, 1)?))
-        };
-        self.0.on_catalogue(|catalogue| {
-            catalogue.own(sql)?.query_map(params![root.to_string(), BRANCHES_MAX], read)?.collect()
-        })
+        let read = |row: &Row<'_>| Ok((name_of(row, 0)?, decode(row, 1)?));
+        self.read(|catalogue| catalogue.own(sql)?.query_map(params![root.to_string(), BRANCHES_MAX], read)?.collect())
     }
 
     /// Returns a set that contains the slots in `(after, upto]` whose writes were skipped because of their
@@ -53,10 +45,10 @@ impl LineageReader<'_> {
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn skipped_writes(self, after: Slot, upto: Slot) -> Result<Option<BTreeSet<Slot>>, Rejection> {
+    pub fn skipped_writes(&self, after: Slot, upto: Slot) -> Result<Option<BTreeSet<Slot>>, Rejection> {
         let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials, sqlite_d3b_mark WHERE slot >= ?";
         let read = |row: &Row<'_>| Serials::decode(row.get_ref(0)?.as_blob()?).map_err(|error| broken(0, error));
-        let serials = self.0.on_catalogue(|catalogue| catalogue.own(sql)?.query_row([upto.0], read).optional())?;
+        let serials = self.read(|catalogue| catalogue.own(sql)?.query_row([upto.0], read).optional())?;
         let duplicates = serials.map(|serials| serials.duplicates).filter(|it| it.is_complete_after(after));
         Ok(duplicates.map(|duplicates| duplicates.slots().collect()))
     }

@@ -1,8 +1,118 @@
-//! Reads the catalogue.
+//! Reads the catalogue: names, accounts, lineages, quotas and sinks.
 
-pub(crate) mod accounts;
-pub(crate) mod cache;
-pub(crate) mod lineage;
-pub(crate) mod names;
-pub(crate) mod sinks;
-pub(crate) mod usage;
+mod cache;
+mod lineage;
+mod names;
+mod quotas;
+mod sinks;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use d3b::access::Accounts;
+use d3b::{DatabaseId, DatabaseName, Rejection, Slot, lock};
+use d3b_sqlite::error::OperationError;
+
+use super::{CommitProgress, Pool, ReadConnection, deadline};
+use crate::catalogue::access::LoadedAccounts;
+use crate::database::storage::files::fenced_rejection;
+use cache::Cache;
+
+/// How long a check or copy waits for a database's entries to commit.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A database's ID and the slot that gave it its name.
+pub type Origin = (DatabaseId, Slot);
+
+/// Reads the catalogue, and caches what every request needs.
+pub struct CatalogueReader {
+    pool: Arc<Pool>,
+    progress: Arc<CommitProgress>,
+    names: Cache<DatabaseName, Origin>,
+    /// When each name was last released, in milliseconds since the Unix epoch.
+    releases: Cache<DatabaseName, Option<u64>>,
+    accounts: Cache<(), Arc<Accounts>>,
+    /// An earlier state of the accounts, to which a read applies the later changes.
+    last_accounts: Mutex<Option<LoadedAccounts>>,
+}
+
+impl CatalogueReader {
+    pub(super) fn new(pool: Arc<Pool>, progress: Arc<CommitProgress>) -> CatalogueReader {
+        CatalogueReader {
+            pool,
+            progress,
+            names: Cache::new(),
+            releases: Cache::new(),
+            accounts: Cache::new(),
+            last_accounts: Mutex::default(),
+        }
+    }
+
+    /// Invalidates the caches after a catalogue change. Call it before the change's slot is published.
+    pub(crate) fn invalidate(&self, has_changed_accounts: bool) {
+        self.names.invalidate();
+        self.releases.invalidate();
+        if has_changed_accounts {
+            self.accounts.invalidate();
+        }
+    }
+
+    /// Returns the current accounts if they are cached. Does not block.
+    #[must_use]
+    pub fn known_accounts(&self) -> Option<Arc<Accounts>> {
+        self.accounts.get(&()).ok()
+    }
+
+    /// Returns all accounts and tokens. After the first call, it reads only those that have changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn accounts(&self) -> Result<Arc<Accounts>, Rejection> {
+        let generation = match self.accounts.get(&()) {
+            Ok(accounts) => return Ok(accounts),
+            Err(generation) => generation,
+        };
+        let earlier = lock(&self.last_accounts).clone();
+        let loaded = self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
+            catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(|sql| catalogue.own(sql), earlier.as_ref())?))
+        })?;
+        *lock(&self.last_accounts) = Some(loaded.clone());
+        self.accounts.set(&(), Arc::clone(&loaded.accounts), generation);
+        Ok(loaded.accounts)
+    }
+
+    /// Waits until an existing database has committed its entries up to `slot`. Returns its name, or `None` on timeout.
+    pub(crate) fn wait_committed(&self, id: DatabaseId, slot: Slot) -> Option<DatabaseName> {
+        let name = self.name_of(id)?;
+        self.progress.wait(id, slot, Instant::now() + COMMIT_TIMEOUT).then_some(name)
+    }
+
+    /// Checks that this replica serves a database, if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `database-fenced`, or if the catalogue cannot be read.
+    pub fn check_served(&self, db: &DatabaseName) -> Result<(), Rejection> {
+        let reason = self.resolve(db)?.and_then(|id| self.pool.fenced(id));
+        reason.map_or(Ok(()), |reason| Err(fenced_rejection(reason)))
+    }
+
+    pub(super) fn read<T>(&self, read: impl Fn(&ReadConnection) -> rusqlite::Result<T>) -> Result<T, Rejection> {
+        self.pool.read(DatabaseId::catalogue(), deadline(), |connection| Ok(read(connection)?))
+    }
+
+    /// Runs `read` on the database that has a name. Fails with `db-not-found` if there is none, or if it was renamed meanwhile.
+    pub(crate) fn read_database<T>(
+        &self,
+        db: &DatabaseName,
+        deadline: Instant,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        let (id, named) = self.existing_origin(db)?;
+        self.pool.read(id, deadline, |connection| {
+            let value = read(connection)?;
+            connection.slot_if_named(named).map(|_| value)
+        })
+    }
+}

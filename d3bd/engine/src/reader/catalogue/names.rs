@@ -2,33 +2,28 @@
 
 use d3b::access::Tenant;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
+use rusqlite::OptionalExtension as _;
 
-use super::cache::Origin;
-use crate::catalogue::{id_of, released};
-use crate::database;
-use crate::reader::Readers;
+use super::{CatalogueReader, Origin};
+use crate::catalogue::{id_of, live_ids_after, live_name, not_found, released};
 
-/// Read access to the catalogue's names.
-#[derive(Debug, Clone, Copy)]
-pub struct NameReader<'r>(pub &'r Readers);
-
-impl NameReader<'_> {
+impl CatalogueReader {
     /// Returns the database that currently has a name, and the slot that gave it the name.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn origin(self, name: &DatabaseName) -> Result<Option<Origin>, Rejection> {
+    pub fn origin(&self, name: &DatabaseName) -> Result<Option<Origin>, Rejection> {
         if name.is_catalogue() {
             return Ok(self.known_origin(name));
         }
-        let generation = match self.0.shared.cache.id(name) {
+        let generation = match self.names.get(name) {
             Ok(id) => return Ok(Some(id)),
             Err(generation) => generation,
         };
-        let committed = self.0.progress().committed(name);
-        let has_file = |id| database::path(self.0.directory(), id).exists();
-        self.0.on_catalogue(|catalogue| {
+        let committed = self.progress.committed(name);
+        let has_file = |id| self.pool.watermarks.path(id).exists();
+        self.read(|catalogue| {
             let sql = "/*d3b*/SELECT id, named_slot, named_slot = from_slot, until_slot FROM sqlite_d3b_history \
                        WHERE name = ? ORDER BY named_slot DESC";
             let mut statement = catalogue.own(sql)?;
@@ -41,9 +36,9 @@ impl NameReader<'_> {
                 let origin @ (id, named) = (id_of(row, 0)?, Slot(row.get(1)?));
                 // The file of a renamed database may not have the writes to its old name yet.
                 let is_first_name: bool = row.get(2)?;
-                if named <= committed || is_first_name && has_file(id) || self.0.fenced(id).is_some() {
+                if named <= committed || is_first_name && has_file(id) || self.pool.fenced(id).is_some() {
                     if replaced_at.is_none() {
-                        self.0.shared.cache.set_id(name, origin, generation);
+                        self.names.set(name, origin, generation);
                     }
                     return Ok(Some(origin));
                 }
@@ -53,33 +48,101 @@ impl NameReader<'_> {
         })
     }
 
+    /// Resolves a name to the database that currently has it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn resolve(&self, name: &DatabaseName) -> Result<Option<DatabaseId>, Rejection> {
+        Ok(self.origin(name)?.map(|(id, _)| id))
+    }
+
+    /// Resolves a name from the cache only. Does not block.
+    #[must_use]
+    pub fn known_id(&self, db: &DatabaseName) -> Option<DatabaseId> {
+        self.known_origin(db).map(|(id, _)| id)
+    }
+
+    /// Like [`Self::resolve`], but fails with `db-not-found`.
+    pub(crate) fn existing(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
+        self.existing_origin(db).map(|(id, _)| id)
+    }
+
+    pub(crate) fn existing_origin(&self, db: &DatabaseName) -> Result<Origin, Rejection> {
+        self.origin(db)?.ok_or_else(|| not_found(db))
+    }
+
+    /// Returns the IDs of all databases, including the catalogue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn ids(&self) -> Result<Vec<DatabaseId>, Rejection> {
+        Ok(std::iter::once(DatabaseId::catalogue()).chain(self.ids_after(None, u32::MAX)?).collect())
+    }
+
+    /// Returns the next `limit` IDs after `after`, in order. The catalogue is not included.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn ids_after(&self, after: Option<DatabaseId>, limit: u32) -> Result<Vec<DatabaseId>, Rejection> {
+        self.read(|catalogue| live_ids_after(|sql| catalogue.own(sql), after, limit))
+    }
+
+    /// The name of an existing database, if the catalogue can be read.
+    pub(crate) fn name_of(&self, id: DatabaseId) -> Option<DatabaseName> {
+        if id == DatabaseId::catalogue() {
+            return Some(DatabaseName::catalogue());
+        }
+        self.read(|catalogue| live_name(|sql| catalogue.own(sql), id)).ok()?
+    }
+
+    /// The name of a database and the slot of its last committed write, if both are known.
+    #[must_use]
+    pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {
+        Some((self.name_of(id)?, self.pool.watermarks.get(id).ok()??.slot))
+    }
+
+    /// Returns the slot since which the database currently named `db` has had that name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
+        self.read(|catalogue| {
+            catalogue
+                .own("/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
+                .query_row([db], |row| row.get(0).map(Slot))
+                .optional()
+        })
+    }
+
     /// Whether a tenant token was issued before its database was dropped or renamed.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn is_outdated(self, tenant: &Tenant) -> Result<bool, Rejection> {
-        let cache = &self.0.shared.cache;
-        let generation = match cache.release(&tenant.db) {
+    pub fn is_outdated(&self, tenant: &Tenant) -> Result<bool, Rejection> {
+        let generation = match self.releases.get(&tenant.db) {
             Ok(released_ms) => return Ok(tenant.predates(released_ms)),
             Err(generation) => generation,
         };
         let end = Slot(i64::MAX.unsigned_abs());
-        let released_ms =
-            self.0.on_catalogue(|catalogue| released::last_before(|sql| catalogue.own(sql), &tenant.db, end))?;
-        cache.set_release(&tenant.db, released_ms, generation);
+        let released_ms = self.read(|catalogue| released::last_before(|sql| catalogue.own(sql), &tenant.db, end))?;
+        self.releases.set(&tenant.db, released_ms, generation);
         Ok(tenant.predates(released_ms))
     }
 
     /// Like [`Self::is_outdated`], from the cache only. Does not block.
     #[must_use]
-    pub fn known_is_outdated(self, tenant: &Tenant) -> Option<bool> {
-        self.0.shared.cache.release(&tenant.db).ok().map(|released_ms| tenant.predates(released_ms))
+    pub fn known_is_outdated(&self, tenant: &Tenant) -> Option<bool> {
+        self.releases.get(&tenant.db).ok().map(|released_ms| tenant.predates(released_ms))
     }
 
     /// Like [`Self::origin`], from the cache only. Does not block.
     #[must_use]
-    pub fn known_origin(self, db: &DatabaseName) -> Option<Origin> {
-        if db.is_catalogue() { Some((DatabaseId::catalogue(), Slot::ZERO)) } else { self.0.shared.cache.id(db).ok() }
+    pub fn known_origin(&self, db: &DatabaseName) -> Option<Origin> {
+        if db.is_catalogue() { Some((DatabaseId::catalogue(), Slot::ZERO)) } else { self.names.get(db).ok() }
     }
 }

@@ -183,6 +183,18 @@ impl ReadConnection {
         result
     }
 
+    /// Like [`ReadConnection::snapshot`], after [`ReadConnection::slot_if_named`]. Passes that slot to `read`, and returns it.
+    pub(crate) fn named_snapshot<T>(
+        &mut self,
+        named: Slot,
+        read: impl FnOnce(&mut ReadConnection, Slot) -> Result<T, OperationError>,
+    ) -> Result<(T, Slot), OperationError> {
+        self.snapshot(|connection| {
+            let slot = connection.slot_if_named(named)?;
+            Ok((read(connection, slot)?, slot))
+        })
+    }
+
     /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since or
     /// was renamed after slot `named`. This usually needs no query, and never an enclosing transaction.
     ///

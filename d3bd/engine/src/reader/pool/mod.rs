@@ -5,13 +5,13 @@ pub(crate) mod connection;
 pub mod filter_functions;
 pub(crate) mod quick;
 
-use std::collections::{BTreeMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Reason, Rejection, lock};
-use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
+use d3b_sqlite::error::{OperationError, describe, is_corruption, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -27,9 +27,14 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Minimum interval between sweeps for expired idle connections.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct Pool {
-    directory: PathBuf,
-    pub watermarks: Arc<Watermarks>,
+/// Maximum number of databases queued for a priority scrub.
+const SUSPECTS_MAX: usize = 64;
+
+/// Hands out connections to the databases that this replica serves.
+pub struct Pool {
+    /// Databases queued for a priority scrub, without duplicates.
+    suspects: Mutex<VecDeque<DatabaseId>>,
+    pub(crate) watermarks: Arc<Watermarks>,
     /// Maximum number of open connections, including idle ones. Each holds three file descriptors.
     connections_max: usize,
     state: Mutex<PoolState>,
@@ -37,6 +42,7 @@ pub(crate) struct Pool {
     freed: Condvar,
 }
 
+#[derive(Default)]
 struct PoolState {
     /// Idle connections by database, least recently used first.
     idle: HashMap<DatabaseId, Vec<Idle>>,
@@ -46,12 +52,12 @@ struct PoolState {
     fenced: BTreeMap<DatabaseId, String>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
-    /// Fenced databases whose intact parts may be read, see [`Readers::allow_degraded_reads`](super::Readers::serve_remains).
+    /// Fenced databases whose intact parts may be read, see [`Pool::allow_degraded_reads`].
     degraded: HashSet<DatabaseId>,
     /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
     epoch: u64,
     /// Time of the last sweep for expired idle connections.
-    closed_at: Instant,
+    closed_at: Option<Instant>,
 }
 
 struct Idle {
@@ -60,30 +66,18 @@ struct Idle {
 }
 
 impl Pool {
-    pub fn new(directory: &Path, connections_max: usize) -> Pool {
+    pub(crate) fn new(directory: &Path, connections_max: usize) -> Pool {
         Pool {
-            directory: directory.to_owned(),
+            suspects: Mutex::default(),
             watermarks: Arc::new(Watermarks::new(directory)),
             connections_max: connections_max.max(1),
-            state: Mutex::new(PoolState {
-                idle: HashMap::default(),
-                open: 0,
-                fenced: BTreeMap::new(),
-                fenced_at: None,
-                degraded: HashSet::new(),
-                epoch: 0,
-                closed_at: Instant::now(),
-            }),
+            state: Mutex::default(),
             freed: Condvar::new(),
         }
     }
 
-    pub fn directory(&self) -> &Path {
-        &self.directory
-    }
-
     /// Stops serving a corrupt database.
-    pub fn fence(&self, id: DatabaseId, reason: &str) {
+    pub(crate) fn fence(&self, id: DatabaseId, reason: &str) {
         let mut state = self.lock();
         state.fenced.insert(id, reason.to_owned());
         state.fenced_at = Some(Instant::now());
@@ -92,6 +86,8 @@ impl Pool {
         self.freed.notify_all();
     }
 
+    /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
+    /// ensure that clients accept stale data.
     pub fn allow_degraded_reads(&self, id: DatabaseId) {
         let mut state = self.lock();
         if state.fenced.contains_key(&id) {
@@ -99,20 +95,60 @@ impl Pool {
         }
     }
 
+    /// Returns the reason if this replica has fenced the database.
     pub fn fenced(&self, id: DatabaseId) -> Option<String> {
         self.lock().fenced.get(&id).cloned()
     }
 
-    pub fn fenced_at(&self) -> Option<Instant> {
+    /// When corruption was last detected in any database.
+    pub fn corrupt_at(&self) -> Option<Instant> {
         self.lock().fenced_at
     }
 
-    pub fn all_fenced(&self) -> BTreeMap<DatabaseId, String> {
+    /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
+    pub fn suspect(&self, id: DatabaseId) {
+        let mut suspects = lock(&self.suspects);
+        if suspects.len() < SUSPECTS_MAX && !suspects.contains(&id) {
+            suspects.push_back(id);
+        }
+    }
+
+    #[must_use]
+    pub fn take_suspect(&self) -> Option<DatabaseId> {
+        lock(&self.suspects).pop_front()
+    }
+
+    /// Runs `read` with exclusive use of a connection.
+    pub(crate) fn read<T>(
+        &self,
+        id: DatabaseId,
+        deadline: Instant,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        let report_corruption = |rejection: &Rejection| {
+            if rejection.code == Code::DatabaseFenced && self.fenced(id).is_none() {
+                self.suspect(id);
+            }
+        };
+        let mut lease = self.take(id, deadline).inspect_err(report_corruption)?;
+        let result = read(lease.connection());
+        let result = match lease.connection().check().map_err(OperationError::Failed).and(result) {
+            Ok(value) => Ok(value),
+            Err(OperationError::Rejected(rejection)) => Err(rejection),
+            // Dropping the lease closes the connection.
+            Err(OperationError::Failed(error)) => return Err(failed(&error)).inspect_err(report_corruption),
+        };
+        lease.release();
+        result
+    }
+
+    /// The databases that this replica has fenced, each with the reason.
+    pub fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         self.lock().fenced.clone()
     }
 
     /// Forgets a dropped database.
-    pub fn forget(&self, id: DatabaseId) {
+    pub(crate) fn forget(&self, id: DatabaseId) {
         let mut state = self.lock();
         state.fenced.remove(&id);
         state.degraded.remove(&id);
@@ -121,7 +157,7 @@ impl Pool {
     }
 
     /// Closes expired idle connections. Reads also do this when they return their connection.
-    pub fn close_stale(&self) {
+    pub(crate) fn close_stale(&self) {
         self.lock().close_stale(Instant::now());
     }
 
@@ -134,19 +170,14 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database is fenced or cannot be opened, or if no connection is available before the deadline.
-    pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
+    pub(crate) fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         loop {
             if let Some(reason) = state.fenced.get(&id).filter(|_| !state.degraded.contains(&id)) {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
-                return Ok(Lease {
-                    pool: self,
-                    connection: Some(idle.connection),
-                    epoch: state.epoch,
-                    is_returned: false,
-                });
+                return Ok(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch });
             }
             if state.open < self.connections_max || state.close_least_recently_used() {
                 break;
@@ -161,7 +192,7 @@ impl Pool {
         let epoch = state.epoch;
         drop(state);
         // From here on, dropping the lease releases the pool slot.
-        let mut lease = Lease { pool: self, connection: None, epoch, is_returned: false };
+        let mut lease = Lease { pool: self, connection: None, epoch };
         lease.connection = Some(self.open(id)?);
         Ok(lease)
     }
@@ -171,9 +202,8 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database was dropped, is corrupt or cannot be opened.
-    pub fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
-        let path = database::path(&self.directory, id);
-        if !path.exists() {
+    pub(crate) fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
+        if !self.watermarks.path(id).exists() {
             if self.watermarks.is_lost(id) {
                 return Err(fenced_rejection(database::FILE_MISSING));
             }
@@ -183,13 +213,13 @@ impl Pool {
     }
 
     /// Takes an idle connection, if there is one. Does not block.
-    pub fn take_idle(&self, id: DatabaseId) -> Option<Lease<'_>> {
+    pub(crate) fn take_idle(&self, id: DatabaseId) -> Option<Lease<'_>> {
         let mut state = self.lock();
         if state.fenced.contains_key(&id) {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
-        Some(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch, is_returned: false })
+        Some(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch })
     }
 }
 
@@ -231,8 +261,6 @@ pub(crate) struct Lease<'p> {
     connection: Option<ReadConnection>,
     /// [`PoolState::epoch`] at the start of the lease.
     epoch: u64,
-    /// Whether the connection was returned to the pool.
-    is_returned: bool,
 }
 
 impl Lease<'_> {
@@ -245,8 +273,8 @@ impl Lease<'_> {
         let Some(connection) = self.connection.take() else { return };
         let now = Instant::now();
         let mut state = self.pool.lock();
-        if now.duration_since(state.closed_at) >= CLOSE_INTERVAL {
-            state.closed_at = now;
+        if state.closed_at.is_none_or(|closed_at| now - closed_at >= CLOSE_INTERVAL) {
+            state.closed_at = Some(now);
             state.close_stale(now);
         }
         if state.epoch != self.epoch || state.fenced.contains_key(&connection.id) {
@@ -254,17 +282,15 @@ impl Lease<'_> {
         } else {
             state.idle.entry(connection.id).or_default().push(Idle { since: now, connection });
         }
-        self.is_returned = true;
         drop(state);
         self.pool.freed.notify_one();
+        // Its place in the pool is accounted for.
+        std::mem::forget(self);
     }
 }
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
-        if self.is_returned {
-            return;
-        }
         // Close the connection before releasing its pool slot.
         drop(self.connection.take());
         self.pool.lock().open -= 1;

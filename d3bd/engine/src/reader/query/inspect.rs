@@ -1,14 +1,13 @@
 //! Describes a statement without running it.
 
 use d3b::sql::Sql;
-use d3b::{DatabaseName, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use rusqlite::Statement;
 
-use crate::reader::catalogue::cache::Kind;
+use super::cache::Kind;
+use super::run;
 use crate::reader::pool::connection::ReadConnection;
-use crate::reader::{CancelToken, Readers, query};
 
 /// The parameters and columns of a statement.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -54,25 +53,11 @@ fn opens_write_transaction(connection: &rusqlite::Connection, sql: &str) -> rusq
     writes.try_fold(false, |any, writes| Ok(any | writes?))
 }
 
-impl Readers {
-    /// Returns a statement's parameters and result columns.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the statement is invalid or not allowed, or the database does not exist.
-    pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
-        let id = self.existing(db)?;
-        self.on_database(id, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| inspect(connection, sql))
-        })
-    }
-}
-
-fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
+pub(super) fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
     // Preparing a statement does not notice a schema change, but running one does.
     connection.state()?;
-    let (kind, mode) = match query::classify(connection, sql)? {
-        Kind::Read => (Kind::Read, query::mode(sql)),
+    let (kind, mode) = match run::classify(connection, sql)? {
+        Kind::Read => (Kind::Read, run::mode(sql)),
         Kind::Write => (Kind::Write, Mode::Write),
     };
     Ok(connection.prepare(sql, mode, |it| Inspection::of(connection.connection(), sql, it, kind == Kind::Read))??)

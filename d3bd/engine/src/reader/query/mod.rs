@@ -1,275 +1,173 @@
-//! Runs user statements on a read-only connection.
+//! Classifies and runs the statements of users.
 
+pub(super) mod cache;
 pub(crate) mod inspect;
+pub(super) mod run;
 
-use d3b::sql::pragma::{self, Pragma, PragmaRule};
-use d3b::sql::{Sql, StatementInfo};
-use d3b::{Code, Reason, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
-use d3b_sqlite::error::{OperationError, has_code};
-use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::prepare::Prepared;
-use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::{arguments, context, limits, missing};
-use rusqlite::{ErrorCode, StatementStatus};
+use std::sync::Arc;
 
-use super::catalogue::cache::Kind;
-use super::pool::connection::ReadConnection;
-use super::pool::quick::{ProgramKind, ResultColumns, analyse};
-use super::pool::timed_out;
-use crate::database::sql::statement::{VALUE_OVERHEAD, value_overhead};
+use d3b::sql::Sql;
+use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
+use d3b_sqlite::error::OperationError;
 
-/// Maximum attempts for a quick read. It is retried if a write commits before its slot is known.
-const QUICK_TRIES: usize = 3;
+use super::activity::{Activity, CpuTimer};
+use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection, timed_out};
+use cache::{Kind, StatementCache};
 
-/// Whether a statement reads or writes, according to the current schema.
-pub(crate) fn classify(connection: &mut ReadConnection, sql: &Sql) -> Result<Kind, OperationError> {
-    match classify_by_cached_schema(connection, sql) {
-        Err(OperationError::Rejected(_)) => {
-            // Another connection may have changed the schema. SQLite always detects that when it runs a statement, but
-            // rarely when it only prepares one.
-            connection.state()?;
-            classify_by_cached_schema(connection, sql)
+/// Maximum result size of a non-blocking read, in bytes of values.
+const QUICK_BYTES: u64 = 64 << 10;
+
+/// Runs user SQL on snapshots.
+pub struct Queries {
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) catalogue: Arc<CatalogueReader>,
+    pub(crate) progress: Arc<CommitProgress>,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) cache: StatementCache,
+}
+
+impl Queries {
+    /// Classifies a statement as a read or a write without running it. Statements that start like a write are not
+    /// validated: the engine does that, and opening a read connection for every written database would cost time and
+    /// memory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement is invalid or not allowed, or the database does not exist.
+    pub fn classify(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Kind, Rejection> {
+        let id = self.catalogue.existing(db)?;
+        if sql.info().is_dml() {
+            return Ok(Kind::Write);
         }
-        classified => classified,
-    }
-}
-
-fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &Sql) -> Result<Kind, OperationError> {
-    // SQLite reports DROP TRIGGER IF EXISTS as read-only if the trigger does not exist.
-    let changes_schema = sql.info().changes_schema();
-    let reads =
-        |statement: &rusqlite::Statement<'_>| !changes_schema && (statement.readonly() || statement.is_explain() != 0);
-    match connection.prepare(sql, mode(sql), reads)? {
-        Ok(true) => return Ok(Kind::Read),
-        Ok(false) => return Ok(Kind::Write),
-        Err(rejection) if rejection.code != Code::StatementDenied => return Err(rejection.into()),
-        Err(_) => {}
-    }
-    // A statement that is denied as a read may be allowed as a write. If not, this rejection is the more accurate one.
-    match connection.prepare(sql, Mode::Write, |_| ())? {
-        Ok(()) => Ok(Kind::Write),
-        Err(rejection) => Err(rejection.into()),
-    }
-}
-
-/// Runs a read in a snapshot. The database must still have the name that it got at slot `named`.
-pub(crate) fn query(
-    connection: &mut ReadConnection,
-    statement: &Statement,
-    named: Slot,
-    result_bytes_max: Option<u64>,
-    sink: &mut dyn RowSink,
-) -> Result<Slot, OperationError> {
-    connection.snapshot(|connection| {
-        let slot = connection.slot_if_named(named)?;
-        let pragma = statement.sql.info().pragma();
-        pragma.map_or(Ok(()), check_lone_pragma)?;
-        // SQLite's own value is per connection. The slot changes with every write and is comparable across replicas.
-        let version = pragma.filter(|pragma| pragma.name == "data_version");
-        let version = version
-            .map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0).into(), ..statement.clone() });
-        run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
-        Ok(slot)
-    })
-}
-
-/// Rejects a PRAGMA that only affects later statements, when there are none. SQLite itself resets `defer_foreign_keys`
-/// after each transaction.
-fn check_lone_pragma(Pragma { name, value }: &Pragma) -> Result<(), Rejection> {
-    let is_switch = pragma::rule(name) == Some(PragmaRule::Switch) && !name.ends_with("foreign_keys");
-    if is_switch && value.as_deref().is_some_and(pragma::is_true) {
-        let detail = format!("PRAGMA {name}=ON would not apply to the next statement");
-        let hint = "send it together with its statements, in a batch, script or transaction";
-        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint));
-    }
-    Ok(())
-}
-
-/// Whether a statement may list the modules or collations of its connection. SQLite registers some of them on first use.
-pub(crate) fn lists_registrations(sql: &str) -> bool {
-    let names = ["module_list", "pragma_module_list", "collation_list", "pragma_collation_list"];
-    sql.as_bytes().windows(5).any(|part| part.eq_ignore_ascii_case(b"_list"))
-        && d3b::sql::tokens(sql).any(|token| names.iter().any(|name| token.names(name)))
-}
-
-/// Runs reads in one snapshot. The database must still have the name that it got at slot `named`.
-pub(crate) fn batch(
-    connection: &mut ReadConnection,
-    statements: &[Statement],
-    named: Slot,
-    memory: Reservation,
-) -> Result<(Vec<StatementResult>, Slot), OperationError> {
-    connection.snapshot(|connection| {
-        let slot = connection.slot_if_named(named)?;
-        let mut sink = BatchSink { results: Vec::new(), memory, error: None };
-        for (index, statement) in (0..).zip(statements) {
-            run(connection, statement, None, &mut sink).map_err(|error| match sink.error.take().unwrap_or(error) {
-                OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
-                failed @ OperationError::Failed(_) => failed,
-            })?;
+        if let Some(kind) = self.cache.kind(id, sql) {
+            return Ok(kind);
         }
-        Ok((sink.results, slot))
-    })
-}
+        let kind = self.pool.read(id, token.deadline(), |connection| {
+            let kind = connection.run_cancellable(token, |connection| run::classify(connection, sql));
+            if token.is_cancelled() { Err(timed_out().into()) } else { kind }
+        })?;
+        self.cache.set_kind(id, sql, kind);
+        Ok(kind)
+    }
 
-/// Collects one result for each statement.
-struct BatchSink {
-    results: Vec<StatementResult>,
-    memory: Reservation,
-    /// Why the sink was closed.
-    error: Option<OperationError>,
-}
+    /// Like [`Self::classify`], if no connection is needed. Does not block.
+    #[must_use]
+    pub fn known_kind(&self, db: &DatabaseName, sql: &Sql) -> Option<Kind> {
+        let id = self.catalogue.known_id(db)?;
+        if sql.info().is_dml() { Some(Kind::Write) } else { self.cache.kind(id, sql) }
+    }
 
-impl BatchSink {
-    fn add(&mut self, bytes: u64) -> Result<(), SinkClosed> {
-        self.error = if self.memory.bytes() as u64 + bytes > limits::result_bytes_max() {
-            Some(too_large(limits::result_bytes_max()))
+    /// Runs a read and streams its rows to `sink`. Returns a slot up to which the read saw all of the database's
+    /// writes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement cannot be run; with `request-timeout` if cancelled; or with `too-large` if the result
+    /// exceeds `result_bytes_max` or the sink is closed.
+    pub fn query(
+        &self,
+        db: &DatabaseName,
+        statement: &Statement,
+        token: &CancelToken,
+        result_bytes_max: Option<u64>,
+        sink: &mut dyn RowSink,
+    ) -> Result<Slot, Rejection> {
+        self.run(db, std::slice::from_ref(statement), token, |connection, slot| {
+            run::query(connection, statement, slot, result_bytes_max, sink)
+        })
+        .map(|((), slot)| slot)
+    }
+
+    /// Runs several reads on the same snapshot. Returns their results, and a slot as for [`Self::query`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::query`].
+    pub fn batch(
+        &self,
+        db: &DatabaseName,
+        statements: &[Statement],
+        token: &CancelToken,
+    ) -> Result<(Vec<StatementResult>, Slot), Rejection> {
+        self.run(db, statements, token, |connection, _| run::batch(connection, statements, token.reservation()))
+    }
+
+    /// Calls `run` in a snapshot, with its last applied slot, and counts the work.
+    fn run<T>(
+        &self,
+        db: &DatabaseName,
+        statements: &[Statement],
+        token: &CancelToken,
+        run: impl FnOnce(&mut ReadConnection, Slot) -> Result<T, OperationError>,
+    ) -> Result<(T, Slot), Rejection> {
+        let applied = self.progress.committed(db);
+        let (id, named) = self.catalogue.existing_origin(db)?;
+        self.pool.read(id, token.deadline(), |connection| {
+            if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
+                *connection = self.pool.open(id)?;
+            }
+            let timer = CpuTimer::start(true);
+            let result = connection.run_cancellable(token, |connection| connection.named_snapshot(named, run));
+            self.activity.add(id, statements.len() as u64, 0, timer);
+            result.map(|(value, slot)| (value, slot.max(applied)))
+        })
+    }
+
+    /// Like [`Self::query`], but does not block. Only runs statements that are guaranteed to take microseconds: they
+    /// are already prepared, and `quick` has analyzed their programs. Returns `None` if the read did not complete; the
+    /// caller must then discard the rows in the sink and fall back to [`Self::query`].
+    #[must_use]
+    pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
+        let applied = self.progress.committed(db);
+        let (id, named) = self.catalogue.known_origin(db)?;
+        if self.cache.is_slow(id, &statement.sql) {
+            return None;
+        }
+        let mut lease = self.pool.take_idle(id)?;
+        let connection = lease.connection();
+        let timer = CpuTimer::start(false);
+        let result = if connection.quick.get(&statement.sql).is_some() {
+            let result =
+                connection.at_once(|connection| run::query_quick(connection, statement, named, QUICK_BYTES, sink))?;
+            if result.is_none() {
+                self.cache.set_slow(id, &statement.sql);
+            }
+            result.flatten().map(|slot| slot.max(applied))
         } else {
-            self.memory.grow(bytes as usize).err().map(OperationError::from)
+            None
         };
-        if self.error.is_some() { Err(SinkClosed) } else { Ok(()) }
-    }
-}
-
-impl RowSink for BatchSink {
-    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
-        self.add(names.iter().chain(types).map(|name| VALUE_OVERHEAD + name.len() as u64).sum())?;
-        self.results.push(StatementResult {
-            columns: names.to_vec(),
-            types: types.to_vec(),
-            ..StatementResult::default()
-        });
-        Ok(())
-    }
-
-    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        let names = &self.results.last().ok_or(SinkClosed)?.columns;
-        self.add(names.iter().zip(values).map(|(name, value)| value_overhead(name) + value.size() as u64).sum())?;
-        self.results.last_mut().ok_or(SinkClosed)?.rows.push(values.iter().map(ValueRef::to_owned).collect());
-        Ok(())
-    }
-}
-
-/// The authorizer mode for a statement on a read-only connection. EXPLAIN of a write is still a read.
-pub(crate) fn mode(sql: &Sql) -> Mode {
-    if matches!(sql.info(), StatementInfo::Explain { .. }) { Mode::Write } else { Mode::Read }
-}
-
-/// Runs a statement that is known to be quick, without re-preparing it. Returns the last slot applied to its snapshot.
-pub(crate) fn query_quick(
-    connection: &mut ReadConnection,
-    statement: &Statement,
-    named: Slot,
-    result_bytes_max: u64,
-    sink: &mut dyn RowSink,
-) -> Result<Option<Slot>, OperationError> {
-    for _ in 0..QUICK_TRIES {
-        let Some((kind, columns)) = connection.quick.get(&statement.sql) else { break };
-        if *kind == ProgramKind::Constant {
-            connection.state()?;
+        lease.release();
+        if result.is_some() {
+            self.activity.add(id, 1, 0, timer);
         }
-        let (mut prepared, guard) = connection.cached(&statement.sql)?;
-        arguments::bind(&mut prepared, &statement.arguments, guard)?;
-        send_columns(columns, sink)?;
-        send_rows(&mut prepared, guard, Some(result_bytes_max), sink, |_, _| Ok(()))?;
-        drop(prepared);
-        let slot = connection.slot_of_last_read(named)?;
-        if slot.is_some() || !sink.restart() {
-            return Ok(slot);
-        }
+        result
     }
-    Ok(None)
-}
 
-fn run(
-    connection: &mut ReadConnection,
-    statement: &Statement,
-    result_bytes_max: Option<u64>,
-    sink: &mut dyn RowSink,
-) -> Result<(), OperationError> {
-    let (connection, guard, admission, quick) = connection.parts();
-    guard.set(mode(&statement.sql));
-    let known = quick.take(&statement.sql);
-    let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
-    arguments::bind(&mut prepared, &statement.arguments, guard)?;
-    // SQLite may re-prepare the statement in its first step, so the columns are only known after that.
-    let mut columns = None;
-    send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
-        send_columns(columns.insert(ResultColumns::of(prepared)), sink)
-    })?;
-    if columns.is_none() {
-        send_columns(columns.insert(ResultColumns::of(&prepared)), sink)?;
+    /// Runs `read` on one snapshot of a database. Its SQL is interrupted when `token` is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `db-not-found`, if the database cannot be read, or if `read` fails.
+    pub fn in_snapshot<T>(
+        &self,
+        db: &DatabaseName,
+        token: &CancelToken,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        self.catalogue.read_database(db, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| connection.snapshot(read))
+        })
     }
-    if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns) {
-        // A re-prepared statement may have a different program.
-        let is_same = prepared.reset_status(StatementStatus::RePrepare) == 0;
-        guard.set(Mode::Internal);
-        // The rows have been sent, so an interrupt here does not fail the read.
-        if let Some(kind) = known.filter(|_| is_same).or_else(|| analyse(connection, &statement.sql).ok()) {
-            quick.insert(&statement.sql, kind, columns);
-        }
+
+    /// Returns a statement's parameters and result columns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement is invalid or not allowed, or the database does not exist.
+    pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
+        let id = self.catalogue.existing(db)?;
+        self.pool.read(id, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| inspect::inspect(connection, sql))
+        })
     }
-    Ok(())
-}
-
-/// Runs a statement to completion. Calls `begin` before the first row.
-fn send_rows(
-    prepared: &mut rusqlite::Statement<'_>,
-    guard: &Guard,
-    result_bytes_max: Option<u64>,
-    sink: &mut dyn RowSink,
-    begin: impl FnOnce(&rusqlite::Statement<'_>, &mut dyn RowSink) -> Result<(), OperationError>,
-) -> Result<(), OperationError> {
-    assert!(!guard.is_internal(), "SQLite may prepare a user statement again while it runs");
-    prepared.reset_status(StatementStatus::VmStep);
-    let mut rows = prepared.raw_query();
-    let mut begin = Some(begin);
-    let mut bytes = 0_u64;
-    let send = || loop {
-        let row = match (rows.next(), missing::check_comparisons()) {
-            (Ok(Some(row)), Ok(())) => row,
-            (Ok(None), Ok(())) => return Ok(()),
-            (Err(error), _) if is_interrupt(&error) => return Err(timed_out().into()),
-            (_, Err(error)) | (Err(error), _) => return Err(failure(error, guard)),
-        };
-        begin.take().map_or(Ok(()), |begin| begin(row.as_ref(), sink))?;
-        let width = row.as_ref().column_count();
-        let mut values = Vec::with_capacity(width);
-        for column in 0..width {
-            values.push(arguments::from_sqlite(row.get_ref(column)?));
-        }
-        bytes += values.iter().map(|value| value.size() as u64).sum::<u64>();
-        if let Some(bound) = result_bytes_max
-            && bytes > bound
-        {
-            return Err(too_large(bound));
-        }
-        sink.row(&values).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
-    };
-    // Internal queries and the planner may also use a missing collation, but that does not affect the rows.
-    context::observe(send).0
-}
-
-fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn RowSink) -> Result<(), OperationError> {
-    Ok(sink.columns(names, types).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?)
-}
-
-/// Converts a SQLite error from a read.
-pub fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
-    if is_interrupt(&error) {
-        return timed_out().into();
-    }
-    rejection(error, guard).map_or_else(OperationError::Failed, OperationError::Rejected)
-}
-
-fn is_interrupt(error: &rusqlite::Error) -> bool {
-    has_code(error, ErrorCode::OperationInterrupted)
-}
-
-fn too_large(bound: u64) -> OperationError {
-    Rejection::new(Code::TooLarge, format!("the result is larger than {bound} bytes"))
-        .with_reason(Reason::ResultTooLarge)
-        .with_hint("select fewer rows, or use a streaming format")
-        .into()
 }

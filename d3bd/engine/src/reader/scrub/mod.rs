@@ -16,11 +16,11 @@ use d3b::{DatabaseId, Slot};
 use d3b_sqlite::checksum;
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::storage::integrity::{self, Cause};
+use crate::database::storage::integrity::{self, Cause, IntegrityWarnings};
 use crate::error::{CorruptionKind, DatabaseError};
 use crate::image::DatabaseImage;
 use crate::image::digest::digest;
-use crate::reader::{PinnedSnapshot, Readers, STEPS_PER_CALL};
+use crate::reader::{CatalogueReader, CommitProgress, PinnedSnapshot, Pool, STEPS_PER_CALL};
 
 /// Error limit for `PRAGMA quick_check`.
 const FINDINGS_MAX: usize = 100;
@@ -54,20 +54,28 @@ pub enum Scrubbed {
     Skipped(String),
 }
 
-impl Readers {
+/// Verifies whole databases, and reads what replicas compare.
+pub struct Scrubber {
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) catalogue: Arc<CatalogueReader>,
+    pub(crate) progress: Arc<CommitProgress>,
+    pub(crate) warnings: Arc<IntegrityWarnings>,
+}
+
+impl Scrubber {
     /// Scrubs a consistent snapshot of a database. Uses a new connection, because cached pages would hide the state of
     /// the disk. SQLite cannot restart the database's WAL during the scrub.
     #[must_use]
     pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
-        if self.fenced(id).is_some() {
+        if self.pool.fenced(id).is_some() {
             return Scrubbed::Skipped("it is out of service".to_owned());
         }
         // Replicas can only compare digests at the same slot. If the database is busy, its older state is still
         // checked.
-        self.wait_committed(id, self.progress().reported());
+        self.catalogue.wait_committed(id, self.progress.reported());
         let taken_at = Instant::now();
-        let image = DatabaseImage::open(&self.watermarks, id);
-        if !self.watermarks.path(id).exists() {
+        let image = DatabaseImage::open(&self.pool.watermarks, id);
+        if !self.pool.watermarks.path(id).exists() {
             return Scrubbed::Skipped("it was dropped".to_owned());
         }
         self.scrub_image(id, taken_at, image, pace)
@@ -99,13 +107,13 @@ impl Readers {
             }
             Err(error) => return Scrubbed::Skipped(error.to_string()),
         };
-        if self.corrupt_at().is_some_and(|fenced| fenced >= taken_at) {
+        if self.pool.corrupt_at().is_some_and(|fenced| fenced >= taken_at) {
             // The result may describe a file that a repair has replaced since.
             return Scrubbed::Skipped("a database was fenced during the scrub".to_owned());
         }
         // The name comes from the catalogue. If that is unreadable, the next round retries.
-        let name = finding.as_ref().and_then(|_| self.name_of(id).ok().flatten());
-        self.warnings().set(id, name.zip(finding.map(|(cause, reason)| integrity::describe(cause, &reason))));
+        let name = finding.as_ref().and_then(|_| self.catalogue.name_of(id)).map(|name| name.to_string());
+        self.warnings.set(id, name.zip(finding.map(|(cause, reason)| integrity::describe(cause, &reason))));
         scrubbed
     }
 }

@@ -13,7 +13,7 @@ use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 
 use crate::database;
-use crate::reader::{Demand, Readers};
+use crate::reader::Demand;
 
 /// The version of the bundled SQLite.
 #[must_use]
@@ -57,26 +57,26 @@ fn with_file(directory: &Path) -> io::Result<Vec<DatabaseId>> {
     Ok(ids)
 }
 
-impl Readers {
+impl super::Scrubber {
     /// Reads the fingerprints of the given databases, or of all if `None`. They cover every entry that the engine has
     /// published. Returns `None` if the directory cannot be read. Also requests a flush of all deferred entries.
     #[must_use]
     pub fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>> {
-        let slot = self.progress().reported();
-        self.progress().ask(Demand::All(None), slot);
+        let slot = self.progress.reported();
+        self.progress.ask(Demand::All(None), slot);
         let read = |id: DatabaseId| {
-            let path = database::path(self.directory(), id);
-            if self.fenced(id).is_some() {
+            let path = self.pool.watermarks.path(id);
+            if self.pool.fenced(id).is_some() {
                 return None;
             }
             if !path.try_exists().ok()? {
                 return Some(FingerprintRead::Gone);
             }
-            self.wait_committed(id, slot)?;
-            let (_, _, state) = self.watermarks.open_reader(id).ok()?;
+            self.catalogue.wait_committed(id, slot)?;
+            let (_, _, state) = self.pool.watermarks.open_reader(id).ok()?;
             Some(FingerprintRead::After(state.slot, state.fingerprint.0))
         };
-        let ids = databases.or_else(|| with_file(self.directory()).ok())?;
+        let ids = databases.or_else(|| with_file(&self.pool.watermarks.directory).ok())?;
         Some(ids.into_iter().map(|id| (id, read(id).unwrap_or(FingerprintRead::Unserved))).collect())
     }
 }

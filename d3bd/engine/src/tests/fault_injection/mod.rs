@@ -70,7 +70,7 @@ impl Reference {
         });
         self.stage("interactive transaction", true, |lab| {
             let mut overlay =
-                lab.engine().readers().overlay(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+                lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
             for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
                 let stamp = StepStamp { time_ms: START_MS, seed: 7 };
                 overlay
@@ -151,7 +151,7 @@ impl Trial<'_> {
             let next = self.stage.log.get(engine.queued().0 as usize);
             match next {
                 Some(entry) => _ = shared(is_persistent, || engine.queue([entry.borrow()]))?,
-                None => _ = engine.request_flush_all(engine.queued()),
+                None => _ = engine.scheduler.request_flush_all(engine.queued()),
             }
             while let Some(mut job) = shared(is_persistent, || engine.next_job())? {
                 let had_fired = injector::has_fired();
@@ -195,7 +195,11 @@ impl Trial<'_> {
             self.lab.engine().scheduler.retry_suspended(true);
             self.apply(false).unwrap();
         }
-        assert!(self.lab.engine().out_of_service().is_empty(), "{context}: {:?}", self.lab.engine().corrupt());
+        assert!(
+            self.lab.engine().scheduler.out_of_service().is_empty(),
+            "{context}: {:?}",
+            self.lab.engine().scheduler.corrupt()
+        );
         assert_eq!(self.lab.engine().resume_after().0, self.stage.log.len() as u64, "{context}");
         for applied in self.acknowledged.iter().filter(|applied| applied.outcome.is_some()) {
             let expected = self.stage.results.iter().find(|expected| expected.slot == applied.slot).unwrap();
@@ -297,7 +301,7 @@ fn replacing_or_dropping_failing_database_preserves_its_keys() {
             let applied = apply_with_fault(&mut lab, busy, fault);
             check_code(&applied[0], Code::DatabaseFenced);
             assert_eq!(applied.last().unwrap().executed_at, Slot(5), "other replicas may have executed it");
-            assert!(lab.engine().out_of_service().is_empty());
+            assert!(lab.engine().scheduler.out_of_service().is_empty());
             assert_eq!(lab.engine().checkpoint().unwrap().0, lab.log.len() as u64);
             assert!(!crate::database::path(&lab.databases(), busy).exists());
             assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
@@ -356,7 +360,7 @@ fn drop_frees_space_for_waiting_database() {
     lab.restart();
     lab.catch_up(100);
     lab.engine().checkpoint().unwrap();
-    assert!(lab.engine().out_of_service().is_empty());
+    assert!(lab.engine().scheduler.out_of_service().is_empty());
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
 
@@ -374,7 +378,7 @@ impl Blobs for PanickingBlobs {
 /// A lab whose database `busy` has a write at slot 5, an entry that panics at slot 6, and a write at slot 7.
 fn with_poison_entry(possibly_applied: Slot) -> Lab {
     let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
-    lab.engine().set_possibly_applied(possibly_applied);
+    lab.engine().scheduler.failures.possibly_applied = possibly_applied;
     let blob = lab.blob(b"INSERT INTO t VALUES('poison')");
     lab.append(sql("busy", &["INSERT INTO t VALUES('before')"]));
     lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name("busy")));
@@ -382,7 +386,7 @@ fn with_poison_entry(possibly_applied: Slot) -> Lab {
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     let applied = apply_jobs(&mut lab, |job, _| job.run(&PanickingBlobs));
     assert_eq!(applied.iter().map(|applied| applied.slot.0).collect::<Vec<_>>(), [5, 8]);
-    assert_eq!(lab.engine().readers().check_served(&name("busy")).unwrap_err().code, Code::DatabaseFenced);
+    assert_eq!(lab.engine().readers().catalogue.check_served(&name("busy")).unwrap_err().code, Code::DatabaseFenced);
     lab
 }
 
@@ -390,14 +394,14 @@ fn with_poison_entry(possibly_applied: Slot) -> Lab {
 fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
     let mut lab = with_poison_entry(Slot::ZERO);
     let failed = d3b::entry::FailedEntry { database: lab.id("busy"), slot: Slot(6), is_promised: true };
-    assert_eq!(lab.engine().failed_entries(), [failed]);
+    assert_eq!(lab.engine().scheduler.failures.entries(), [failed]);
     lab.restart();
-    assert_eq!(lab.engine().failed_entries(), [failed]);
+    assert_eq!(lab.engine().scheduler.failures.entries(), [failed]);
     // It would succeed now.
     assert!(lab.catch_up(100).iter().all(|applied| ![6, 7].contains(&applied.slot.0)));
     lab.engine().void(failed).unwrap();
     check_code(&lab.finish()[0], Code::Voided);
-    assert!(lab.engine().failed_entries().is_empty() && lab.engine().out_of_service().is_empty());
+    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().scheduler.out_of_service().is_empty());
     assert_eq!(lab.value("busy", "SELECT group_concat(x) FROM t"), Value::Text("before,after".to_owned()));
     lab.log[5].voided = true;
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
@@ -406,10 +410,10 @@ fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
 #[test]
 fn no_promise_for_possibly_acknowledged_entry() {
     let mut lab = with_poison_entry(Slot(6));
-    assert!(matches!(lab.engine().failed_entries()[..], [entry] if !entry.is_promised));
+    assert!(matches!(lab.engine().scheduler.failures.entries()[..], [entry] if !entry.is_promised));
     lab.engine().scheduler.retry_suspended(true);
     results(&lab.finish()[0]);
-    assert!(lab.engine().out_of_service().is_empty());
+    assert!(lab.engine().scheduler.out_of_service().is_empty());
 }
 
 #[test]
@@ -419,7 +423,7 @@ fn no_promise_for_environment_failure() {
         let busy = lab.id("busy");
         lab.append(sql("busy", &["INSERT INTO t VALUES(1)"]));
         assert_eq!(apply_with_fault(&mut lab, busy, fault), []);
-        assert!(lab.engine().failed_entries().iter().all(|entry| !entry.is_promised), "{fault:?}");
+        assert!(lab.engine().scheduler.failures.entries().iter().all(|entry| !entry.is_promised), "{fault:?}");
     }
 }
 
@@ -430,9 +434,9 @@ fn peer_copy_repairs_persistently_failing_database() {
     let after = lab.engine().begin_repair(busy).unwrap().unwrap();
     let copy = lab.databases().join("copy.tmp");
     let mut peer = lab.replica(100);
-    peer.engine().readers().copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    peer.engine().readers().images.copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
     assert!(lab.engine().end_repair(busy, after, Some(&copy)).unwrap().is_some());
     results(&lab.finish()[0]);
-    assert!(lab.engine().failed_entries().is_empty() && lab.engine().out_of_service().is_empty());
+    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().scheduler.out_of_service().is_empty());
     assert_eq!(lab.fingerprints(), peer.fingerprints());
 }

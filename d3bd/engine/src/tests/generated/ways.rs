@@ -153,7 +153,7 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, rng: &mut Rng, way: W
         let marks = rng.one_in(3);
         let end = Slot(lab.engine().queued().0 + batch as u64);
         if marks && !rng.one_in(4) {
-            lab.engine().request_flush_all(end);
+            lab.engine().scheduler.request_flush_all(end);
         }
         let result = lab.try_pull(batch);
         // A job that has not been collected yet may have hit the failing writes.

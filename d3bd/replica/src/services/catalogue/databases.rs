@@ -12,7 +12,7 @@ use d3b::{
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
-use d3b_engine::reader::{ChangesPage, DatabasePage, UsageReader};
+use d3b_engine::reader::{ChangesPage, DatabasePage};
 use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 use futures_util::Stream;
 
@@ -73,8 +73,8 @@ impl Databases {
     async fn read_list(&self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
         self.reads
             .on_readers(deadline, move |readers, token| {
-                let mut list = readers.describe().databases(&page, token)?;
-                UsageReader(readers).complete(&mut list.databases)?;
+                let mut list = readers.metadata.databases(&page, token)?;
+                readers.metadata.complete(&mut list.databases)?;
                 Ok(list)
             })
             .await
@@ -90,9 +90,9 @@ impl Databases {
     pub async fn full_info(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.reads
             .on_database(db, options, move |readers, db, token| {
-                let mut info = readers.describe().database(db)?;
-                info.missing = readers.describe().missing(db, token)?;
-                UsageReader(readers).complete(std::slice::from_mut(&mut info))?;
+                let mut info = readers.metadata.database(db)?;
+                info.missing = readers.metadata.missing(db, token)?;
+                readers.metadata.complete(std::slice::from_mut(&mut info))?;
                 Ok(info)
             })
             .await
@@ -104,7 +104,7 @@ impl Databases {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn schema(&self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
-        self.reads.on_database(db, options, move |readers, db, _| readers.describe().schema(db)).await
+        self.reads.on_database(db, options, move |readers, db, _| readers.metadata.schema(db)).await
     }
 
     /// Returns the idempotency key of the latest successful write whose key starts with `prefix`.
@@ -118,7 +118,7 @@ impl Databases {
         prefix: String,
         options: ReadOptions,
     ) -> Result<Option<String>, ApiError> {
-        self.reads.on_database(db, options, move |readers, db, _| readers.describe().latest_key(db, &prefix)).await
+        self.reads.on_database(db, options, move |readers, db, _| readers.metadata.latest_key(db, &prefix)).await
     }
 
     /// Looks up the outcome of a request by its idempotency key.
@@ -134,7 +134,7 @@ impl Databases {
     ) -> Result<StoredRequest, ApiError> {
         self.reads
             .on_database(db, options, move |readers, db, _| {
-                let stored = readers.describe().request(db, &key)?;
+                let stored = readers.metadata.request(db, &key)?;
                 let Some(stored) = stored else {
                     let detail = "no request with this idempotency key has been executed";
                     let hint =
@@ -161,11 +161,11 @@ impl Databases {
         let blobs = self.blobs.clone();
         self.reads
             .on_database(db, options, move |readers, db, token| {
-                let size = readers.describe().database(db)?.size;
+                let size = readers.metadata.database(db)?.size;
                 blobs.space().and_then(|space| space.for_file(size)).map_err(io_error)?;
                 let copy = TempFile::new(&blobs);
-                let slot = readers.progress().committed(db);
-                let suspended_indexes = readers.export(db, &copy.0, token)?;
+                let slot = readers.progress.committed(db);
+                let suspended_indexes = readers.images.export(db, &copy.0, token)?;
                 // Dropping `copy` unlinks the file. The open handle keeps it readable until the download finishes.
                 let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
                 let size = file.size();
@@ -180,7 +180,7 @@ impl Databases {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn settings(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseSettings, ApiError> {
-        self.reads.on_database(db, options, |readers, db, token| readers.describe().settings(db, token)).await
+        self.reads.on_database(db, options, |readers, db, token| readers.metadata.settings(db, token)).await
     }
 
     /// Changes a database's settings. Returns the slot at which they take effect.
@@ -216,7 +216,7 @@ impl Databases {
     pub async fn changes(&self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
         let options = ReadOptions::stale(deadline);
         self.reads
-            .on_database(db, options, move |readers, db, token| readers.changes(db, from, PAGE_BYTES, token))
+            .on_database(db, options, move |readers, db, token| readers.feeds.page(db, from, PAGE_BYTES, token))
             .await
     }
 

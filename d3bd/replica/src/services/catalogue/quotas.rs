@@ -7,7 +7,6 @@ use d3b::api::ByteSize;
 use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
 use d3b::{ApiError, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, Operation, Slot};
-use d3b_engine::reader::UsageReader;
 use d3b_engine::{MEDIA_ROW_BYTES, Readers};
 
 use crate::services::reads::Reads;
@@ -33,8 +32,8 @@ impl Quotas {
     pub async fn quota(&self, db: DatabaseName, options: ReadOptions) -> Result<QuotaInfo, ApiError> {
         self.reads
             .on_database(db, options, |readers, db, _| {
-                let used = readers.describe().database(db)?.usage.stored();
-                let (size, is_default) = UsageReader(readers).quota(db)?;
+                let used = readers.metadata.database(db)?.usage.stored();
+                let (size, is_default) = readers.catalogue.quota(db)?;
                 let warning = size.filter(|size| used > *size).map(|size| {
                     format!(
                         "database {db} already uses {}, which exceeds its quota of {}; writes that add data will fail",
@@ -53,7 +52,7 @@ impl Quotas {
     ///
     /// Fails if the cluster is unavailable.
     pub async fn default_quota(&self, options: ReadOptions) -> Result<Option<u64>, ApiError> {
-        let read = |readers: &_, _: &_, _: &_| UsageReader(readers).default_quota();
+        let read = |readers: &d3b_engine::Readers, _: &_, _: &_| readers.catalogue.default_quota();
         self.reads.on_database(DatabaseName::catalogue(), options, read).await
     }
 
@@ -76,7 +75,7 @@ impl Quotas {
 
     /// Returns the activity of the few databases that have recently used the most CPU time on this replica.
     pub async fn busiest(&self) -> Vec<(DatabaseName, Usage)> {
-        self.reads.look_up(|readers| Ok(UsageReader(readers).busiest())).await.unwrap_or_default()
+        self.reads.look_up(|readers| Ok(readers.metadata.busiest())).await.unwrap_or_default()
     }
 
     /// Rejects a database file that exceeds its quota, unless it replaces a larger database. `size` is its logical size in
@@ -99,8 +98,8 @@ impl Quotas {
         let name = db.clone();
         let parent = if let Some(RestoreOrigin::Branch(parent)) = origin { Some(parent.name.clone()) } else { None };
         let find_quota = move |readers: &Readers| match parent {
-            Some(parent) => UsageReader(readers).quota_of_branch(&name, &parent),
-            None => UsageReader(readers).quota(&name).map(|(quota, _)| quota),
+            Some(parent) => readers.catalogue.quota_of_branch(&name, &parent),
+            None => readers.catalogue.quota(&name).map(|(quota, _)| quota),
         };
         let Some(quota) = self.reads.look_up(find_quota).await? else { return Ok(()) };
         let started_at = Instant::now();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use d3b::api::sinks::SinkChanged;
 use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
 use d3b::{ApiError, Code, DatabaseId, DatabaseName, Operation, OperationResult, Rejection, Slot};
-use d3b_engine::reader::{Demand, SinkPage, SinkReader};
+use d3b_engine::reader::{ChangeFeeds, Demand, SinkPage};
 
 use super::databases::Databases;
 use crate::services::driver::DriverClient;
@@ -47,7 +47,7 @@ impl Sinks {
     /// Fails if the cluster is unavailable.
     pub async fn list(&self, options: ReadOptions) -> Result<Vec<StoredSink>, ApiError> {
         self.reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
-        Ok(self.reads.on_readers(options.deadline, |readers, _| SinkReader(readers).all()).await?)
+        Ok(self.reads.on_readers(options.deadline, |readers, _| readers.catalogue.sinks()).await?)
     }
 
     /// Applies a change to the sinks. Adding a sink enables change data capture on its database.
@@ -90,7 +90,8 @@ impl Sinks {
         bytes_max: usize,
         encode: impl FnOnce(SinkPage) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        self.on_changes(db, id, written, move |reader, db, id| reader.page(db, id, from, bytes_max).map(encode)).await
+        self.on_changes(db, id, written, move |reader, db, id| reader.sink_page(db, id, from, bytes_max).map(encode))
+            .await
     }
 
     /// Measures the changes that [`Self::read`] would return.
@@ -113,7 +114,7 @@ impl Sinks {
         db: &DatabaseName,
         id: DatabaseId,
         written: Slot,
-        read: impl FnOnce(SinkReader<'_>, &DatabaseName, DatabaseId) -> Result<T, Rejection> + Send + 'static,
+        read: impl FnOnce(&ChangeFeeds, &DatabaseName, DatabaseId) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, ApiError> {
         let _ = self.reads.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
         let permit = acquire_permit(&self.permits, None).await?;
@@ -121,8 +122,8 @@ impl Sinks {
         let db = db.clone();
         let result = blocking(move || {
             let _permit = permit;
-            readers.check_served(&db)?;
-            read(SinkReader(&readers), &db, id)
+            readers.catalogue.check_served(&db)?;
+            read(&readers.feeds, &db, id)
         });
         let result = result.await??;
         self.driver.check_quarantine()?;

@@ -39,7 +39,7 @@ impl BackupState {
     /// Encodes the record at `slot` and a segment of the chosen records after it. Returns `None` if they are not
     /// available. Blocks.
     pub fn lend(&self, slot: Slot) -> Option<Vec<u8>> {
-        let chosen = self.readers.progress().queued();
+        let chosen = self.readers.progress.queued();
         if slot >= chosen {
             return None;
         }

@@ -91,7 +91,7 @@ impl Maintenance {
     /// Returns `overloaded` if a log verification is already running, or `internal` if the log cannot be read.
     pub async fn verify(&self, log: bool) -> Result<Verified, ApiError> {
         let ClusterInfo { replica, state, applied, divergent, .. } = self.cluster.describe();
-        let databases = self.reads.look_up(|readers| readers.ids()).await?.len() as u64;
+        let databases = self.reads.look_up(|readers| readers.catalogue.ids()).await?.len() as u64;
         let status = DriverStatus::clone(&self.driver.status.borrow());
         // Read replicas do not report fingerprints.
         let others = status.members.iter().filter(|member| member.id != self.driver.replica && !member.is_reader);

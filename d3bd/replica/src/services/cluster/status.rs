@@ -68,7 +68,7 @@ impl ClusterView {
                 relays: member.sqlite.is_some_and(|standing| !standing.is_authoritative),
             }
         });
-        let corrupt = self.reads.readers.corrupt();
+        let corrupt = self.reads.readers.pool.corrupt();
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: self.driver.replica.0,
@@ -91,7 +91,7 @@ impl ClusterView {
             backup: self.backup.status(),
             sinks: None,
             media_problem: self.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
-            complaints: self.reads.readers.integrity_warnings(),
+            complaints: self.reads.readers.warnings.by_name(),
             divergent: status.divergences.iter().map(divergence).collect(),
             certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }

@@ -45,7 +45,7 @@ impl Media {
         options: ReadOptions,
     ) -> Result<MediaList, ApiError> {
         self.reads
-            .on_database(db, options, move |readers, db, _| readers.describe().media_list(db, after.as_deref(), limit))
+            .on_database(db, options, move |readers, db, _| readers.metadata.media_list(db, after.as_deref(), limit))
             .await
     }
 
@@ -57,7 +57,7 @@ impl Media {
     pub async fn info(&self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, ApiError> {
         self.reads
             .on_database(db, options, move |readers, db, _| {
-                let row = readers.describe().media(db, &file_id)?;
+                let row = readers.metadata.media(db, &file_id)?;
                 let Some((info, digest)) = row else {
                     let detail = format!("database {db} has no media file {:?}", file_id.as_str());
                     return Err(Rejection::new(Code::MediaNotFound, detail));

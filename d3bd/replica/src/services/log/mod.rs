@@ -67,7 +67,7 @@ impl LogBrowser {
         // Deferred entries have no outcome yet.
         self.reads.wait_for_recent(None).await;
         status.commit = status.commit.max(status.applied);
-        status.applied = status.applied.min(self.reads.readers.progress().committed_everywhere());
+        status.applied = status.applied.min(self.reads.readers.progress.committed_everywhere());
         LogView { log: self.log.clone(), readers: self.reads.readers.clone(), status }
     }
 }

@@ -113,7 +113,7 @@ impl LogView {
         let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
         if !created.contains_key(db) {
             // Fail closed: if the catalogue is unreadable, the entry may belong to another owner.
-            created.insert(db.clone(), self.readers.describe().created(db).ok().flatten());
+            created.insert(db.clone(), self.readers.catalogue.created(db).ok().flatten());
         }
         Slot(entry.slot) <= self.status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)
     }
@@ -127,7 +127,7 @@ impl LogView {
         }
         entry.state = "applied".to_owned();
         if let Some((code, fingerprint)) =
-            outcome_database.and_then(|db| self.readers.describe().outcome_at(&db, slot).ok()?)
+            outcome_database.and_then(|db| self.readers.metadata.outcome_at(&db, slot).ok()?)
         {
             entry.outcome = Some(code);
             entry.fingerprint = Some(fingerprint.to_string());

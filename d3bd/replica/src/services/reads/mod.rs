@@ -64,7 +64,7 @@ impl Reads {
     /// read would see now.
     #[must_use]
     pub fn newest_slot(&self) -> Slot {
-        self.readers.progress().queued()
+        self.readers.progress.queued()
     }
 
     /// Describes one database.
@@ -73,7 +73,7 @@ impl Reads {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn info(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
-        self.on_database(db, options, move |readers, db, _| readers.describe().database(db)).await
+        self.on_database(db, options, move |readers, db, _| readers.metadata.database(db)).await
     }
 
     /// Describes a statement's parameters and columns without running it.
@@ -82,7 +82,7 @@ impl Reads {
     ///
     /// Fails if the statement is invalid or not allowed, or if the cluster is unavailable.
     pub async fn inspect(&self, db: DatabaseName, sql: Sql, options: ReadOptions) -> Result<Inspection, ApiError> {
-        self.on_database(db, options, move |readers, db, token| readers.inspect(db, &sql, token)).await
+        self.on_database(db, options, move |readers, db, token| readers.queries.inspect(db, &sql, token)).await
     }
 
     /// Waits until `db` satisfies the consistency level, then runs `work` on a blocking thread.
@@ -129,7 +129,7 @@ impl Reads {
     /// Returns `true` if no local database is corrupt.
     #[must_use]
     pub fn serves_all(&self) -> bool {
-        self.readers.corrupt().is_empty()
+        self.readers.pool.corrupt().is_empty()
     }
 
     /// Returns whether this replica can serve `db` (or every database, if `None`). A database under repair is not
@@ -147,8 +147,10 @@ impl Reads {
     pub(crate) async fn check_served(&self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         while !self.serves_all() {
             let name = db.clone();
-            let Err(rejection) = self.look_up(move |readers| readers.check_served(&name)).await else { break };
-            let is_recent = self.readers.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_TIMEOUT);
+            let Err(rejection) = self.look_up(move |readers| readers.catalogue.check_served(&name)).await else {
+                break;
+            };
+            let is_recent = self.readers.pool.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_TIMEOUT);
             if rejection.code != Code::DatabaseFenced || !is_recent || Instant::now() >= deadline {
                 return Err(about(db, rejection));
             }
@@ -196,7 +198,7 @@ impl Reads {
 
     /// Flushes deferred writes before a stale read. If that takes too long, the read sees an older state.
     pub(crate) async fn wait_for_recent(&self, db: Option<&DatabaseName>) {
-        let progress = self.readers.progress();
+        let progress = &self.readers.progress;
         let demand = Demand::Quick(db);
         let slot = progress.reported();
         if !progress.ask(demand, slot) && !self.driver.has_full_disk() {
@@ -206,7 +208,7 @@ impl Reads {
 
     /// Waits for entries up to `slot` to be applied. All reads wait here.
     pub(crate) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
-        let progress = self.readers.progress();
+        let progress = &self.readers.progress;
         if progress.ask(demand, slot) {
             return Ok(());
         }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use d3b::position::{ClientPosition, History};
 use d3b::{ApiError, Code, DatabaseName, Slot};
-use d3b_engine::reader::{Demand, NameReader};
+use d3b_engine::reader::Demand;
 
 use super::Reads;
 use crate::services::request::errors::about;
@@ -20,11 +20,11 @@ impl Reads {
     ///
     /// Fails if the catalogue cannot be read.
     pub async fn history(&self, db: &DatabaseName) -> Result<History, ApiError> {
-        let found = match NameReader(&self.readers).known_origin(db) {
+        let found = match self.readers.catalogue.known_origin(db) {
             Some(known) => Some(known),
             None => {
                 let name = db.clone();
-                self.look_up(move |readers| NameReader(readers).origin(&name))
+                self.look_up(move |readers| readers.catalogue.origin(&name))
                     .await
                     .map_err(|rejection| about(db, rejection))?
             }

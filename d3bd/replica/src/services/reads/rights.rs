@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use d3b::access::{Accounts, Tenant};
 use d3b::{ApiError, Author, Code, DatabaseName, Role};
-use d3b_engine::reader::NameReader;
 
 use super::Reads;
 use crate::services::request::client;
@@ -18,9 +17,9 @@ impl Reads {
     ///
     /// Fails if the catalogue cannot be read.
     pub async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
-        match self.readers.known_accounts() {
+        match self.readers.catalogue.known_accounts() {
             Some(accounts) => Ok(accounts),
-            None => Ok(self.look_up(|readers| readers.accounts()).await?),
+            None => Ok(self.look_up(|readers| readers.catalogue.accounts()).await?),
         }
     }
 
@@ -42,11 +41,11 @@ impl Reads {
     /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
     pub async fn check_tenant(&self, tenant: &Tenant) -> Result<(), ApiError> {
         let readers = &self.readers;
-        let is_outdated = match NameReader(readers).known_is_outdated(tenant) {
+        let is_outdated = match readers.catalogue.known_is_outdated(tenant) {
             Some(known) => known,
             None => {
                 let tenant = tenant.clone();
-                self.look_up(move |readers| NameReader(readers).is_outdated(&tenant)).await?
+                self.look_up(move |readers| readers.catalogue.is_outdated(&tenant)).await?
             }
         };
         if !is_outdated {

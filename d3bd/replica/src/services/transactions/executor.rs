@@ -17,7 +17,7 @@ use d3b_driver::transactions::{
     Timeouts, TransactionId, Turn, not_found,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
-use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, recently_locked_by_default};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult};
 use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -179,7 +179,8 @@ impl Executor {
             mode,
             client: options.client.clone(),
             may_write: options.author.is_some(),
-            recently_locked: mode == TransactionMode::Deferred && recently_locked_by_default(&self.reads.readers, &db),
+            recently_locked: mode == TransactionMode::Deferred
+                && self.reads.readers.overlays.recently_locked_by_default(&db),
             timeouts: self.timeouts(deadline, busy_timeout),
         };
         let ended = CancellationToken::new();
@@ -274,7 +275,7 @@ impl Executor {
         extension: Duration,
     ) -> Result<(), ApiError> {
         self.reads.check_served(db, deadline).await?;
-        if !self.reads.readers.progress().ask(Demand::All(Some(db)), slot) {
+        if !self.reads.readers.progress.ask(Demand::All(Some(db)), slot) {
             self.reads.wait(Demand::Accounts, slot, deadline).await?;
             let deadline = if self.driver.has_full_disk() { deadline } else { deadline + extension };
             self.reads.wait(Demand::All(Some(db)), slot, deadline).await?;
@@ -320,7 +321,7 @@ impl Executor {
                 this.sequences.prune(this.driver.clock.ticks(Instant::now()));
                 this.decide(Host::tick);
                 for db in this.decide(|host, _| host.wals_to_measure()) {
-                    let bytes = this.reads.readers.log_bytes(&db);
+                    let bytes = this.reads.readers.overlays.log_bytes(&db);
                     if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
                         tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
                     }
@@ -343,10 +344,13 @@ impl Executor {
             }
         };
         let until = Instant::now() + RESET_TIMEOUT;
-        while drained == Drain::Checkpoint && Instant::now() < until && self.reads.readers.log_bytes(&db) >= bytes {
+        while drained == Drain::Checkpoint
+            && Instant::now() < until
+            && self.reads.readers.overlays.log_bytes(&db) >= bytes
+        {
             let readers = self.reads.readers.clone();
             let name = db.clone();
-            if !matches!(blocking(move || readers.checkpoint_wal(&name)).await, Ok(Ok(false))) {
+            if !matches!(blocking(move || readers.overlays.checkpoint_wal(&name)).await, Ok(Ok(false))) {
                 break;
             }
             tokio::time::sleep(RESET_POLL_INTERVAL).await;
@@ -454,14 +458,14 @@ impl Request {
         executor.driver.check_release()?;
         let execution = executor.driver.status.borrow().execution;
         let BeginOptions { foreign_keys, counters, .. } = *options;
-        let quick = Overlay::reuse(&executor.reads.readers, db, foreign_keys, counters, execution);
+        let quick = executor.reads.readers.overlays.reuse(db, foreign_keys, counters, execution);
         if let Some(overlay) = quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
             return Ok(Some(overlay));
         }
         let readers = executor.reads.readers.clone();
         let db = db.clone();
         let open = move || {
-            let overlay = readers.overlay(&db, foreign_keys, counters, execution);
+            let overlay = readers.overlays.begin(&db, foreign_keys, counters, execution);
             overlay.map(|overlay| overlay.after(&predecessors, PREDECESSORS_TIME_MAX))
         };
         blocking(open).await?
@@ -589,7 +593,7 @@ impl Request {
     /// Closes the transaction for commit. If a deferred foreign key is violated, it stays open.
     async fn finish(mut self) -> Result<Finished, Rejection> {
         let read_at = match &self.workspace.contents {
-            Contents::Empty => Some(self.executor.reads.readers.progress().queued()),
+            Contents::Empty => Some(self.executor.reads.readers.progress.queued()),
             Contents::Overlay(overlay) if !overlay.needs_commit() => Some(overlay.began()),
             Contents::Overlay(overlay) => overlay.check_commit().map(|()| None)?,
             Contents::Detached(_) => None,

@@ -130,12 +130,12 @@ impl Transactions {
     /// Checks that a database supports transactions. If it is not found, catches up and checks again.
     async fn check_transactions_supported(&self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         let readers = &self.reads.readers;
-        if readers.known_id(db).is_some() {
-            return readers.check_transactions_supported(db).map(drop).map_err(|rejection| about(db, rejection));
+        if readers.catalogue.known_id(db).is_some() {
+            return readers.overlays.check_supported(db).map(drop).map_err(|rejection| about(db, rejection));
         }
         let check = || {
             let db = db.clone();
-            self.reads.look_up(move |readers| readers.check_transactions_supported(&db))
+            self.reads.look_up(move |readers| readers.overlays.check_supported(&db))
         };
         let checked = match check().await {
             Err(rejection) if rejection.code == Code::DatabaseNotFound => {

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
-use d3b_engine::snapshot::{has_durable_copy, is_served};
 use d3b_engine::{Engine, Fingerprint, Readers};
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Configuration, Payload, Record};
@@ -150,7 +149,7 @@ impl Snapshotter {
         let work = move || {
             let started_at = Instant::now();
             let mut result = snapshotter.copy_and_publish(&source, record, configuration);
-            if result.is_ok() && readers.corrupt_at().is_some_and(|fenced| fenced >= started_at) {
+            if result.is_ok() && readers.pool.corrupt_at().is_some_and(|fenced| fenced >= started_at) {
                 snapshotter.published.withdraw_if_contains(|_| true);
                 result = Err(TakeError::Fenced);
             }
@@ -203,11 +202,11 @@ impl LocalDatabases {
     fn has(&self, database: &ManifestDatabase) -> bool {
         !self.stop.asked()
             && self.is_trusted(database.id)
-            && has_durable_copy(&self.readers, database.id, database.slot, Fingerprint(database.fingerprint))
+            && self.readers.images.has_durable_copy(database.id, database.slot, Fingerprint(database.fingerprint))
     }
 
     fn is_trusted(&self, id: DatabaseId) -> bool {
-        is_served(&self.readers, id) && !self.status.borrow().disputed.contains(&id)
+        self.readers.pool.fenced(id).is_none() && !self.status.borrow().disputed.contains(&id)
     }
 }
 

@@ -1,0 +1,190 @@
+//! Makes committed entries durable, advances the durable mark, and deletes the files of the databases dropped below it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use d3b::fs::sync_directory;
+use d3b::{DatabaseId, Slot, mutant};
+use d3b_sqlite::error::is_full;
+
+use super::failed;
+use crate::database::storage::files::{self, Checkpoint};
+use crate::error::{Fatal, file_failed};
+use crate::image::install;
+use crate::schedule::Scheduler;
+use crate::schedule::record::DatabaseRecord;
+use crate::schedule::router::Router;
+use crate::{catalogue, database};
+
+/// Maximum number of dropped databases whose files are deleted per checkpoint. Deletion blocks new entries.
+const REMOVED_PER_CHECKPOINT: usize = 100;
+
+pub(crate) struct Checkpointer {
+    /// Every database is durable up to this slot.
+    pub(super) durable: Slot,
+    /// Databases that may not be durable yet, each with the number of the first checkpoint that covers it.
+    pub(crate) dirty: BTreeMap<DatabaseId, u64>,
+    /// The number of the next checkpoint.
+    checkpoints: u64,
+    /// Whether files of dropped databases may remain, or the list of fenced databases has yet to be stored.
+    has_pending_cleanup: bool,
+    /// Pins the files of dropped databases. Every [`crate::SnapshotSource`] holds a clone.
+    pub(super) pin: Arc<()>,
+}
+
+impl Checkpointer {
+    pub(super) fn new(durable: Slot) -> Checkpointer {
+        Checkpointer { durable, dirty: BTreeMap::new(), checkpoints: 0, has_pending_cleanup: true, pin: Arc::default() }
+    }
+
+    pub(super) fn is_needed(&self, scheduler: &Scheduler) -> bool {
+        self.durable < scheduler.queued || self.has_pending_cleanup || !self.dirty.is_empty()
+    }
+
+    /// Makes the next checkpoint sync a database.
+    pub(super) fn set_dirty(&mut self, id: DatabaseId) {
+        self.dirty.insert(id, self.checkpoints);
+    }
+
+    pub(super) fn begin(&mut self, scheduler: &Scheduler) -> Checkpoint {
+        let slot = scheduler.committed(scheduler.queued, |_, record| {
+            if record.is_running() { !mutant!(WatermarkPassesJob) } else { !mutant!(WatermarkPassesDeferred) }
+        });
+        let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
+        let served = self.dirty.keys().filter(|id| !scheduler.fenced.contains_key(id));
+        scheduler.readers.watermarks.begin_sync(served.clone().copied());
+        let databases = served.map(|id| (*id, scheduler.record(*id).is_some_and(is_open))).collect();
+        self.checkpoints += 1;
+        Checkpoint {
+            number: self.checkpoints - 1,
+            slot,
+            directory: scheduler.directory.clone(),
+            databases,
+            synced: None,
+            unsynced: Vec::new(),
+        }
+    }
+
+    pub(super) fn end(
+        &mut self,
+        mut checkpoint: Checkpoint,
+        router: &mut Router,
+        scheduler: &mut Scheduler,
+    ) -> Result<Slot, Fatal> {
+        assert!(checkpoint.number < self.checkpoints, "the checkpoint was started by another engine");
+        checkpoint.run();
+        checkpoint.synced.transpose()?;
+        scheduler.readers.watermarks.end_sync(&checkpoint.unsynced);
+        self.dirty.retain(|_, number| *number > checkpoint.number);
+        checkpoint.unsynced.into_iter().for_each(|id| scheduler.set_unsynced(id));
+        let is_synced = scheduler.failures.unsynced.is_empty();
+        if self.store_mark(if is_synced { checkpoint.slot } else { self.durable }, router, scheduler)? {
+            self.remove_dropped(router, scheduler)?;
+        }
+        Ok(self.durable)
+    }
+
+    /// Stores the durable mark, the fenced databases and the poison entries. Returns false if a catalogue job is
+    /// running.
+    pub(super) fn store_mark(
+        &mut self,
+        slot: Slot,
+        router: &mut Router,
+        scheduler: &mut Scheduler,
+    ) -> Result<bool, Fatal> {
+        // The log is truncated up to the mark.
+        assert!(
+            self.durable <= slot && slot <= scheduler.queued,
+            "invalid durable mark change from {} to {slot}",
+            self.durable
+        );
+        assert!(
+            slot == self.durable || scheduler.failures.unsynced.is_empty(),
+            "the durable mark must wait for databases with a failed sync"
+        );
+        if scheduler.load().is_changing_catalogue {
+            self.has_pending_cleanup = true;
+            return Ok(false);
+        }
+        let Router { catalogue, serials, revoked, .. } = router;
+        serials.duplicates.prune(slot);
+        // A snapshot in progress starts at an earlier mark.
+        if Arc::strong_count(&self.pin) == 1 {
+            revoked.denied.prune(slot);
+        }
+        let failures = &mut scheduler.failures;
+        failures.voided = failures.voided.split_off(&slot.next());
+        failures.poisoned = failures.poisoned.split_off(&slot.next());
+        let store = || {
+            catalogue::set_poisoned(catalogue, failures.poisoned.iter().map(|(slot, it)| (*slot, it.database)))?;
+            catalogue::set_mark(catalogue, slot, serials, revoked)?;
+            scheduler.readers.watermarks.store(catalogue)?;
+            catalogue::set_fenced(catalogue, self.durable, &scheduler.fenced)
+        };
+        catalogue.write_locally(store).map_err(failed(slot))?;
+        files::sync_log(&database::path(&scheduler.directory, catalogue.id))
+            .map_err(file_failed(slot, &scheduler.directory))?;
+        scheduler.readers.watermarks.stored();
+        self.durable = slot;
+        failures.poisoned.values_mut().for_each(|promise| promise.is_durable = true);
+        // On a full disk, the data is still safe in the WAL.
+        catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
+        Ok(true)
+    }
+
+    /// Deletes the files of dropped and replaced databases. The catalogue has just been synced.
+    fn remove_dropped(&mut self, router: &mut Router, scheduler: &mut Scheduler) -> Result<(), Fatal> {
+        let slot = self.durable;
+        let mut dropped = catalogue::dropped(&router.catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
+        let count = dropped.len();
+        // A snapshot may still have to copy these files.
+        if Arc::strong_count(&self.pin) > 1 && !mutant!(DroppedFilesRemovedUnderSnapshot) {
+            self.has_pending_cleanup = count > 0;
+            return Ok(());
+        }
+        // A suspended database holds back the durable mark, and may be waiting for the space of a database that was
+        // dropped later. If recovery replays that database's entries, they are rejected, and nothing depends on them.
+        if scheduler.load().suspended > 0 {
+            for id in router.retired_after(slot, scheduler.queued, scheduler).map_err(failed(slot))? {
+                self.remove_files(scheduler, id);
+            }
+        }
+        dropped.retain(|id| self.remove_files(scheduler, *id));
+        self.has_pending_cleanup = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
+        if dropped.is_empty() {
+            return Ok(());
+        }
+        for id in &dropped {
+            scheduler.fenced.remove(id);
+            scheduler.readers.forget(*id);
+            scheduler.readers.watermarks.forget(*id);
+            scheduler.readers.activity.forget(*id);
+        }
+        sync_directory(&scheduler.directory).map_err(file_failed(slot, &scheduler.directory))?;
+        // The catalogue rows are removed last, because after a crash the files can only be found through the history.
+        let catalogue = &router.catalogue;
+        let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
+        catalogue.write_locally(forget).map_err(failed(slot))
+    }
+
+    /// Deletes the files of a database that no longer exists. Returns false if that must be retried later.
+    fn remove_files(&mut self, scheduler: &mut Scheduler, id: DatabaseId) -> bool {
+        // A job may be closing it.
+        if scheduler.record(id).is_some_and(DatabaseRecord::is_running) {
+            return false;
+        }
+        scheduler.end_repair(id);
+        scheduler.discard_if_failing(id);
+        scheduler.failures.unsynced.remove(&id);
+        self.dirty.remove(&id);
+        let open = scheduler.change(id, |record| record.backlog.database.take());
+        open.into_iter().for_each(|database| database.close_quickly());
+        if !scheduler.fenced.contains_key(&id) {
+            scheduler.readers.forget(id);
+        }
+        let removed = install::remove(&database::path(&scheduler.directory, id));
+        removed
+            .inspect_err(|error| tracing::warn!(database = %id, %error, "failed to delete a dropped database"))
+            .is_ok()
+    }
+}
