@@ -324,8 +324,7 @@ impl ShapeReading<'_> {
             for (index, row) in
                 changes.rows.iter().enumerate().filter(|(_, row)| changes.tables[row.table].name == self.plan.table)
             {
-                let [old, new] =
-                    row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;
+                let [old, new] = row.rowids;
                 let scratch = match scratch {
                     Some(scratch) => scratch,
                     None => scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),

@@ -161,7 +161,7 @@ mod tests {
     fn entry(slot: u64, lengths: &[usize]) -> ChangedEntry {
         let columns = vec![Some("n".to_owned()), Some("x".to_owned())];
         let rows = lengths.iter().zip(0..).map(|(length, n)| ChangedRow {
-            rowids: None,
+            rowids: [0; 2],
             table: 0,
             old: None,
             new: Some(vec![Value::Integer(n), Value::Text("x".repeat(*length))]),

@@ -22,7 +22,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use rusqlite::{CachedStatement, Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 
-use super::released;
+use super::{decode, released};
 use crate::database::Database;
 use crate::entry::Entry;
 
@@ -215,7 +215,7 @@ const TOKENS: &str = "/*d3b*/SELECT id, account, secret, note, created_ms, expir
 fn account_row(row: &Row<'_>) -> rusqlite::Result<(AccountName, Account)> {
     let account = Account {
         password: PasswordHash(row.get(1)?),
-        rights: rights_at(row, 2)?,
+        rights: decode(row, 2)?,
         created_ms: row.get(3)?,
         slot: Slot(row.get(4)?),
     };
@@ -379,7 +379,7 @@ pub(crate) fn auth_failure(
         Some((Identity::Anyone, _)) | None => return Ok(has_accounts(catalogue)?.then_some(AuthFailure::Unknown)),
     };
     let sql = "/*d3b*/SELECT rights, password FROM sqlite_d3b_accounts WHERE name = ?";
-    let account = |row: &Row<'_>| Ok((rights_at(row, 0)?, PasswordHash(row.get(1)?)));
+    let account = |row: &Row<'_>| Ok((decode::<Rights>(row, 0)?, PasswordHash(row.get(1)?)));
     let Some((rights, password)) = catalogue.own(sql)?.query_row([name.as_str()], account).optional()? else {
         return Ok(Some(AuthFailure::Unknown));
     };
@@ -498,7 +498,7 @@ fn author_rights(catalogue: &Database, author: Option<&Author>) -> Result<Rights
 fn rights_of(catalogue: &Database, name: &AccountName) -> rusqlite::Result<Option<Rights>> {
     catalogue
         .own("/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name = ?")?
-        .query_row([name.as_str()], |row| rights_at(row, 0))
+        .query_row([name.as_str()], |row| decode(row, 0))
         .optional()
 }
 
@@ -571,10 +571,6 @@ fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
 
 pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("serializing to a Vec cannot fail")
-}
-
-fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
-    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
 }
 
 fn public_key_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<PublicKey>> {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
-use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
+use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
@@ -16,7 +16,7 @@ use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_ou
 use crate::catalogue::not_found;
 use crate::catalogue::quotas::CurrentQuotas;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests;
+use crate::database::keys::requests::{self, StoredRequest};
 use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::summary::Summary;
 use crate::database::storage::watermarks::Watermark;
@@ -35,19 +35,6 @@ pub struct DatabasePage {
     pub limit: Option<u32>,
     /// If not empty, only these databases are listed.
     pub only: Vec<DatabaseName>,
-}
-
-/// The stored outcome of a request.
-#[derive(Debug, Clone, PartialEq)]
-pub struct StoredRequest {
-    pub key: IdempotencyKey,
-    /// The slot at which it was executed.
-    pub slot: Slot,
-    /// Log time of its execution, in milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    /// The digest of the request.
-    pub request: Digest,
-    pub outcome: Outcome,
 }
 
 /// Reads database metadata: listings, usage, schemas, media files and idempotency keys.
@@ -232,21 +219,12 @@ impl Describer {
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection, id| {
-            let sql = "/*d3b*/SELECT slot, time_ms, request, answer, (SELECT created FROM sqlite_d3b_state) \
-                       FROM sqlite_d3b_requests WHERE key = ?";
-            let row = |row: &Row<'_>| {
-                let slot = requests::slot_of(row.get(0)?, Slot(row.get(4)?));
-                Ok((slot, row.get(1)?, Digest(row.get(2)?), row.get::<_, Vec<u8>>(3)?))
-            };
-            let found = connection.own(sql)?.query_row([key.as_str()], row).optional()?;
-            let Some((slot, time_ms, request, stored)) = found else { return Ok(None) };
-            let (subject, outcome) = requests::decode_result(&stored, slot)
-                .map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
+            let created =
+                connection.own("/*d3b*/SELECT created FROM sqlite_d3b_state")?.query_row([], |row| row.get(0))?;
+            let found = requests::find(|sql| connection.own(sql), Slot(created), key)?;
             // The catalogue also stores requests for other databases. A database stores those for its former names.
-            if id == DatabaseId::catalogue() && !db.is_catalogue() && subject.is_some_and(|subject| subject != *db) {
-                return Ok(None);
-            }
-            Ok(Some(StoredRequest { key: key.clone(), slot, time_ms, request, outcome }))
+            let is_own = id != DatabaseId::catalogue() || db.is_catalogue();
+            Ok(found.filter(|found| is_own || found.subject.as_ref().is_none_or(|subject| subject == db)))
         })
     }
 

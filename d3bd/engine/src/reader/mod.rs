@@ -34,10 +34,11 @@ use crate::overlay::Overlays;
 use activity::Activity;
 use scrub::Scrubber;
 
+pub use crate::database::keys::requests::StoredRequest;
 pub use crate::database::sql::statement::size as value_bytes;
 pub use catalogue::{CatalogueReader, Origin};
 pub use changes::{ChangeFeeds, ChangedEntry, ChangesPage, SinkPage};
-pub use describe::{DatabasePage, Describer, StoredRequest};
+pub use describe::{DatabasePage, Describer};
 pub use outcomes::LastOutcomes;
 pub use pool::cancel_token::CancelToken;
 pub use pool::connection::{ReadConnection, STEPS_PER_CALL};

@@ -34,10 +34,8 @@ pub struct Changes {
     pub left_out: bool,
     /// The tables whose changes `rows` does not fully describe. If there are too many to list, this is empty and
     /// `left_out` is set.
-    #[serde(skip)]
     pub incomplete: Vec<String>,
     /// The result of `d3b_txid()`, if the entry called it.
-    #[serde(skip)]
     pub txid: Option<u64>,
 }
 
@@ -46,8 +44,7 @@ pub struct ChangedTable {
     pub name: String,
     /// Column names; `None` for a virtual generated column.
     pub columns: Vec<Option<String>>,
-    /// Whether each column is declared as BOOLEAN. Empty if an older d3b version captured the changes.
-    #[serde(skip)]
+    /// Whether each column is declared as BOOLEAN.
     pub booleans: Vec<bool>,
 }
 
@@ -58,9 +55,8 @@ pub struct ChangedRow {
     pub table: usize,
     pub old: Option<Vec<Value>>,
     pub new: Option<Vec<Value>>,
-    /// The rowids of `old` and `new`; `None` if an older d3b version captured the row.
-    #[serde(skip)]
-    pub rowids: Option<[i64; 2]>,
+    /// The rowids of `old` and `new`.
+    pub rowids: [i64; 2],
 }
 
 impl Changes {
@@ -68,18 +64,6 @@ impl Changes {
     #[must_use]
     pub fn invalidates(&self, table: &str) -> bool {
         self.left_out && self.incomplete.is_empty() || self.incomplete.iter().any(|it| it.eq_ignore_ascii_case(table))
-    }
-
-    /// Returns the encoded bytes and how many of them count toward retention. The fields that serde skips are appended
-    /// last and not counted, so older versions can decode the bytes and retain the same changes.
-    pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
-        debug_assert!(self.rows.iter().all(|row| row.rowids.is_some()), "decoding matches rows and rowids by position");
-        let bytes = postcard::to_allocvec(self).expect("serializing to a Vec cannot fail");
-        let counted = bytes.len();
-        let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
-        let booleans: Vec<_> = self.tables.iter().map(|table| &table.booleans).collect();
-        let skipped = (rowids, booleans, &self.incomplete, self.txid);
-        (postcard::to_extend(&skipped, bytes).expect("serializing to a Vec cannot fail"), counted)
     }
 
     /// Decodes row by row, charging `memory` incrementally: an empty value takes one byte encoded but 32 in memory.
@@ -100,18 +84,7 @@ impl Changes {
             memory.grow(ROW_OVERHEAD + row.old.iter().chain(&row.new).flatten().count() * VALUE_OVERHEAD)?;
             changes.rows.push(row);
         }
-        (changes.schema, changes.left_out) = take(&mut bytes)?;
-        let rowids: Vec<[i64; 2]> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
-        changes.rows.iter_mut().zip(rowids).for_each(|(row, rowids)| row.rowids = Some(rowids));
-        let booleans: Vec<Vec<bool>> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
-        changes.tables.iter_mut().zip(booleans).for_each(|(table, booleans)| table.booleans = booleans);
-        if bytes.is_empty() {
-            // An older version did not record which tables a schema change affects.
-            changes.left_out |= changes.schema;
-        } else {
-            changes.incomplete = take(&mut bytes)?;
-        }
-        changes.txid = if bytes.is_empty() { None } else { take(&mut bytes)? };
+        (changes.schema, changes.left_out, changes.incomplete, changes.txid) = take(&mut bytes)?;
         Ok(changes)
     }
 }
@@ -211,7 +184,7 @@ impl Collector {
         // Invalid UTF-8 grows when it is converted. The next charge checks the excess.
         let copied: usize = old.iter().chain(&new).flatten().map(|value| value.as_ref().size()).sum();
         self.bytes += copied.saturating_sub(bytes);
-        self.changes.rows.push(ChangedRow { table, old, new, rowids: Some(rowids) });
+        self.changes.rows.push(ChangedRow { table, old, new, rowids });
     }
 
     /// The tables whose columns are not known yet.

@@ -126,10 +126,10 @@ impl Definitions {
 /// Stores an entry's changes and removes the oldest ones beyond the retention limit.
 pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) -> rusqlite::Result<()> {
     debug_assert!(database.keeps_changes, "a first row would enable the feed");
-    let (bytes, counted) = changes.encode();
+    let bytes = postcard::to_allocvec(changes).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1";
     let before: u64 = database.own(sql)?.query_row([], |row| row.get(0))?;
-    let total = before + ENTRY_OVERHEAD + counted as u64;
+    let total = before + ENTRY_OVERHEAD + bytes.len() as u64;
     let account = entry.author.and_then(|author| author.identity.name());
     database
         .own("/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, ?, ?, ?, ?)")?

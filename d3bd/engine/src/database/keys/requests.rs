@@ -13,7 +13,7 @@
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
 use d3b::{Code, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
-use rusqlite::{OptionalExtension, params};
+use rusqlite::{CachedStatement, OptionalExtension, params};
 use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
@@ -163,7 +163,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     }
     let keyed = entry.keyed;
     let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
-    let found = find(database, &keyed.key)?;
+    let found = find(|sql| database.own(sql), database.state.created, &keyed.key)?;
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != keyed.request {
@@ -223,25 +223,34 @@ fn oldest(database: &Database, count: usize) -> rusqlite::Result<Vec<(i64, u64)>
     statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
 }
 
-/// A row of `sqlite_d3b_requests`.
-struct FoundRequest {
-    slot: Slot,
-    request: Digest,
-    time_ms: u64,
-    outcome: Outcome,
+/// The stored outcome of a request.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoredRequest {
+    /// The slot at which it was executed.
+    pub slot: Slot,
+    /// Log time of its execution, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The digest of the request.
+    pub request: Digest,
+    /// The database that it was about, unless that was dropped.
+    pub(crate) subject: Option<DatabaseName>,
+    pub outcome: Outcome,
 }
 
-fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<FoundRequest>> {
-    let mut statement =
-        database.own("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?;
-    statement
+/// Looks up a key in the database that was created at slot `created`.
+pub(crate) fn find<'c>(
+    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
+    created: Slot,
+    key: &IdempotencyKey,
+) -> rusqlite::Result<Option<StoredRequest>> {
+    prepare("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?
         .query_row([key.as_str()], |row| {
-            let slot = slot_of(row.get(0)?, database.state.created);
+            let slot = slot_of(row.get(0)?, created);
             let result = row.get_ref(3)?.as_blob()?;
-            let (_, outcome) = decode_result(result, slot).map_err(|error| {
+            let (subject, outcome) = decode_result(result, slot).map_err(|error| {
                 rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
             })?;
-            Ok(FoundRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
+            Ok(StoredRequest { slot, subject, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
         })
         .optional()
 }
