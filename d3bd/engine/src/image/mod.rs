@@ -56,13 +56,28 @@ impl DatabaseImage {
         }
         let (connection, _) = connection::open_reader(&path)?;
         connection.execute_batch("BEGIN")?;
-        Ok(DatabaseImage { state: watermarks.check(id, &connection)?, connection })
+        DatabaseImage::new(watermarks.check(id, &connection)?, connection)
     }
 
     /// Takes the state that a new connection to any file of database `id` sees.
     pub(crate) fn of(connection: Connection, id: DatabaseId) -> Result<DatabaseImage, DatabaseError> {
         connection.execute_batch("BEGIN")?;
-        Ok(DatabaseImage { state: database::read_state(&connection, id)?, connection })
+        DatabaseImage::new(database::read_state(&connection, id)?, connection)
+    }
+
+    fn new(state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
+        let image = DatabaseImage { state, connection };
+        image.check_held().map(|()| image)
+    }
+
+    /// A read error ends the transaction even if it is ignored, as SQLite does while it loads statistics. Later reads could then
+    /// see another state.
+    fn check_held(&self) -> Result<(), DatabaseError> {
+        checksum::check(&self.connection)?;
+        if self.connection.is_autocommit() {
+            return Err(io::Error::other("a read error has ended the database's snapshot").into());
+        }
+        Ok(())
     }
 
     /// Ends the read transaction, for a caller that reads only now and then.
@@ -141,7 +156,7 @@ impl DatabaseImage {
 
     /// Copies every page. Returns a connection to the copy, which is in rollback journal mode and is never synced.
     fn copy_pages(self, to: &Path, pace: Pace<'_>) -> Result<Connection, DatabaseError> {
-        debug_assert!(!self.connection.is_autocommit(), "outside a transaction, every commit would restart the copy");
+        self.check_held()?;
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut copy = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS)?;
         // An incomplete copy is never read, so it needs no journal.
