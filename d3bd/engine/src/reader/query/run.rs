@@ -157,7 +157,8 @@ pub(crate) fn query_quick(
     for _ in 0..QUICK_TRIES {
         let Some((kind, columns)) = connection.quick.get(&statement.sql) else { break };
         if *kind == ProgramKind::Constant {
-            connection.state()?;
+            // This notices a schema change, with a statement that the first run has already prepared.
+            connection.slot_if_named(named)?;
         }
         let (mut prepared, guard) = connection.cached(&statement.sql)?;
         arguments::bind(&mut prepared, &statement.arguments, guard)?;
