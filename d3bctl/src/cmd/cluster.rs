@@ -2,10 +2,11 @@
 
 use d3b::api::{Certificate, ClusterInfo, Divergence, IntegrityWarning, LinkProblem, Rebuild, ReplicaInfo, Verified};
 use d3b::client::{Endpoint, Request};
+use d3b::sync::parallel_map;
 use serde::Serialize;
 
 use super::status::{EndpointStatus, endpoint_status};
-use super::{all_agree, all_serve, in_parallel};
+use super::{FAN_OUT, all_agree, all_serve};
 use crate::cli::Format;
 use crate::error::Result;
 use crate::output::{Column, Output, cell, columns, fields, json, text};
@@ -74,7 +75,7 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
     let has_certificates = !cluster.certificates.is_empty();
     let should_query =
         |it: &&ReplicaInfo| it.id == cluster.replica || it.reachable && (it.lag != Some(0) || has_certificates);
-    let lines = in_parallel(cluster.replicas.iter().filter(should_query), |replica| {
+    let lines = parallel_map(FAN_OUT, cluster.replicas.iter().filter(should_query), |replica| {
         let Some(seen) = ask(replica) else { return Vec::new() };
         let remarks = seen.catching_up.iter().map(ToString::to_string).chain(expiry(&seen.certificates));
         let remarks = remarks.chain(seen.media_problem.map(|cause| format!("cannot use the media bucket: {cause}")));
@@ -164,7 +165,7 @@ const COMPARISON_COLUMNS: &[Column<Comparison>] =
 
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
-    let comparisons = in_parallel(&replicas, |replica| compare(replica, session));
+    let comparisons = parallel_map(FAN_OUT, &replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
     output.flush()?;
     all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
@@ -190,7 +191,7 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
 /// Rebuilds every quarantined endpoint.
 pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
     let endpoints = session.client.endpoints();
-    let statuses = in_parallel(endpoints, |endpoint| endpoint_status(session, endpoint));
+    let statuses = parallel_map(FAN_OUT, endpoints, |endpoint| endpoint_status(session, endpoint));
     let is_quarantined = |(_, status): &(&Endpoint, &EndpointStatus)| status.state.as_deref() == Some("quarantined");
     let mut chosen: Vec<&Endpoint> =
         endpoints.iter().zip(&statuses).filter(is_quarantined).map(|(endpoint, _)| endpoint).collect();

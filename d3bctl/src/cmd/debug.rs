@@ -5,8 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use d3b::api::{DebugInfo, LogPage};
 use d3b::client::{HttpClient, Request};
+use d3b::sync::parallel_map;
 
-use super::in_parallel;
+use super::FAN_OUT;
 use crate::error::{Result, at};
 use crate::output::json;
 use crate::session::Session;
@@ -20,7 +21,7 @@ const STATEMENT_BYTES_MAX: usize = 4_000;
 pub(super) fn bundle(file: &Path, session: &Session) -> Result<()> {
     let mut target = OutputFile::create(file)?;
     let (sources, failure) = sources(session);
-    let collected = in_parallel(sources, |(name, client)| match client {
+    let collected = parallel_map(FAN_OUT, sources, |(name, client)| match client {
         Ok(client) => collect(&name, &client, session),
         Err(error) => vec![(name, Err(error))],
     });

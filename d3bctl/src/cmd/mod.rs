@@ -179,14 +179,8 @@ fn ask(question: &str) -> Result<()> {
     if is_yes { Ok(()) } else { Err(rejected("nothing was changed")) }
 }
 
-/// Runs `work` on all items concurrently, and returns the results in order.
-fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
-    std::thread::scope(|scope| {
-        let work = &work;
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(move || work(item))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("worker thread panicked")).collect()
-    })
-}
+/// Maximum number of replicas that are queried at once.
+const FAN_OUT: usize = 64;
 
 /// Polls `check` until it succeeds. After `timeout`, returns its last error.
 fn wait_until<T>(timeout: Duration, check: impl FnMut() -> Result<T, String>) -> Result<T> {

@@ -2,8 +2,9 @@
 
 use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
+use d3b::sync::parallel_map;
 
-use super::{all_serve, in_parallel};
+use super::{FAN_OUT, all_serve};
 use crate::error::Result;
 use crate::output::{Column, Output, columns, json, text};
 use crate::session::{Session, print_error};
@@ -12,8 +13,9 @@ const COLUMNS: &[Column<RunningRequest>] = columns![id, account, db, since, kind
 
 pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
-    let lists =
-        in_parallel(&replicas, |replica| session.ask::<RequestList>(replica, Request::get(&["v1", "requests"])));
+    let lists = parallel_map(FAN_OUT, &replicas, |replica| {
+        session.ask::<RequestList>(replica, Request::get(&["v1", "requests"]))
+    });
     let mut requests = Vec::new();
     let mut unreachable = 0;
     for (replica, list) in replicas.iter().zip(lists) {

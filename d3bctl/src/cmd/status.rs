@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use d3b::api::{ClusterInfo, Version};
 use d3b::client::{ClientError, Endpoint, Request};
+use d3b::sync::parallel_map;
 use d3b::{Code, ReplicaId};
 use serde::Serialize;
 
-use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
+use super::{FAN_OUT, all_agree, all_serve, unhealthy, wait_until};
 use crate::cli::WaitCondition;
 use crate::error::{CliError, Exit, Result, usage};
 use crate::output::progress::Indicator;
@@ -54,7 +55,7 @@ pub(super) struct EndpointStatus {
 const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
-    let statuses = in_parallel(session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
+    let statuses = parallel_map(FAN_OUT, session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
     let health = health(&statuses);
     let document = json(&serde_json::json!({ "healthy": health.is_ok(), "endpoints": statuses }));
     output.list(&document, COLUMNS, &statuses)?;

@@ -20,7 +20,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::archive::Header;
 use bytes::Bytes;
@@ -427,21 +427,10 @@ impl Repository {
         items: &[T],
         work: impl Fn(&T) -> Result<R, E> + Sync,
     ) -> Result<Vec<R>, E> {
-        if self.threads.min(items.len()) <= 1 {
-            return items.iter().map(work).collect();
-        }
-        let next = AtomicUsize::new(0);
-        let step = || {
-            let at = next.fetch_add(1, Ordering::Relaxed);
-            Some((at, work(items.get(at)?).inspect_err(|_| next.store(items.len(), Ordering::Relaxed))))
-        };
-        let mut results: Vec<_> = std::thread::scope(|scope| {
-            let run = || std::iter::from_fn(step).collect::<Vec<_>>();
-            let threads: Vec<_> = (0..self.threads.min(items.len())).map(|_| scope.spawn(run)).collect();
-            threads.into_iter().flat_map(|thread| thread.join().expect("worker thread panicked")).collect()
-        });
-        results.sort_by_key(|(at, _)| *at);
-        results.into_iter().map(|(_, result)| result).collect()
+        let failed = AtomicBool::new(false);
+        let items = items.iter().take_while(|_| !failed.load(Ordering::Relaxed));
+        let work = |item| work(item).inspect_err(|_| failed.store(true, Ordering::Relaxed));
+        d3b::sync::parallel_map(self.threads, items, work).into_iter().collect()
     }
 }
 

@@ -4,10 +4,11 @@ pub(super) mod verify;
 
 use d3b::api::{ClusterInfo, EntrySteps, LogEntryInfo, LogPage, MembersChanged};
 use d3b::client::Request;
+use d3b::sync::parallel_map;
 
 use super::follow::{self, LineFollower};
 use super::watch;
-use super::{confirm, in_parallel};
+use super::{FAN_OUT, confirm};
 use crate::cli::{Format, LogFilter, LogList, LogTail};
 use crate::error::Result;
 use crate::output::{Column, Listing, Output, columns, fields, json, text};
@@ -138,7 +139,7 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
     let entry: LogEntryInfo = session.send(&session.local(&path))?.json()?;
     // Fetch the entry's state on each replica, skipping those that do not respond.
     let members = session.cluster()?.replicas;
-    let states = in_parallel(&members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
+    let states = parallel_map(FAN_OUT, &members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
     let states = members.iter().zip(states).filter_map(|(member, state)| Some((member.id, state.ok()?)));
     let replicas: Vec<String> = states
         .map(|(id, state)| format!("{id} {} at ballot {}{}", state.state, state.ballot, steps(state.steps.as_ref())))

@@ -5,9 +5,10 @@ use std::time::Duration;
 use d3b::Code;
 use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
 use d3b::client::{HttpClient, Request};
+use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use crate::cmd::{all_serve, in_parallel};
+use crate::cmd::{FAN_OUT, all_serve};
 use crate::error::{Exit, Result};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, json};
@@ -45,7 +46,7 @@ const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage
 pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let cluster = session.cluster()?;
     let progress = Indicator::waiting(&session.settings, "reading the logs");
-    let mut logs = in_parallel(&cluster.replicas, |replica| read(replica, session));
+    let mut logs = parallel_map(FAN_OUT, &cluster.replicas, |replica| read(replica, session));
     compare(&mut logs, session, &progress)?;
     drop(progress);
     output.list(&json(&logs), COLUMNS, &logs)?;

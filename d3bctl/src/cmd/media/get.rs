@@ -5,15 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use d3b::Value;
 use d3b::client::{ClientError, Endpoint, HttpClient, Response};
+use d3b::sync::parallel_map;
 
 use super::{from_headers, head};
 use crate::cli::MediaGet;
-use crate::cmd::in_parallel;
 use crate::error::{CliError, DownloadCorruption, Result, at, usage};
 use crate::output::progress::Indicator;
 use crate::session::{Session, print_error};
@@ -162,11 +161,10 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
         let file = FetchedFile { db: &get.db, id, path: &directory.join(file_name(id)), resume: get.resume, expected };
         file.fetch(&client, session, &Indicator::hidden())
     };
-    let next = AtomicUsize::new(0);
-    let failures = in_parallel(0..PARALLEL, |_| {
-        let taken = std::iter::from_fn(|| ids.get(next.fetch_add(1, Ordering::Relaxed)));
-        let fetched = taken.map(|id| (id, fetch(id))).inspect(|_| progress.add(1));
-        fetched.filter_map(|(id, result)| Some((id, result.err()?))).collect::<Vec<_>>()
+    let failures = parallel_map(PARALLEL, &ids, |id| {
+        let failure = fetch(id).err().map(|error| (id, error));
+        progress.add(1);
+        failure
     });
     drop(progress);
     let failures: Vec<_> = failures.into_iter().flatten().collect();

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use d3b::Code;
+use d3b::sync::parallel_map;
 use serde::Serialize;
 
 use super::MigrationRun;
@@ -38,34 +39,24 @@ const COLUMNS: &[Column<DatabaseStatus>] = columns![database, state, applied, pe
 pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Session, output: &mut Output) -> Result<()> {
     let names = matching(&arguments.db, session)?;
     let progress = Indicator::items(&session.settings, "migrating", names.len() as u64);
-    let next = AtomicUsize::new(0);
     let failures = AtomicUsize::new(0);
     let is_hopeless = AtomicBool::new(false);
-    let work = |mut session: Session| {
-        // Hides the progress bars of single files.
-        session.settings.interactive = false;
-        let mut results = Vec::new();
-        while let Some(db) = names.get(next.fetch_add(1, Relaxed)) {
-            let mut run = MigrationRun { db, arguments, session: &session, migrations, lines: Vec::new() };
-            let result = (!is_hopeless.load(Relaxed)).then(|| run.finish());
-            let status = summarize(&run, result.as_ref());
-            let error = result.and_then(Result::err).filter(|_| status.error.is_some());
-            if let Some(error) = &error {
-                is_hopeless.fetch_or(affects_all(error), Relaxed);
-                progress.set_message(format!("migrating ({} failed)", failures.fetch_add(1, Relaxed) + 1));
-            }
-            results.push((status, error));
-            progress.add(1);
+    // Hides the progress bars of single files.
+    let mut quiet = session.clone();
+    quiet.settings.interactive = false;
+    let results = parallel_map(arguments.jobs.into(), &names, |db| {
+        let mut run = MigrationRun { db, arguments, session: &quiet, migrations, lines: Vec::new() };
+        let result = (!is_hopeless.load(Relaxed)).then(|| run.finish());
+        let status = summarize(&run, result.as_ref());
+        let error = result.and_then(Result::err).filter(|_| status.error.is_some());
+        if let Some(error) = &error {
+            is_hopeless.fetch_or(affects_all(error), Relaxed);
+            progress.set_message(format!("migrating ({} failed)", failures.fetch_add(1, Relaxed) + 1));
         }
-        results
-    };
-    let mut results: Vec<(DatabaseStatus, Option<CliError>)> = std::thread::scope(|scope| {
-        let sessions = std::iter::repeat_n(session.clone(), names.len().min(arguments.jobs.into()));
-        let workers: Vec<_> = sessions.map(|session| scope.spawn(|| work(session))).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("a worker panicked")).collect()
+        progress.add(1);
+        (status, error)
     });
     drop(progress);
-    results.sort_by(|a, b| a.0.database.cmp(&b.0.database));
     let (lines, errors): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     if arguments.status || !session.settings.flags.dry_run {
         output.list(&json(&lines), COLUMNS, &lines)?;
