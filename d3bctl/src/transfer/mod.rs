@@ -46,15 +46,10 @@ pub fn default_target(path: PathBuf) -> Result<PathBuf> {
 ///
 /// Fails on I/O errors.
 pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hasher> {
-    let mut hasher = Hasher::new();
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(hasher),
-            read => hasher.update(&buffer[..read]),
-        }
-        progress.set(hasher.length());
-    }
+    d3b::fs::hash_file(file, &mut |read| {
+        progress.add(read);
+        Ok(())
+    })
 }
 
 /// A file to upload.

@@ -21,6 +21,7 @@ use bytes::{Buf as _, Bytes};
 use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 
 use crate::cipher::{self, Cipher};
+use crate::repository::verified_pieces;
 use crate::store::Bucket;
 
 /// Plaintext size of an encrypted chunk. Part of the storage format.
@@ -162,16 +163,8 @@ impl MediaFolder {
         let random =
             random.map_err(|_| ApiError::new(Code::Internal, "system random number generator failed"))?.expose();
         let key = format!("{}/{}/{now_ms:013}-{:016x}", self.name, self.id(&blob.digest), u64::from_be_bytes(random));
-        let mut hasher = Hasher::new();
-        let mut pieces = (0..blob.size.div_ceil(PIECE_BYTES)).map(|number| {
-            let read_error =
-                |cause: String| ApiError::new(Code::Internal, format!("cannot read file {}: {cause}", blob.digest));
-            let mut piece = vec![0; PIECE_BYTES.min(blob.size - hasher.length()) as usize];
-            content.read_exact(&mut piece).map_err(|error| read_error(error.to_string()))?;
-            hasher.update(&piece);
-            if hasher.length() == blob.size && hasher.clone().finish() != blob.digest {
-                return Err(read_error("the local copy is corrupt".to_owned()));
-            }
+        let mut pieces = verified_pieces(blob, content, PIECE_BYTES).map(|piece| {
+            let (number, piece) = piece?;
             match self.cipher.as_deref() {
                 Some(cipher) => cipher::seal(Some(cipher), &format!("{key}/{number}"), piece),
                 None => Ok(piece),

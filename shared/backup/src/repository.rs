@@ -373,23 +373,9 @@ impl Repository {
     /// Fails if `from` is unreadable or does not match the digest, or if the upload fails.
     pub fn put_file(&self, file: &BackupFile, from: &mut dyn std::io::Read) -> Result<(), ApiError> {
         let [high, low] = self.id(&file.blob);
-        let mut hasher = Hasher::new();
-        while hasher.length() < file.blob.size {
-            let mut parts = Vec::new();
-            while parts.len() < self.threads && hasher.length() < file.blob.size {
-                let number = hasher.length() / PART_BYTES;
-                let left = file.blob.size - hasher.length();
-                let mut part = vec![0; left.min(PART_BYTES) as usize];
-                from.read_exact(&mut part).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-                hasher.update(&part);
-                parts.push((number, part));
-            }
-            if hasher.length() == file.blob.size && hasher.clone().finish() != file.blob.digest {
-                return Err(ApiError::new(
-                    Code::Internal,
-                    format!("local copy of file {} is corrupt", file.blob.digest),
-                ));
-            }
+        let mut pieces = verified_pieces(&file.blob, from, PART_BYTES).peekable();
+        while pieces.peek().is_some() {
+            let parts: Vec<_> = pieces.by_ref().take(self.threads).collect::<Result<_, _>>()?;
             self.each(&parts, |(number, part)| self.put("files", &[file.tag, high, low, *number], part))?;
         }
         Ok(())
@@ -432,6 +418,23 @@ impl Repository {
         let work = |item| work(item).inspect_err(|_| failed.store(true, Ordering::Relaxed));
         d3b::sync::parallel_map(self.threads, items, work).into_iter().collect()
     }
+}
+
+/// Splits a file into numbered pieces of `size` bytes. The last is returned only if the content matches the digest.
+pub(crate) fn verified_pieces(
+    blob: &BlobReference,
+    mut from: impl std::io::Read,
+    size: u64,
+) -> impl Iterator<Item = Result<(u64, Vec<u8>), ApiError>> {
+    let failed = |cause: &str| ApiError::new(Code::Internal, format!("cannot read file {}: {cause}", blob.digest));
+    let mut hasher = Hasher::new();
+    (0..blob.size.div_ceil(size)).map(move |number| {
+        let mut piece = vec![0; size.min(blob.size - hasher.length()) as usize];
+        from.read_exact(&mut piece).map_err(|error| failed(&error.to_string()))?;
+        hasher.update(&piece);
+        let is_corrupt = hasher.length() == blob.size && hasher.clone().finish() != blob.digest;
+        if is_corrupt { Err(failed("the local copy is corrupt")) } else { Ok((number, piece)) }
+    })
 }
 
 pub(crate) fn run_folder(run: u64) -> String {

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
+use d3b::fs::Observed;
+
 use crate::csv::{CsvReader, Dialect, declared_delimiter};
 use crate::json::JsonReader;
 use crate::options::{FileFormat, ImportOptions, Quote};
@@ -206,16 +208,4 @@ impl Source {
 enum Reader<R> {
     Csv(CsvReader<R>),
     Json(JsonReader<R>),
-}
-
-struct Observed<R, F> {
-    input: R,
-    observe: F,
-}
-
-impl<R: Read, F: FnMut(&[u8]) -> io::Result<()>> Read for Observed<R, F> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.input.read(buffer)?;
-        (self.observe)(&buffer[..read]).map(|()| read)
-    }
 }

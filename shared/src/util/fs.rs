@@ -1,7 +1,7 @@
 //! File system helpers.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt, fchown};
 use std::path::Path;
 
@@ -88,7 +88,7 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// # Errors
 ///
 /// Fails if the file cannot be read, or if `pace` aborts by returning an error.
-pub fn hash_file(mut file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
+pub fn hash_file(mut file: impl Read, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     let mut chunk = vec![0; 1 << 20];
     loop {
@@ -98,5 +98,20 @@ pub fn hash_file(mut file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -
         }
         hasher.update(&chunk[..read]);
         pace(read as u64)?;
+    }
+}
+
+/// A reader that passes its bytes to a function.
+pub struct Observed<R, F> {
+    /// The source.
+    pub input: R,
+    /// Receives the bytes of each read. Its error fails that read.
+    pub observe: F,
+}
+
+impl<R: Read, F: FnMut(&[u8]) -> io::Result<()>> Read for Observed<R, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buffer)?;
+        (self.observe)(&buffer[..read]).map(|()| read)
     }
 }

@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 
 use super::{ArchivedDatabase, BUFFER_BYTES, Checksum, File, HEADER, Header, TRAILER, blob_name, database_name};
+use d3b::fs::Observed;
 use d3b::{Digest, Hasher};
 
 /// zstd compression level. Fast enough that the disk or network is the bottleneck.
@@ -81,31 +82,19 @@ impl<W: Write> ArchiveWriter<W> {
         header.set_size(length);
         header.set_mode(0o644);
         self.checksum.begin(name, length);
-        let mut content =
-            HashingReader { from: from.take(length), checksum: &mut self.checksum, hasher: Hasher::new() };
+        let mut hasher = Hasher::new();
+        let observe = |bytes: &[u8]| {
+            self.checksum.hasher.update(bytes);
+            hasher.update(bytes);
+            Ok(())
+        };
         header.set_path(name)?;
         header.set_cksum();
-        let mut buffered = io::BufReader::with_capacity(BUFFER_BYTES, &mut content);
-        self.tar.append(&header, &mut buffered)?;
-        if content.hasher.length() != length {
+        let buffered = io::BufReader::with_capacity(BUFFER_BYTES, Observed { input: from.take(length), observe });
+        self.tar.append(&header, buffered)?;
+        if hasher.length() != length {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{name} is shorter than expected")));
         }
-        Ok(content.hasher.finish())
-    }
-}
-
-/// Hashes an entry's content as it is read.
-struct HashingReader<'f, 'd, 's> {
-    from: io::Take<&'f mut (dyn Read + 'd)>,
-    checksum: &'s mut Checksum,
-    hasher: Hasher,
-}
-
-impl Read for HashingReader<'_, '_, '_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(buffer)?;
-        self.checksum.hasher.update(&buffer[..read]);
-        self.hasher.update(&buffer[..read]);
-        Ok(read)
+        Ok(hasher.finish())
     }
 }
