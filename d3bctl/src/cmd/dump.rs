@@ -359,14 +359,13 @@ fn terminated(statement: &str) -> String {
 
 /// Formats a value as SQL that round-trips exactly.
 fn literal(value: &ValueRef<'_>) -> String {
-    let hexadecimal = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     match value {
         ValueRef::Null => "NULL".to_owned(),
         ValueRef::Integer(integer) => integer.to_string(),
         ValueRef::Real(real) if real.is_infinite() => if *real > 0.0 { "9e999" } else { "-9e999" }.to_owned(),
         ValueRef::Real(real) => exact(*real),
         ValueRef::Text(text) => text_literal(text),
-        ValueRef::Blob(bytes) => format!("x'{}'", hexadecimal(bytes)),
+        ValueRef::Blob(bytes) => sql::quoted_blob(bytes),
     }
 }
 

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, Write};
 
 use d3b::json::{self, ObjectKeys};
+use d3b::sql::quoted_blob;
 use d3b::{Value, ValueRef, csv};
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
@@ -229,7 +230,7 @@ impl Sheet {
     fn full_text(&self, value: &Value, keep_lines: bool) -> String {
         match value {
             Value::Text(text) if *text != self.null || text.is_empty() => escaped(text, keep_lines),
-            Value::Blob(bytes) => hexadecimal(bytes),
+            Value::Blob(bytes) => quoted_blob(bytes),
             Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) => self.cell(value),
         }
     }
@@ -288,13 +289,9 @@ pub(super) fn cell(value: &Value) -> String {
         Value::Real(real) => format!("{real:?}"),
         Value::Text(text) if text == NULL => format!("'{NULL}'"),
         Value::Text(text) => escaped(text, false),
-        Value::Blob(bytes) if bytes.len() <= BLOB_SHOWN_MAX => hexadecimal(bytes),
-        Value::Blob(bytes) => format!("{}... ({} bytes)", hexadecimal(&bytes[..BLOB_SHOWN_MAX]), bytes.len()),
+        Value::Blob(bytes) if bytes.len() <= BLOB_SHOWN_MAX => quoted_blob(bytes),
+        Value::Blob(bytes) => format!("{}... ({} bytes)", quoted_blob(&bytes[..BLOB_SHOWN_MAX]), bytes.len()),
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    format!("x'{}'", data_encoding::HEXLOWER.encode(bytes))
 }
 
 /// Escapes control characters, which a terminal would interpret. With `keep_lines`, newlines and tabs are preserved.

@@ -132,6 +132,12 @@ impl HttpClient {
         HttpClient { endpoints, ..self.clone() }
     }
 
+    /// Tries `endpoint` first from now on, and the endpoints before it last.
+    pub fn prefer(&mut self, endpoint: &Endpoint) {
+        let index = self.endpoints.iter().position(|other| other == endpoint);
+        self.endpoints.rotate_left(index.unwrap_or(0));
+    }
+
     /// Closes all connections, including those in use by other threads, which aborts their requests on both client and
     /// server. This client and its clones send no further requests.
     pub fn stop(&self) {

@@ -92,9 +92,7 @@ impl Cluster {
             request.waiting(RESPONSE_TIMEOUT * client.endpoints().len() as u32, false)
         };
         let response = client.send(&request)?;
-        while self.client.borrow().endpoints()[0] != *response.endpoint() {
-            self.rotate();
-        }
+        self.client.borrow_mut().prefer(response.endpoint());
         Ok(response)
     }
 

@@ -155,9 +155,6 @@ impl Shell {
         }
         let failed = self.session.client.endpoints()[0].clone();
         print_error(&format!("notice: {failed} is not responding; switched to {}", response.endpoint()));
-        while response.endpoint() != &self.session.client.endpoints()[0] {
-            let first = self.session.client.endpoints()[0].clone();
-            self.session.client = self.session.client.avoiding(&first);
-        }
+        self.session.client.prefer(response.endpoint());
     }
 }
