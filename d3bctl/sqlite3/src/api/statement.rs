@@ -30,24 +30,18 @@ const VALUE_BYTES_MAX: u64 = 1_000_000_000;
 const NAME: usize = 0;
 const DECLTYPE: usize = 1;
 
-export! {
-    fn sqlite3_prepare(handle: Db, sql: Text, length: c_int, out: *mut Stmt, tail: *mut Text) -> c_int = |db, _| {
-        prepare_utf8(&db, sql, length, 0, out, tail)
+/// Exports the three versions of `sqlite3_prepare` for one encoding. Only the last has flags.
+macro_rules! prepares {
+    ($text:ty, $prepare:ident: $($name:ident $(($flags:ident))?),+) => {
+        export! { $(fn $name(handle: Db, sql: $text, length: c_int, $($flags: c_uint,)? out: *mut Stmt, tail: *mut $text) -> c_int =
+            |db, _| $prepare(&db, sql, length, 0 $(| $flags)?, out, tail);)+ }
     };
-    fn sqlite3_prepare_v2(handle: Db, sql: Text, length: c_int, out: *mut Stmt, tail: *mut Text) -> c_int = |db, _| {
-        prepare_utf8(&db, sql, length, 0, out, tail)
-    };
-    fn sqlite3_prepare_v3(handle: Db, sql: Text, length: c_int, flags: c_uint, out: *mut Stmt, tail: *mut Text) -> c_int =
-        |db, _| prepare_utf8(&db, sql, length, flags, out, tail);
-    fn sqlite3_prepare16(handle: Db, sql: Wide, length: c_int, out: *mut Stmt, tail: *mut Wide) -> c_int = |db, _| {
-        prepare_utf16(&db, sql, length, 0, out, tail)
-    };
-    fn sqlite3_prepare16_v2(handle: Db, sql: Wide, length: c_int, out: *mut Stmt, tail: *mut Wide) -> c_int = |db, _| {
-        prepare_utf16(&db, sql, length, 0, out, tail)
-    };
-    fn sqlite3_prepare16_v3(handle: Db, sql: Wide, length: c_int, flags: c_uint, out: *mut Stmt, tail: *mut Wide) -> c_int =
-        |db, _| prepare_utf16(&db, sql, length, flags, out, tail);
+}
 
+prepares!(Text, prepare_utf8: sqlite3_prepare, sqlite3_prepare_v2, sqlite3_prepare_v3(flags));
+prepares!(Wide, prepare_utf16: sqlite3_prepare16, sqlite3_prepare16_v2, sqlite3_prepare16_v3(flags));
+
+export! {
     fn sqlite3_step(handle: Stmt) -> c_int = |it, _| match step(&it) {
         Ok(true) => ffi::SQLITE_ROW,
         Ok(false) => it.db.report(Ok(())) | ffi::SQLITE_DONE,
