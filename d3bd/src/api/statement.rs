@@ -146,7 +146,9 @@ pub(crate) fn check_size(statement: &Statement) -> Result<()> {
 
 /// Parses a query request body.
 pub(crate) fn read_query(text: &str) -> Result<Statement> {
-    let body: QueryBody<'_> = read(text)?;
+    let hint = r#"send JSON such as {"sql":"SELECT ?","args":[1]}, or send plain SQL to /script"#;
+    let body: QueryBody<'_> =
+        read(text).map_err(|error| if error.hint.is_none() { error.with_hint(hint) } else { error })?;
     statement(body.sql, body.args)
 }
 
@@ -211,6 +213,7 @@ mod tests {
     #[test]
     fn rejects_malformed_queries() {
         check_rejected(read_query("{"), Code::BadRequest, "EOF");
+        assert!(read_query("SELECT 1").unwrap_err().hint.unwrap().contains("/script"));
         check_rejected(read_query("{}"), Code::BadRequest, "missing field `sql`");
         check_rejected(read_query(r#"{"sql":"x","arg":[]}"#), Code::BadRequest, "unknown field `arg`");
         check_rejected(read_query(r#"{"sql":"x","sql":"y"}"#), Code::BadRequest, "duplicate field");
