@@ -253,6 +253,28 @@ fn fingerprint_mismatch_fails_only_its_database() {
 }
 
 #[test]
+fn cluster_restore_keeps_branches_but_not_their_lineage() {
+    let lineage = |cluster: &Cluster| {
+        let [shop, copy]: [LineageInfo; 2] =
+            ["shop", "copy"].map(|db| cluster.replica(1).get(&format!("/v1/db/{db}/lineage")).expect(200).json());
+        (shop.branches.len(), copy.parent.is_some(), copy.former_names.len())
+    };
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    insert(cluster.replica(1), "shop", 1);
+    ctl(&cluster, 0, "branch shop draft");
+    ctl(&cluster, 0, "rename draft copy");
+    assert_eq!(lineage(&cluster), (1, true, 1));
+    let file = cluster.directory().join("all.d3b");
+    ctl(&cluster, 0, &format!("backup {}", file.display()));
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&fresh, 0, &format!("restore {}", file.display()));
+    assert_eq!(rows(fresh.replica(1), "copy"), "1");
+    assert_eq!(lineage(&fresh), (0, false, 0));
+}
+
+#[test]
 fn owner_reaches_only_own_past() {
     let bucket = TestBucket::new();
     let auth = AuthCluster::on(with_backup(&bucket));

@@ -99,6 +99,22 @@ fn owner_cannot_shed_its_quota() {
 }
 
 #[test]
+fn legacy_upload_skips_the_quota_but_later_writes_do_not() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    ctl(&cluster, 0, "quota --default --size 1000");
+    let file = database_bytes("CREATE TABLE t AS SELECT zeroblob(3000) AS x");
+    replica.put("/v1/db/shop/file", &file).expect_error(Code::QuotaExceeded);
+    let query = "INSERT INTO tables(owner, name, fileid) VALUES('me', 'shop', 'f')";
+    let request =
+        json!({ "table": "schemas", "query": query, "args": [], "media_op": "upload", "file_id": "f" }).to_string();
+    let (media_type, body) = d3b_tests::http::form(&[("json", request.as_bytes()), ("file", &file)]);
+    cluster.http.send("POST", &replica.url("/"), &[("content-type", &media_type)], body).expect(200);
+    assert!(usage(replica, "shop").bytes >= 3_000);
+    insert(replica, "shop", 1).expect_error(Code::QuotaExceeded);
+}
+
+#[test]
 fn usage_is_counted_sorted_and_exported_for_the_busiest() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);

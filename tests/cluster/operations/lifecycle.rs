@@ -347,3 +347,18 @@ fn external_sqlite_access_is_safe() {
     cluster.replica_mut(1).start_ready();
     assert_eq!(count(&cluster), 21);
 }
+
+/// Instead of relinking d3bd, this renames the compile option that the patches add. That also renames the option that
+/// d3bd asks for, but SQLite strips the prefix `SQLITE_` only from the latter, so they no longer match.
+#[cfg(target_os = "linux")]
+#[test]
+fn refuses_to_start_on_an_unpatched_sqlite() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
+    let script = r#"LC_ALL=C sed s/D3B_PATCHES/SQLITE_NONE/g "$0" >d3bd && chmod +x d3bd && exec ./d3bd "$@" 2>errors"#;
+    let mut command = d3b_tests::cluster::without_settings(Command::new("sh"), directory.path());
+    command.args(["-c", script]).arg(&d3b_tests::build::programs().d3bd).args(["--data-dir", "data"]);
+    assert_eq!(ChildProcess::spawn(command.current_dir(directory.path())).wait_for_exit().code(), Some(1));
+    let errors = std::fs::read_to_string(directory.path().join("errors")).expect("failed to read file");
+    assert!(errors.contains("an SQLite without d3b's patches"), "{errors}");
+    assert!(!directory.path().join("data").exists());
+}

@@ -231,6 +231,23 @@ fn rotation_revokes_tokens_requests_and_streams() {
 }
 
 #[test]
+fn idle_stream_ends_when_its_token_expires() {
+    let auth = start();
+    let key = new_key(&auth);
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &Value::Null).expect(200);
+    // On a slow machine, the token may expire before the stream has started.
+    let stream = d3b_tests::wait_for("the stream has started", || {
+        let token = sign(&key, &json!({ "db": "shop", "role": "reader", "exp": now_ms() / 1_000 + 3 }));
+        let mut lines = BufReader::new(open(&auth, &token, "GET /v1/db/shop/changes", "")).lines();
+        lines.next()?.ok()?.contains("200").then_some(lines)
+    });
+    // Enough for the headers and a few heartbeats.
+    const LINES_MAX: usize = 40;
+    let lines: Vec<String> = stream.take(LINES_MAX).collect::<Result<_, _>>().expect("the stream must end");
+    assert!(lines.len() < LINES_MAX && lines.concat().contains("it expired at"), "{lines:?}");
+}
+
+#[test]
 fn token_survives_rollback_but_not_name_reuse() {
     let bucket = TestBucket::new();
     let mut auth = AuthCluster::with(ClusterOptions::replicas(1).flag("--backup-url", &bucket.url()));
