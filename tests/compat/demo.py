@@ -8,31 +8,40 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
-import time
+import threading
+from concurrent.futures import Future
 from contextlib import contextmanager
-from pathlib import Path
 
 TIMEOUT_SECONDS = 600
+
+
+def read_output(pipe, banner):
+    """Completes `banner` when the demo is ready or has exited, and then keeps the pipe from filling up."""
+    text = ""
+    while "Ctrl-C" not in text and (line := pipe.readline()):
+        text += line
+    banner.set_result(text)
+    for _ in pipe:
+        pass
 
 
 @contextmanager
 def demo_cluster(d3bd):
     """Yields the three replicas' URLs, with the leader first, and the leader's process ID."""
-    with tempfile.NamedTemporaryFile() as log, subprocess.Popen([d3bd, "demo"], stdout=log, stderr=log) as demo:
-        try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while "Ctrl-C" not in (output := Path(log.name).read_text()):
-                assert demo.poll() is None and time.monotonic() < deadline, output
-                time.sleep(0.1)
-            leader = re.search(r"replica (\d) is the leader", output)[1]
-            replicas = re.findall(r"^\s*replica (\d)\s+(http://\S+)\s+pid (\d+)", output, re.MULTILINE)
-            assert len(replicas) == 3, output
-            replicas.sort(key=lambda replica: replica[0] != leader)
-            yield [url for _, url, _ in replicas], replicas[0][2]
-        finally:
-            # The demo deletes its data on shutdown.
-            demo.terminate()
+    demo = subprocess.Popen([d3bd, "demo"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    try:
+        banner = Future()
+        threading.Thread(target=read_output, args=(demo.stdout, banner), daemon=True).start()
+        output = banner.result(TIMEOUT_SECONDS)
+        replicas = re.findall(r"^\s*replica (\d)\s+(http://\S+)\s+pid (\d+)", output, re.MULTILINE)
+        assert "Ctrl-C" in output and len(replicas) == 3, output
+        leader = re.search(r"replica (\d) is the leader", output)[1]
+        replicas.sort(key=lambda replica: replica[0] != leader)
+        yield [url for _, url, _ in replicas], replicas[0][2]
+    finally:
+        # The demo deletes its data on shutdown.
+        demo.terminate()
+        demo.wait()
 
 
 if __name__ == "__main__":
