@@ -91,7 +91,7 @@ impl Connection {
     pub fn functions_for(&self, sql: &Sql) -> Vec<Declaration> {
         let functions = self.functions.borrow();
         let called = if functions.is_empty() { HashSet::new() } else { called_functions(sql) };
-        // A trigger that the schema copy lacks must not quietly use the built-in function instead.
+        // A trigger missing from the schema copy must not quietly use the built-in function instead.
         let is_override = |name| self.overrides.borrow().contains(name) && sql.info().may_write();
         let is_needed = |name| called.contains(name) || self.schema.calls(name) || is_override(name);
         functions.iter().filter(|function| is_needed(function.name.as_str())).cloned().collect()

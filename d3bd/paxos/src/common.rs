@@ -282,7 +282,7 @@ impl<S: Storage> Common<S> {
             (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
             (MessageKind::Request, Ordering::Equal) => known && self.may_respond(&envelope.message),
             // The sender has a newer configuration, which this replica will learn later. Leadership is never
-            // transferred to a replica that lacks the leader's configuration.
+            // transferred to a replica without the leader's configuration.
             (MessageKind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
         };
         if accepted { MessageAction::Accept } else { MessageAction::Drop }

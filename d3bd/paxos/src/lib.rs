@@ -132,7 +132,7 @@
 //! **A replica on a rolled-back disk never votes** (`starts.rs`). A restored VM snapshot has the right disk ID, but has
 //! lost later promises and records. Only the other members can detect this. Every process therefore generates a new
 //! *start ID*, and votes only once that ID is durable on a quorum that includes itself. A member rejects a start ID if
-//! the replica's history lacks the last one that the member recorded.
+//! the replica's history is missing the last one that the member recorded.
 //!
 //! - *With an even number of voters n, detection is guaranteed.* The last start ID s before the rollback is durable on
 //!   n/2 other voters. The stale copy must also contact n/2 others. There are only n - 1 others, so at least one of
@@ -196,7 +196,7 @@
 //!      configuration must not campaign**: since slot t is committed, its phase 1 would start at t + 1 and find no
 //!      configuration, and it would propose in slots that its quorum does not govern.
 //! 3. **Slots up to s, at a ballot of e.** A replica that adopted e from the log holds the chosen value in each of
-//!    these slots, and its phase 1 starts above s. A replica that only received e out of band may lack them, and
+//!    these slots, and its phase 1 starts above s. A replica that only received e out of band may not have them, and
 //!    re-proposes them. It finds the chosen values because **quorums of consecutive configurations intersect**: one of
 //!    its promises comes from an acceptor of slot s in the configuration before e. That acceptor holds the slots below
 //!    s either as committed or in its run at the ballot that chose s. By induction over ballots, both are the chosen
@@ -224,7 +224,7 @@
 //! *Restarts.* A replica that adopted a configuration from the log durably holds the chosen value in every slot up to
 //! it. After a restart, its commit index is therefore at least the configuration's slot ([`Restored::commit_durable`]),
 //! even if its state machine is behind. Without this rule, its phase 1 would query the new members about slots of older
-//! configurations. This does not apply to a replica that **received the configuration out of band**, which may lack
+//! configurations. This does not apply to a replica that **received the configuration out of band**, which may not have
 //! those slots and must query them, per point 3. That is the case for a joining replica, and for one whose driver
 //! stored the configuration from a [`Reply::Superseded`].
 //!

@@ -80,7 +80,7 @@ pub enum StartMessage {
         /// The last slot that the sender knows to have been durable on the receiver.
         held: Slot,
     },
-    /// The receiver's history lacks a start that the sender has recorded, so the receiver's disk was rolled back.
+    /// The receiver's history is missing a start that the sender has recorded, so the receiver's disk was rolled back.
     RolledBack {
         /// The receiver's start ID.
         start: StartId,

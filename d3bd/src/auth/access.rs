@@ -187,7 +187,7 @@ impl Caller {
         found.cloned().map(Some).ok_or_else(|| forbidden().with_hint("create one with `d3bctl token create --shape`"))
     }
 
-    /// Returns the author to record for a write to `db`, or an error if the caller lacks write access.
+    /// Returns the author to record for a write to `db`, or an error if the caller has no write access.
     pub(crate) fn author_for(&self, db: &DatabaseName) -> Result<Author, Box<ApiError>> {
         self.check(Role::Writer, db).map_err(Box::new)?;
         Ok(self.author.clone())

@@ -143,7 +143,7 @@ func main() {
 	}
 	sort.Slice(delays, func(one, other int) bool { return delays[one] < delays[other] })
 	sort.Slice(ended, func(one, other int) bool { return ended[one].After(ended[other]) })
-	fmt.Printf("%d followers, %d writes in %v: processor time %v; delay: median %v, longest %v; all had the last row after %v\n",
+	fmt.Printf("%d followers, %d writes in %v: CPU time %v; delay: median %v, longest %v; all had the last row after %v\n",
 		*followers, writes, acknowledged[writes].Sub(began).Round(time.Millisecond), used.Round(time.Millisecond),
 		delays[len(delays)/2], delays[len(delays)-1], ended[0].Sub(acknowledged[writes]))
 }

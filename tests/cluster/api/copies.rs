@@ -156,7 +156,9 @@ fn check_copies(encoding: &str, seed: u64, rounds: usize) {
             } else {
                 for event in events() {
                     if let Some(old) = event.get("old").map(Value::to_string) {
-                        rows.remove(rows.iter().position(|row| *row == old).expect("the copy lacks a changed row"));
+                        rows.remove(
+                            rows.iter().position(|row| *row == old).expect("the copy is missing a changed row"),
+                        );
                     }
                     rows.extend(event.get("new").map(Value::to_string));
                     followed += 1;

@@ -46,7 +46,7 @@ def virtual_environment():
 
 
 def source_distribution(python, name, version, sha256):
-    """Downloads and unpacks a package's source distribution, which has the tests that its wheel lacks."""
+    """Downloads and unpacks a package's source distribution, which has the tests that its wheel omits."""
     directory = CACHE / f"{name}-{version}"
     if not directory.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as staging:

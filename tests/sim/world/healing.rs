@@ -124,7 +124,7 @@ impl<M: Machine> Healing<'_, M> {
         Ok(())
     }
 
-    /// Describes what a member lacks of the state at `slot`, if anything. Read replicas fetch files on demand.
+    /// Describes which part of the state at `slot` a member is missing. Read replicas fetch files on demand.
     fn lag(&self, id: ReplicaId, leader: ReplicaId, slot: Slot) -> Option<String> {
         let node = self.world.nodes.get(&id).filter(|node| node.disk.log.get().last() >= slot);
         let Some(node) = node else { return Some(format!("the log of {id} ends before slot {slot}")) };
@@ -136,6 +136,6 @@ impl<M: Machine> Healing<'_, M> {
             |(slot, entry): (&Slot, &Entry)| Record { slot: *slot, ballot: Ballot::ZERO, entry: entry.clone() };
         let files = self.world.oracle.core.chosen().range(..=slot).filter_map(|chosen| blob_of(&record(chosen)));
         let mut needed = files.map(|(_, file)| file.digest).filter(|file| own.contains(file) && leaders.contains(file));
-        needed.find(|file| !node.disk.blobs.holds(file)).map(|file| format!("{id} lacks file {file}"))
+        needed.find(|file| !node.disk.blobs.holds(file)).map(|file| format!("{id} is missing file {file}"))
     }
 }

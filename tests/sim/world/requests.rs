@@ -99,7 +99,7 @@ impl<M: Machine> World<M> {
         let relays = self.relays(id);
         let floor = self.oracle.visible_slot();
         if relays || self.nodes[&id].process.is_none() {
-            // The replica is down, or does not answer now. The client soon tries another one.
+            // The replica is down, or does not respond now. The client soon tries another one.
             self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 50_000);
             self.wake(index, delay);
@@ -184,7 +184,7 @@ impl<M: Machine> World<M> {
         self.after(timeout_ms * 1_000 + 1_000_000, SimEvent::ClientTimeout { index, step });
     }
 
-    /// A client gives up waiting. It ignores a later answer.
+    /// A client gives up waiting. It ignores a later response.
     pub(super) fn client_gives_up(&mut self, index: usize, step: u64) -> Result<(), Violation> {
         if self.clients[index].step != step {
             return Ok(());
@@ -201,7 +201,7 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// The files of writes that are under way at a replica. The replica must not drop them.
+    /// The files of writes that are in flight at a replica. The replica must not drop them.
     pub(super) fn pinned(&self, id: ReplicaId) -> BTreeSet<Digest> {
         let waiting = self.waiting.range((id, 0)..=(id, u64::MAX));
         let files = waiting.filter_map(|(_, index)| match &self.clients[*index].stage {
@@ -219,7 +219,7 @@ impl<M: Machine> World<M> {
         files.collect()
     }
 
-    /// Ends all requests at the end of the run. Without an answer, their outcome is unknown.
+    /// Ends all requests at the end of the run. Without a response, their outcome is unknown.
     pub(super) fn abandon_everything(&mut self) {
         for client in &mut self.clients {
             if let ClientStage::Waiting { request, .. } | ClientStage::Sending(request) = &client.stage
@@ -231,7 +231,7 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// A client stops waiting for an answer. Its request may still have an effect.
+    /// A client stops waiting for a response. Its request may still have an effect.
     fn give_up(&mut self, index: usize) {
         let stage = std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle);
         let ClientStage::Waiting { request, replica, ticket } = stage else { return };
@@ -265,7 +265,7 @@ impl<M: Machine> World<M> {
         self.rest(index);
     }
 
-    /// The client that waits for an answer, with its request; `None` if it has given up.
+    /// The client that waits for a response, with its request; `None` if it has given up.
     fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
         let index = self.waiting.remove(&(id, ticket.0))?;
         match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
@@ -274,7 +274,7 @@ impl<M: Machine> World<M> {
         }
     }
 
-    /// A driver has answered a write.
+    /// A driver has responded to a write.
     pub(super) fn write_done(
         &mut self,
         id: ReplicaId,
@@ -285,7 +285,9 @@ impl<M: Machine> World<M> {
             process.serials.end(ticket);
         }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
-        self.note(800 + request.token, |_| format!("{id} answers client {index}, token {}: {result:?}", request.token));
+        self.note(800 + request.token, |_| {
+            format!("{id} responds to client {index}, token {}: {result:?}", request.token)
+        });
         if let Some(TransactionPhase::Reserving { count, .. }) = request.transaction.as_ref().map(|it| it.phase) {
             let outcome = result.ok().map(|(_, outcome)| outcome);
             return Transactions { world: self }.reserved(index, request, count, outcome);
@@ -301,8 +303,8 @@ impl<M: Machine> World<M> {
         match result {
             Ok((slot, outcome)) => {
                 self.oracle.mark_visible(slot);
-                ensure!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
-                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a write");
+                ensure!(self.node(id).applied() >= slot, "{id} responds from slot {slot} before it has applied it");
+                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and acknowledges a write");
                 self.check_shown(id)?;
                 if let Register::Tenant(tenant) = request.register {
                     self.history.tenants.record(tenant, &outcome);
@@ -352,7 +354,7 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    /// A driver has answered whether a read may run.
+    /// A driver has decided whether a read may run.
     pub(super) fn read_done(
         &mut self,
         id: ReplicaId,
@@ -371,14 +373,14 @@ impl<M: Machine> World<M> {
             Ok(_) if self.is_unverified(id) => self.take_back(index, request, false),
             Ok(slot) => {
                 self.check_shown(id)?;
-                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and answers a read");
+                ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and serves a read");
                 let floor = request.floor;
                 let applied = self.node(id).applied();
-                ensure!(slot >= floor, "{id} reads as of slot {slot}, but slot {floor} was told before it was asked");
+                ensure!(slot >= floor, "{id} reads as of slot {slot}, but slot {floor} was reported before the read");
                 if request.register == Register::Accounts {
                     return self.accounts_read(id, index, request);
                 }
-                let process = self.node(id).process.as_ref().expect("a process that has just answered");
+                let process = self.node(id).process.as_ref().expect("a process that has just responded");
                 if !process.machine.corrupt().is_empty() {
                     self.take_back(index, request, false);
                     return Ok(());
@@ -386,7 +388,7 @@ impl<M: Machine> World<M> {
                 let value = process.machine.read_register(request.register).map_err(Violation)?;
                 self.oracle.mark_visible(applied);
                 self.note(900 + request.token, |_| {
-                    format!("{id} answers client {index}, token {}: {value}", request.token)
+                    format!("{id} responds to client {index}, token {}: {value}", request.token)
                 });
                 // What a corrupted replica reads is ignored.
                 let observed = (!self.nodes[&id].diverged).then_some(Observed::Value(value));
@@ -401,7 +403,9 @@ impl<M: Machine> World<M> {
     fn accounts_read(&mut self, id: ReplicaId, index: usize, request: SimRequest) -> Result<(), Violation> {
         let read = self.read_accounts(id)?;
         self.oracle.mark_visible(self.nodes[&id].applied());
-        self.note(900 + request.token, |_| format!("{id} answers client {index}, token {}: {read:?}", request.token));
+        self.note(900 + request.token, |_| {
+            format!("{id} responds to client {index}, token {}: {read:?}", request.token)
+        });
         if !self.nodes[&id].diverged {
             let transaction =
                 ObservedTransaction { read, written: Vec::new(), called: request.called, returned: self.time };

@@ -210,7 +210,7 @@ pub struct Scenario {
     pub sync_us: u64,
     /// Typical time to apply a few entries.
     pub apply_us: u64,
-    /// Typical time to fetch a file that a replica lacks when it applies the entry.
+    /// Typical time to fetch a file that a replica is missing when it applies the entry.
     pub prefetch_us: u64,
     /// Grace period for unreferenced blobs.
     pub grace_us: u64,

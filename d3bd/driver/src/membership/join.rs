@@ -5,7 +5,7 @@
 //!
 //! A peer address belongs to one member. If several share one, the member that is reachable there and has caught up
 //! displaces the others, provided that they are silent. The old voter is removed *before* the learner is promoted: in
-//! the opposite order, a three-replica cluster would briefly need three of four voters, and would be lost for good if
+//! the opposite order, a three-replica cluster would briefly need three of four voters, and would be permanently lost if
 //! the new disk failed then.
 //!
 //! Empty disks never form a cluster by themselves. See [`bootstrap_target`].

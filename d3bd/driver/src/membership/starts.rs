@@ -247,7 +247,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         self.review_start()
     }
 
-    /// Handles a member's report that the local history lacks a start ID that it has recorded.
+    /// Handles a member's report that the local history is missing a start ID that it has recorded.
     fn handle_rollback_report(&mut self, from: ReplicaId, start: StartId) -> Result<(), StorageError> {
         let is_member = self
             .local
