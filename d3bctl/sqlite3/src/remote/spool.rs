@@ -78,7 +78,7 @@ impl Ring {
         self.changed.notify_all();
     }
 
-    fn fill(&self, mut response: Response) -> io::Result<()> {
+    fn fill(&self, mut response: impl Read) -> io::Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let is_full = |it: &mut Progress| !it.is_abandoned && it.written - it.read > CAPACITY - CHUNK_BYTES as u64;
@@ -124,5 +124,38 @@ impl Drop for Spool {
             self.ring.update(|progress| progress.is_abandoned = true);
             self.client.stop();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use d3b::fs::Observed;
+    use d3b::tls::ClientTls;
+
+    use super::*;
+
+    /// Starts with a nearly full ring. Its file is sparse.
+    #[test]
+    fn reads_at_most_one_gibibyte_ahead() {
+        const START: u64 = (1 << 30) - 5;
+        let progress = Mutex::new(Progress { written: START, ..Progress::default() });
+        let ring = Arc::new(Ring { file: tempfile::tempfile().unwrap(), progress, changed: Condvar::new() });
+        let client = HttpClient::new(vec!["127.0.0.1:1".parse().unwrap()], &ClientTls::read(None, None).unwrap(), "");
+        let mut spool = Spool { ring: Arc::clone(&ring), client, process: std::process::id() };
+        let body: Vec<u8> = (0..=250).cycle().take(3 * CHUNK_BYTES).collect();
+        let observe = |bytes: &[u8]| {
+            let Progress { written, read, .. } = *lock(&ring.progress);
+            assert!(written + bytes.len() as u64 - read <= 1 << 30, "unread bytes would be overwritten");
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| ring.fill(Observed { input: body.as_slice(), observe }).unwrap());
+            (0..4 * CHUNK_BYTES).for_each(|_| ring.update(|progress| progress.read += 1));
+        });
+        ring.update(|progress| progress.read = START);
+        let mut received = vec![0; body.len()];
+        spool.read_exact(&mut received).unwrap();
+        assert!(received == body);
+        assert_eq!(ring.file.metadata().unwrap().len(), 1 << 30);
     }
 }

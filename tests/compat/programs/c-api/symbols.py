@@ -10,7 +10,10 @@ from pathlib import Path
 LIBRARY = next(path for path in re.split("[: ]", os.environ["LD_PRELOAD"]) if "sqlite3" in path)
 HEADER = re.sub(r"/\*.*?\*/", "", Path("/usr/include/sqlite3.h").read_text(), flags=re.DOTALL)
 PROTOTYPES = {name: (result, parameters) for result, name, parameters in re.findall(r"^SQLITE_API ([^;(]*?)\b(sqlite3\w+)\s*\(([^;]*)\);", HEADER, re.MULTILINE)}
+IOERR = 10
+MISMATCH = 20
 ROW = 100
+DONE = 101
 TRANSIENT = c_void_p(-1)
 called = set()
 
@@ -180,6 +183,13 @@ def check_refusals():
     for name in ["stmt_status", "stmt_scanstatus", "transfer_bindings"]:
         refused(name, stmt)
     refused("bind_pointer", stmt, 1)
+    # MAINDBNAME, ENABLE_TRIGGER, RESET_DATABASE and REVERSE_SCANORDER.
+    for option, value in [(1000, b"other"), (1003, 0), (1009, 1), (1019, 1)]:
+        refused("db_config", db, option, value)
+    # Older headers do not declare these.
+    for name in ["carray_bind", "stmt_explain"]:
+        PROTOTYPES.setdefault(f"sqlite3_{name}", ("int", ""))
+        refused(name, stmt)
     for name, text in [("", b"nocase"), ("_v2", b"nocase"), ("16", wide("nocase"))]:
         refused(f"create_collation{name}", db, text, 1)
 
@@ -194,9 +204,45 @@ def check_refusals():
     assert table(db, "SELECT count(*) FROM t")[1] == b"2"
 
 
+def check_differences():
+    """Checks the differences that docs/reference/c-api.md lists."""
+    Path("offline.db").write_text(re.sub(r"127\.0\.0\.1:\d+", "127.0.0.1:1", Path("linked.db").read_text()))
+    assert run(out(api.open, b"offline.db"), "SELECT * FROM t")[0] == IOERR
+    Path("linked.db").chmod(0o444)
+    db = out(api.open, b"linked.db")
+    assert api.db_readonly(db, b"main") == 0 and run(db, "INSERT INTO t VALUES(20, CAST(x'ff' AS TEXT))")[0] == 0
+    api.set_last_insert_rowid(db, 3)
+    assert table(db, "SELECT last_insert_rowid()")[1] == b"20"
+    assert table(db, "SELECT v, CAST(v AS BLOB) FROM t WHERE id = 20")[2:] == ["\ufffd".encode(), b"\xff"]
+    stmt = prepare(db, "SELECT ?")
+    assert api.bind_text(stmt, 1, b"\xff", 1, TRANSIENT) == api.step(stmt) == MISMATCH
+    assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
+    assert run(db, "SELECT missing FROM t")[0] != 0 and api.error_offset(db) == -1
+    assert f'"{api.libversion().decode()}"' in HEADER and api.compileoption_used(b"D3B_PATCHES") == 0
+
+    stmt = prepare(db, "SELECT id FROM t WHERE id >= 20")
+    assert api.step(stmt) == ROW and run(db, "INSERT INTO t VALUES(21, x'00')")[0] == 0 and api.step(stmt) == DONE
+
+    ignore_reads = CFUNCTYPE(c_int, c_void_p, c_int)(lambda _, action: 2 if action == 20 else 0)
+    assert run(db, "SELECT 'a' REGEXP 'a'")[0] == 0
+    api.set_authorizer(db, ignore_reads, None)
+    assert b"SQLITE_IGNORE" in run(db, "SELECT v FROM t")[1] and run(db, "SELECT 'b' REGEXP 'b'")[0] != 0
+    api.set_authorizer(db, None, None)
+
+    assert run(db, "BEGIN; CREATE TRIGGER noop AFTER UPDATE ON t BEGIN SELECT 1; END")[0] == 0
+    assert api.blob_open(db, b"main", b"t", b"v", 21, 1, byref(c_void_p())) != 0 and b"with triggers" in api.errmsg(db)
+    assert api.serialize(db, b"main", None, 0) is None and b"commit it first" in api.errmsg(db)
+    run(db, "ROLLBACK")
+
+    api.auto_extension(extension := CFUNCTYPE(c_int)(lambda: 0))
+    assert api.open(b"linked.db", byref(failed := c_void_p())) != 0 and b"sqlite3_auto_extension" in api.errmsg(failed)
+    api.cancel_auto_extension(extension)
+
+
 for index, (expected, actual) in enumerate(zip(observe(b"plain.db"), observe(b"linked.db"), strict=True)):
     assert expected == actual, f"result {index}\n  on a file:   {expected}\n  on a marker: {actual}"
 check_refusals()
+check_differences()
 
 real = next(line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines() if re.search(r"libsqlite3\.so\.0\.", line))
 symbols = subprocess.check_output(["nm", "-D", "--defined-only", "--just-symbols", real], text=True).split()

@@ -11,12 +11,16 @@ def connect():
     return sqlite3.connect("app.db", timeout=120, isolation_level=None, check_same_thread=False)
 
 
-def error_of(db, sql):
+def failure(action):
     try:
-        db.execute(sql).fetchall()
+        action()
     except sqlite3.Error as error:
-        return str(error)
-    raise AssertionError(f"{sql} succeeded")
+        return error
+    raise AssertionError("expected an error")
+
+
+def error_of(db, sql):
+    return str(failure(lambda: db.execute(sql).fetchall()))
 
 
 def value(sql):
@@ -76,6 +80,27 @@ other.create_function("lower", 1, str.lower)
 connect().execute("CREATE TRIGGER folded AFTER UPDATE ON counter BEGIN INSERT INTO log VALUES(lower('A')); END")
 assert "lower" in error_of(other, "UPDATE counter SET n = 0")
 
+# In a transaction, or with a user-defined function, a result is limited to 64 MiB.
+for start, column in [("BEGIN", "1"), ("", "one()")]:
+    limited = connect()
+    limited.create_function("one", 0, lambda: 1)
+    limited.executescript(start)
+    error = error_of(limited, f"{ENDLESS} {column}, zeroblob(1 << 20) FROM n LIMIT 65")
+    assert "64 MiB" in error or str(64 << 20) in error, error
+    limited.close()
+
+# Only a transaction that has sent at most 16 MiB can be replayed.
+small, large = connect(), connect()
+for connection, size in [(small, 15 << 20), (large, 16 << 20)]:
+    connection.execute("BEGIN")
+    connection.execute("SELECT length(?)", ["x" * size]).fetchall()
+
+# This query sends some rows, and then no more. Only the process that started it can read them.
+rows = connect().execute(f"{ENDLESS} i FROM n WHERE i <= 20000")
+if (child := os.fork()) == 0:
+    os._exit(0 if "belongs to the parent" in str(failure(rows.fetchall)) else 1)
+assert os.waitpid(child, 0)[1] == 0
+
 # A lost transaction is replayed, unless the program has seen a result that is no longer true.
 stale = connect()
 stale.executescript("BEGIN; SELECT count(*) FROM log")
@@ -90,3 +115,6 @@ for sql in ["INSERT INTO log VALUES('stale')", "COMMIT"]:
     assert "its results have changed" in error_of(stale, sql)
 stale.execute("ROLLBACK")
 assert stale.execute("SELECT group_concat(entry) FROM log").fetchone() == ("while reading,parent,before,after",)
+assert small.execute("SELECT 1").fetchall() == [(1,)] and small.in_transaction
+assert failure(lambda: large.execute("SELECT 1")).sqlite_errorname == "SQLITE_BUSY_SNAPSHOT"
+assert failure(rows.fetchall).sqlite_errorname == "SQLITE_IOERR"
