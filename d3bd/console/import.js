@@ -135,6 +135,7 @@ async function importFile(db, tables, file, shown, intended) {
       target.value = -1;
       return prepare(0, signal);
     }
+    isGuess = false;
     return { request, found: await found };
   }
 
@@ -170,7 +171,7 @@ async function importFile(db, tables, file, shown, intended) {
 
   async function update(event) {
     key = undefined;
-    if (event) isGuess = false;
+    if (event?.target === target) isGuess = false;
     if ([target, delimiter, quote, header, nulls, decimalComma].includes(event?.target)) choices = undefined;
     reading.abort();
     reading = new AbortController();

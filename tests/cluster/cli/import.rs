@@ -242,7 +242,8 @@ fn console_and_cli_store_the_same_values() {
 fn large_console_import_is_atomic() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(n INTEGER PRIMARY KEY, parent INTEGER REFERENCES t, s TEXT)");
-    let rows: String = (1..=20_050).map(|n| format!("{},skipped,20000,{n:x>60}\n", n.min(20_049))).collect();
+    // The first rows reference one that a later statement inserts.
+    let rows: String = (1..=20_050).map(|n| format!("{},skipped,200,{n:x>60}\n", n.min(20_049))).collect();
     let target = |name| json!({"name": name, "declared": ""});
     let targets = json!([target("n"), null, target("parent"), target("s")]);
     let mut request = json!({"table": "t", "targets": targets, "options": {"no_header": true}});
