@@ -74,4 +74,4 @@ pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};
 pub use tasks::fair_share::{Permit, PermitPool};
-pub use workers::{Next, Step, StepFailure, Worker};
+pub use tasks::worker::{Next, Step, StepFailure, Worker};

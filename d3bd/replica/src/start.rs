@@ -321,7 +321,7 @@ impl OpenReplica {
             log: reader.clone(),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
-            prefetcher: Prefetcher::start(fetcher.clone(), Arc::clone(&sources), host.runtime),
+            prefetcher: Prefetcher::new(fetcher.clone(), Arc::clone(&sources), host.runtime.clone()),
             runtime: host.runtime.clone(),
             process: Process { replica: settings.id, incarnation },
             sources,

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::{BlobReference, Slot};
 use d3b_engine::{Engine, Fatal, MediaScan};
 
@@ -34,8 +35,8 @@ pub(crate) struct MissingFiles {
     needs_scan: bool,
     /// Earliest and latest start time of the next scan.
     next_scan: (Instant, Instant),
-    /// Current backoff between scans.
-    pause: Duration,
+    /// Grows while scans find no progress.
+    backoff: Backoff,
     /// Whether the prefetcher had pending files when the last scan ended. If so, the next scan may start early once it
     /// has none.
     awaits_prefetch: bool,
@@ -74,7 +75,7 @@ impl MissingFiles {
         MissingFiles {
             needs_scan: true,
             next_scan: (now, now),
-            pause: Duration::ZERO,
+            backoff: Backoff::new(PART, PAUSE_MAX),
             awaits_prefetch: false,
             scan: None,
             found: None,
@@ -164,11 +165,15 @@ impl MissingFiles {
             return Ok(());
         }
         let least = scan.took * SWEEP_PAUSE;
-        // Double the backoff if there was no progress since the last scan.
         let no_progress = scan.missing > 0 && self.found == Some(scan.missing);
-        self.pause = if no_progress { (self.pause * 2).min(PAUSE_MAX).max(least) } else { least };
+        let pause = if no_progress {
+            self.backoff.next_delay().max(least)
+        } else {
+            self.backoff.reset();
+            least
+        };
         let now = Instant::now();
-        self.next_scan = (now + least, now + self.pause);
+        self.next_scan = (now + least, now + pause);
         self.awaits_prefetch = prefetcher.waiting() > 0;
         self.found = Some(scan.missing).filter(|missing| *missing > 0 || !scan.is_stale);
         self.scanned = scan.began_at;

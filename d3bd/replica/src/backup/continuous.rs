@@ -36,7 +36,7 @@ use crate::storage::blobs::FetchError;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
 use crate::tasks::process::Stop;
-use crate::workers::{Next, StepFailure, Worker};
+use crate::tasks::worker::{Next, StepFailure, Worker};
 
 /// How often the leader uploads the log and the other replicas poll its progress.
 const TICK: Duration = Duration::from_secs(1);

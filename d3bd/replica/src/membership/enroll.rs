@@ -19,7 +19,7 @@ use crate::services::cluster::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::tasks::process::Stop;
-use crate::workers::{Next, StepFailure, Worker};
+use crate::tasks::worker::{Next, StepFailure, Worker};
 
 /// Delay between two rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -5,3 +5,4 @@ pub(crate) mod fair_share;
 pub(crate) mod mailbox;
 pub(crate) mod process;
 pub(crate) mod throttle;
+pub(crate) mod worker;

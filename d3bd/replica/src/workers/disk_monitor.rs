@@ -11,7 +11,7 @@ use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
 use crate::storage::log::Reserve;
 use crate::tasks::process::Stop;
-use crate::workers::{Next, Worker};
+use crate::tasks::worker::{Next, Worker};
 
 /// Poll interval: normally, and when a few writes could fill the disk.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

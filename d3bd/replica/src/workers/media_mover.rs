@@ -20,7 +20,7 @@ use crate::services::reads::Reads;
 use crate::storage::blobs::{BlobStore, Census, MediaBucket};
 use crate::tasks::blocking::lower_priority;
 use crate::tasks::process::Stop;
-use crate::workers::{Next, Step, Worker};
+use crate::tasks::worker::{Next, Step, Worker};
 
 /// Maximum interval between rounds.
 const ROUND_MAX: Duration = Duration::from_secs(300);

@@ -1,9 +1,6 @@
-//! Background work. [`Worker`] runs periodic and retried tasks, here and in the layers above. Event loops do not use it.
+//! Background work. Each task is a step that a [`Worker`](crate::tasks::worker::Worker) repeats.
 
 pub(crate) mod disk_monitor;
 pub(crate) mod media_mover;
 pub(crate) mod sampler;
 pub(crate) mod scrub;
-mod worker;
-
-pub use worker::{Next, Step, StepFailure, Worker};

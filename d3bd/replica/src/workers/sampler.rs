@@ -17,7 +17,7 @@ use crate::services::cluster::backup_status::BackupState;
 use crate::services::cluster::history::{HISTORY_PATH, STEP_MS};
 use crate::services::cluster::metrics::Monitor;
 use crate::services::driver::DriverClient;
-use crate::workers::{Next, Worker};
+use crate::tasks::worker::{Next, Worker};
 
 /// Delay before fetching, so that the other replicas, which sample at about the same time, have finished.
 const SETTLE: Duration = Duration::from_millis(250);

@@ -28,7 +28,7 @@ use crate::storage::blobs::{BlobStore, FetchError, Fetcher};
 use crate::storage::events::Events;
 use crate::storage::log::{LogCheck, LogReader};
 use crate::tasks::process::Stop;
-use crate::workers::{Next, Worker};
+use crate::tasks::worker::{Next, Worker};
 
 /// Minimum cost of a round in bytes, so that a replica with little data does not reread it constantly.
 const ROUND_BYTES_MIN: u64 = 480 << 20;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::{AddReplica, MembersChanged};
+use d3b::backoff::Backoff;
 use d3b::{ApiError, Code, DiskId, ReplicaId, Slot};
 use d3b_driver::{DriverStatus, Event, JoinRequest, MemberFailure, MemberRequest, Phase, Unavailable};
 use d3b_paxos::types::{Change, ChangeError};
@@ -12,7 +13,7 @@ use super::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::services::request::errors::unavailable;
 
-/// Delay before retrying a request that failed for a transient reason.
+/// Initial backoff before retrying a request that failed for a transient reason.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Changes the membership and the leader.
@@ -119,6 +120,7 @@ impl Members {
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
     ) -> Result<MembersChanged, ApiError> {
+        let mut backoff = Backoff::new(RETRY_DELAY, 2 * RETRY_DELAY);
         loop {
             if !self.driver.status().members.is_empty() && done(&self.driver.status()) {
                 return Ok(self.changed(self.driver.status().configured_at));
@@ -152,10 +154,11 @@ impl Members {
                     | MemberFailure::Overloaded
                     | MemberFailure::Files(_)
             );
-            if !is_transient || Instant::now() + RETRY_DELAY >= deadline {
+            let delay = backoff.next_delay();
+            if !is_transient || Instant::now() + delay >= deadline {
                 return Err(member_error(failure));
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(delay).await;
         }
     }
 

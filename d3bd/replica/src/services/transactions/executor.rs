@@ -33,6 +33,7 @@ use crate::services::writes::Writes;
 use crate::settings::ReplicaSettings;
 use crate::tasks::blocking::{blocking, blocking_if};
 use crate::tasks::fair_share::{Permit, PermitPool};
+use crate::tasks::worker::{Next, Worker};
 
 /// Maximum number of open transactions per replica. A single client may use half.
 const TRANSACTIONS_MAX: u64 = 4_096;
@@ -314,24 +315,26 @@ impl Executor {
     /// Starts the task that ticks the host and measures WALs for it, until the host is empty.
     fn spawn_monitor(self: &Arc<Self>) {
         let executor = Arc::downgrade(self);
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(Duration::from_millis(TICK_INTERVAL.0)).await;
-                let Some(this) = executor.upgrade() else { return };
-                this.sequences.prune(this.driver.clock.ticks(Instant::now()));
-                this.decide(Host::tick);
-                for db in this.decide(|host, _| host.wals_to_measure()) {
-                    let bytes = this.reads.readers.overlays.log_bytes(&db);
-                    if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
-                        tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
-                    }
-                }
-                let mut state = lock(&this.state);
-                if state.host.is_empty() {
-                    state.is_monitored = false;
-                    return;
+        let interval = Duration::from_millis(TICK_INTERVAL.0);
+        let step = async move || {
+            let Some(this) = executor.upgrade() else { return Ok(Next::Done) };
+            this.sequences.prune(this.driver.clock.ticks(Instant::now()));
+            this.decide(Host::tick);
+            for db in this.decide(|host, _| host.wals_to_measure()) {
+                let bytes = this.reads.readers.overlays.log_bytes(&db);
+                if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
+                    tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
                 }
             }
+            let mut state = lock(&this.state);
+            debug_assert!(state.is_monitored, "only one monitor runs at a time");
+            state.is_monitored = !state.host.is_empty();
+            Ok(if state.is_monitored { Next::After(interval) } else { Next::Done })
+        };
+        // Without the first pause, each of a client's short transactions could start a new monitor.
+        tokio::spawn(async move {
+            tokio::time::sleep(interval).await;
+            Worker::new("transactions").run(step).await;
         });
     }
 

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::Slot;
+use d3b::backoff::Backoff;
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::Configuration;
@@ -220,6 +221,7 @@ impl WriteRetry {
     /// Retries a write until it fits or the log is closed. This is safe because such a write has committed nothing and
     /// no sync has failed. Other failures are never retried.
     fn wait<T>(&self, mut write: impl FnMut() -> Result<T, LogError>) -> Result<T, LogError> {
+        let mut backoff = None;
         loop {
             match write() {
                 Err(LogError::Full { doing }) if !self.closing.load(Ordering::Relaxed) => {
@@ -227,7 +229,8 @@ impl WriteRetry {
                         tracing::warn!(doing, "the disk is full; releasing the space reserved for the log");
                     } else {
                         self.waits.store(true, Ordering::Relaxed);
-                        std::thread::sleep(RETRY_INTERVAL);
+                        let backoff = backoff.get_or_insert_with(|| Backoff::new(RETRY_INTERVAL, RETRY_INTERVAL));
+                        std::thread::sleep(backoff.next_delay());
                     }
                 }
                 result => {
