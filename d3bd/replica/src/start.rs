@@ -157,7 +157,7 @@ impl OpenReplica {
         let events = Events::new(EVENTS_MAX, event_loop::kind);
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
-        log.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
+        log.meta.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
         if settings.enrollment == Enrollment::Founder {
             identity::mark_founder(&settings.data_dir).map_err(directory)?;
         }
@@ -218,8 +218,8 @@ impl OpenReplica {
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
         let OpenReplica { mut settings, events, stop, engine, lost_catalogue, blobs, published, .. } = self;
         let clock = Clock { started: Instant::now() };
-        let log::OpenLog { log, reader, disk, configuration, commit_durable, promised, starts, base, last, .. } =
-            self.log;
+        let log::OpenLog { log, reader, meta, last } = self.log;
+        let log::LogMeta { disk, configuration, commit_durable, promised, starts, base, .. } = meta;
         let is_new = configuration.is_none();
         let peer_address = identity::own_address(&settings, configuration.as_ref(), settings.peer_listen);
         match settings.enrollment {
@@ -606,9 +606,9 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
 ///
 /// Only entries that are durable in the log are applied, so a log that ends before `newest`, the last applied slot, has
 /// lost entries. The exception is databases installed from a snapshot, which may be ahead up to
-/// `opened.snapshot_applied_max`.
+/// `opened.meta.snapshot_applied_max`.
 fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
-    if newest <= opened.last.max(opened.snapshot_applied_max) || newest.next() <= opened.base {
+    if newest <= opened.last.max(opened.meta.snapshot_applied_max) || newest.next() <= opened.meta.base {
         return Ok(());
     }
     let reason = format!(

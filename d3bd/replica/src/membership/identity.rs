@@ -87,8 +87,8 @@ pub(crate) fn cluster_key(settings: &ReplicaSettings) -> Result<ClusterKey, Repl
 ///
 /// Fails if `--reader` is set but the replica is, or will become, a voter.
 pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSettings) -> Result<bool, ReplicaError> {
-    let votes = log.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
-    let is_reader = log.disk.is_for_reader() && !votes;
+    let votes = log.meta.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
+    let is_reader = log.meta.disk.is_for_reader() && !votes;
     if settings.is_reader && !is_reader {
         let hint = "start it without --reader, or remove it from the cluster and rejoin with an empty data directory";
         return Err(ReplicaError::Reader { reason: "the data directory belongs to a voter", hint });

@@ -7,7 +7,7 @@ use d3b::{ClusterId, ReplicaId, Slot};
 use d3b_engine::Engine;
 
 use crate::apply::crash_marker;
-use crate::storage::log::{LogError, Survivor};
+use crate::storage::log::{LogError, LogMeta, Survivor};
 use crate::storage::quarantine;
 use d3b::time::rfc3339;
 
@@ -64,16 +64,16 @@ pub struct Confirmation<'a> {
 ///
 /// Fails if the data directory is unusable for recovery or the operator does not confirm. See [`RecoverError`].
 pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
-    let mut survivor = Survivor::open(data_dir)?;
+    let survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
-    if let Some(reason) = quarantine::catalogue_regression(applied, survivor.base) {
+    if let Some(reason) = quarantine::catalogue_regression(applied, survivor.meta.base) {
         return Err(RecoverError::Regressed(reason));
     }
     let newest = engine.newest_slot()?;
     // The new cluster will choose different entries for the slots past the end of the log. A database that is already
     // beyond those slots would skip them.
-    let newest = newest.max(survivor.snapshot_applied_max);
+    let newest = newest.max(survivor.meta.snapshot_applied_max);
     if newest > survivor.last {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
@@ -90,12 +90,12 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     // The majority that this replica diverged from no longer exists.
     quarantine::remove(data_dir)?;
     crate::storage::removal::clear(data_dir)?;
-    let change = if survivor.configuration.is_reader(survivor.replica) { ", but without --reader" } else { "" };
+    let change = if survivor.configuration.is_reader(survivor.meta.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,
         "Replica {} is now the only member of cluster {}. Start it as before{change}, then start the other \
          replicas with empty data directories.",
-        survivor.replica, configuration.cluster
+        survivor.meta.replica, configuration.cluster
     )?;
     Ok(())
 }
@@ -107,7 +107,7 @@ fn print_summary(
     quarantined: Option<&str>,
     out: &mut dyn Write,
 ) -> Result<(), RecoverError> {
-    let Survivor { replica, configuration, base, last, .. } = survivor;
+    let Survivor { meta: LogMeta { replica, base, .. }, configuration, last, .. } = survivor;
     let others: Vec<ReplicaId> = configuration.members.keys().copied().filter(|id| id != replica).collect();
     let others = others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let others = if others.is_empty() { "none".to_owned() } else { others };

@@ -48,7 +48,7 @@ pub(crate) fn open_engine(
     let Some(reason) = d3b_engine::find_catalogue_corruption(&databases) else {
         return Ok((Engine::open(&databases, options)?, None));
     };
-    if log.configuration.as_ref().is_some_and(|configuration| configuration.members.len() > 1) {
+    if log.meta.configuration.as_ref().is_some_and(|configuration| configuration.members.len() > 1) {
         let reason = format!("its catalogue is corrupt: {reason}");
         let engine = Engine::open(&data_dir.join(PLACEHOLDER), options)?;
         // An empty catalogue has no accounts, which would let every client in.
@@ -71,7 +71,7 @@ pub(crate) fn open_engine(
 /// Returns whether every entry since slot 1 is available locally, along with the blobs it needs.
 fn is_replayable(log: &OpenLog, blobs: &BlobStore) -> Result<bool, ReplicaError> {
     let mut next = Slot(1);
-    if log.base > next {
+    if log.meta.base > next {
         return Ok(false);
     }
     while next <= log.last {

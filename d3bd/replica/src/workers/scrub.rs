@@ -26,7 +26,7 @@ use crate::services::request::options::WriteOptions;
 use crate::services::writes::Writes;
 use crate::storage::blobs::{BlobStore, FetchError, Fetcher};
 use crate::storage::events::Events;
-use crate::storage::log::{LogCheck, LogReader};
+use crate::storage::log::LogReader;
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, Worker};
 
@@ -39,8 +39,6 @@ const DATABASE_BYTES_MIN: u64 = 2 << 20;
 const IDS_PER_PAGE: u32 = 256;
 /// Fixed cost per blob, in bytes.
 const BLOB_BYTES_MIN: u64 = 64 << 10;
-/// Number of log bytes to verify per read.
-const LOG_BYTES: u64 = 1 << 20;
 /// A database's WAL grows while it is being scrubbed, so databases are read at this multiple of the normal rate and the
 /// scrubber makes up for it by resting afterwards.
 const BURST_FACTOR: u64 = 16;
@@ -244,32 +242,11 @@ impl ScrubRound {
 
     fn log(&mut self) {
         let Scrubber { log, driver, .. } = &self.scrubber;
-        let mut next = driver.status.borrow().base.max(self.cut);
-        loop {
-            let end = log.last();
-            if next > end {
-                return;
-            }
-            match log.check(next, end, LOG_BYTES) {
-                LogCheck::Intact { last, bytes } => {
-                    debug_assert!(last <= end, "the check stays within its range");
-                    if last < next || !self.speed.read(bytes) || !self.speed.rest() {
-                        return;
-                    }
-                    next = last.next();
-                }
-                LogCheck::Corrupt { slot, reason } => {
-                    // The record may have been compacted concurrently, in which case it is not corrupt.
-                    let base = driver.status.borrow().base;
-                    if slot >= base {
-                        return self.log_corrupt(slot, &reason);
-                    }
-                    next = base;
-                }
-                LogCheck::Unread(reason) => {
-                    return tracing::warn!(reason, "cannot check the log for corruption");
-                }
-            }
+        let from = driver.status.borrow().base.max(self.cut);
+        match log.verify(from, log.last(), |bytes| self.speed.read(bytes) && self.speed.rest()) {
+            Ok(None) => {}
+            Ok(Some(corrupt)) => self.log_corrupt(Slot(corrupt.slot), &corrupt.problem),
+            Err(error) => tracing::warn!(%error, "cannot check the log for corruption"),
         }
     }
 

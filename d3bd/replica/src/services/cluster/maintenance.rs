@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, Compared, LogCorruption, LogVerified, Verified};
+use d3b::api::{ClusterInfo, Compared, LogVerified, Verified};
 use d3b::{ApiError, Code, Slot};
 use d3b_driver::{DriverStatus, Event, Phase};
 use tokio::sync::oneshot;
@@ -16,14 +16,12 @@ use crate::error::stopping;
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::storage::copies::OneAtATime;
-use crate::storage::log::{LogCheck, LogEraser, LogReader};
+use crate::storage::log::{LogEraser, LogReader};
 use crate::storage::snapshot::PublishedSnapshot;
 use crate::tasks::blocking::blocking;
 
 /// How often [`Maintenance::compact`] checks whether compaction has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Number of log bytes to verify per read.
-const READ_BYTES: u64 = 1 << 20;
 
 /// Inspects and maintains this replica.
 pub struct Maintenance {
@@ -98,20 +96,20 @@ impl Maintenance {
         let compared =
             others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
         let compared = compared.collect();
-        let log = if log {
-            let permit = self.log_check.begin();
-            let permit =
-                permit.ok_or_else(|| ApiError::new(Code::Overloaded, "a log verification is already in progress"))?;
-            let reader = self.log.clone();
-            let read = blocking(move || {
-                let _permit = permit;
-                read_log(&reader)
-            });
-            Some(read.await??)
-        } else {
-            None
-        };
+        let log = if log { Some(self.verify_log().await?) } else { None };
         Ok(Verified { replica, state, applied, databases, compared, divergent, log })
+    }
+
+    /// Reads every record and verifies its checksum.
+    async fn verify_log(&self) -> Result<LogVerified, ApiError> {
+        let busy = || ApiError::new(Code::Overloaded, "a log verification is already in progress");
+        let permit = self.log_check.begin().ok_or_else(busy)?;
+        let log = self.log.clone();
+        let last = log.last();
+        let (corrupt, _permit) = blocking(move || (log.verify(log.base(), last, |_| true), permit)).await?;
+        let corrupt =
+            corrupt.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
+        Ok(LogVerified { base: self.log.base().0, last: last.0, corrupt })
     }
 
     /// Starts replacing this replica's databases with those of a healthy peer. Does not wait for completion.
@@ -149,31 +147,4 @@ pub(crate) async fn within<T>(
 fn timed_out() -> ApiError {
     ApiError::new(Code::RequestTimeout, "timed out waiting for the operation to finish")
         .with_hint("the operation continues in the background; retry later")
-}
-
-/// Reads every record and verifies its checksum.
-fn read_log(log: &LogReader) -> Result<LogVerified, ApiError> {
-    let mut base = log.base();
-    let last = log.last();
-    let mut next = base;
-    let mut corrupt = None;
-    while next <= last {
-        match log.check(next, last, READ_BYTES) {
-            LogCheck::Intact { last: end, .. } if end >= next => next = end.next(),
-            LogCheck::Intact { .. } => break,
-            LogCheck::Corrupt { slot, .. } if slot < log.base() => {
-                // The record was compacted concurrently; it is not corrupt.
-                base = log.base();
-                next = next.max(base);
-            }
-            LogCheck::Corrupt { slot, reason } => {
-                corrupt = Some(LogCorruption { slot: slot.0, problem: reason });
-                break;
-            }
-            LogCheck::Unread(reason) => {
-                return Err(ApiError::new(Code::Internal, format!("cannot read the log: {reason}")));
-            }
-        }
-    }
-    Ok(LogVerified { base: base.0, last: last.0, corrupt })
 }

@@ -24,15 +24,13 @@ use std::sync::Arc;
 
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::DurabilityProof;
-use d3b_paxos::starts::Starts;
-use d3b_paxos::types::{Ballot, Configuration, PersistId};
+use d3b_paxos::types::{Configuration, PersistId};
 
-pub use check::LogCheck;
 pub(crate) use directory::move_aside;
 pub use reader::LogReader;
 pub use recovery::Survivor;
 pub(crate) use reserve::Reserve;
-pub use store::LogStart;
+pub use store::{LogMeta, LogStart};
 pub use writer::Log;
 pub(crate) use writer::LogEraser;
 
@@ -60,22 +58,9 @@ pub type OnDurable = Box<dyn Fn(Result<Durable, LogError>) + Send>;
 pub struct OpenLog {
     pub log: Log,
     pub reader: LogReader,
-    /// The disk ID, generated when the directory was formatted.
-    pub disk: DiskId,
-    /// The cluster's configuration; `None` before the cluster is formed.
-    pub configuration: Option<Configuration>,
-    /// Every slot up to this one is known to be chosen, and the log holds its chosen value.
-    pub commit_durable: Slot,
-    /// The highest ballot that this replica has promised.
-    pub promised: Ballot,
-    /// The known starts of all replicas, including this one.
-    pub starts: Starts,
-    /// The log base: the first slot that the log holds, or will hold if it is empty.
-    pub base: Slot,
+    pub meta: LogMeta,
     /// The last slot in the log, or 0 if it is empty.
     pub last: Slot,
-    /// The highest slot that a database installed from a snapshot may have applied. It can be past the end of the log.
-    pub snapshot_applied_max: Slot,
 }
 
 /// An error opening, reading or writing the log.
@@ -94,7 +79,7 @@ pub enum LogError {
     ForeignReplica {
         path: PathBuf,
         /// The replica ID stored in the log.
-        found: String,
+        found: ReplicaId,
         /// The configured replica ID.
         wanted: ReplicaId,
     },
@@ -215,10 +200,9 @@ impl Locked {
     /// Fails if the log is corrupt or unreadable.
     pub fn start(self, on_durable: OnDurable) -> Result<OpenLog, LogError> {
         let Locked { path, lock, store } = self;
-        let identity = store.identity()?;
-        let base = store.base()?;
+        let meta = store.meta()?;
+        let base = meta.base;
         let last = store.last()?;
-        let snapshot_applied_max = store.snapshot_applied_max()?;
         if last < base && base > Slot(1) {
             // A compacted log always keeps the record at its base.
             return Err(store::missing(base));
@@ -226,20 +210,7 @@ impl Locked {
         let cache = Arc::new(RecordCache::new(base, last));
         let reader = LogReader::new(&path, Access::Verified, Arc::clone(&cache))?;
         let log = Log::start(store, lock, cache, on_durable)?;
-        let covered = identity.configuration.as_ref().filter(|adopted| adopted.covered_by_log);
-        let commit_durable = covered.map_or(Slot::ZERO, |adopted| adopted.configuration.slot);
-        Ok(OpenLog {
-            log,
-            reader,
-            disk: identity.disk,
-            configuration: identity.configuration.map(|adopted| adopted.configuration),
-            commit_durable,
-            promised: identity.promised,
-            starts: identity.starts,
-            base,
-            last,
-            snapshot_applied_max,
-        })
+        Ok(OpenLog { log, reader, meta, last })
     }
 }
 
@@ -253,10 +224,12 @@ pub fn membership_of(directory: &Path) -> Result<Option<(ReplicaId, Configuratio
         return Ok(None);
     }
     // The log may be locked, so this read is not verified. If it fails, corruption is the more useful diagnosis.
-    store::membership(directory).map_err(|error| match store::open_reader(directory, Access::Verified) {
+    let opened = store::open_reader(directory, Access::Unverified);
+    let (_, meta) = opened.map_err(|error| match store::open_reader(directory, Access::Verified) {
         Err(corrupt @ LogError::Corrupt { .. }) => corrupt,
         _ => error,
-    })
+    })?;
+    Ok(meta.configuration.map(|configuration| (meta.replica, configuration)))
 }
 
 /// Opens a log read-only, whether or not its replica is running.
@@ -265,7 +238,8 @@ pub fn membership_of(directory: &Path) -> Result<Option<(ReplicaId, Configuratio
 ///
 /// Fails if the log is missing, has an unsupported version or cannot be read.
 pub fn open_offline(directory: &Path) -> Result<LogReader, LogError> {
-    let (base, last) = store::ends_offline(directory)?;
+    let (connection, LogMeta { base, .. }) = store::open_reader(directory, Access::Unverified)?;
+    let last = store::last(&connection)?;
     LogReader::new(directory, Access::Unverified, Arc::new(RecordCache::new(base, last)))
 }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use d3b::api::LogCorruption;
 use d3b::{DiskId, Slot};
 use d3b_paxos::types::Record;
 use d3b_paxos::{Storage, StorageError};
@@ -11,7 +12,7 @@ use rusqlite::Connection;
 
 use super::extent::{Extent, RecordSize};
 use super::store::Access;
-use super::{LogCheck, LogError, check, store};
+use super::{LogError, LogMeta, check, store};
 
 /// Size of the in-memory cache of recent records, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
@@ -146,7 +147,7 @@ pub struct LogReader {
     directory: PathBuf,
     access: Access,
     cache: Arc<RecordCache>,
-    file: Mutex<Option<(Connection, DiskId)>>,
+    file: Mutex<Option<(Connection, LogMeta)>>,
 }
 
 impl LogReader {
@@ -205,21 +206,40 @@ impl LogReader {
         if slot < base { Err(LogError::Compacted { slot, base }) } else { Ok(()) }
     }
 
-    /// Verifies records in the file, bypassing the cache.
-    #[must_use]
-    pub fn check(&self, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
-        let checked =
-            self.with_file(|connection, disk| check::check(connection, disk, from.max(Slot(1)), upto, bytes_max));
-        checked.unwrap_or_else(|error| LogCheck::Unread(error.to_string()))
+    /// Verifies the records `from..=upto` in the file, bypassing the cache, and returns the first corrupt one. `pace` is
+    /// called with the byte count after each read, and ends the check by returning false.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, which does not imply corruption.
+    pub fn verify(
+        &self,
+        mut from: Slot,
+        upto: Slot,
+        mut pace: impl FnMut(u64) -> bool,
+    ) -> Result<Option<LogCorruption>, LogError> {
+        from = from.max(self.base());
+        while from <= upto {
+            let (bytes, problem) =
+                self.with_file(|connection, disk| check::check(connection, disk, &mut from, upto))??;
+            match problem {
+                // The record was compacted concurrently; it is not corrupt.
+                Some(_) if from < self.base() => from = self.base(),
+                Some(problem) => return Ok(Some(LogCorruption { slot: from.0, problem })),
+                None if bytes == 0 || !pace(bytes) => break,
+                None => {}
+            }
+        }
+        Ok(None)
     }
 
     fn with_file<T>(&self, work: impl FnOnce(&Connection, DiskId) -> T) -> Result<T, LogError> {
         let mut file = self.file.lock().expect("mutex poisoned");
-        let (connection, disk) = match &mut *file {
+        let (connection, meta) = match &mut *file {
             Some(open) => open,
             closed => closed.insert(store::open_reader(&self.directory, self.access)?),
         };
-        Ok(work(connection, *disk))
+        Ok(work(connection, meta.disk))
     }
 
     fn read_file(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {

@@ -2,13 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use d3b::{ClusterId, ReplicaId, Slot};
-use d3b_paxos::Storage as _;
+use d3b::{ClusterId, Slot};
 use d3b_paxos::types::{ActiveSqlite, Configuration, Epoch, Member, Payload};
 
 use super::directory::Directory;
-use super::store::{self, Store};
-use super::{LogError, LogReader, open_offline};
+use super::store::{self, Access, Store};
+use super::{LogError, LogMeta, LogReader, open_offline};
 
 /// Number of bytes of records to read at a time.
 const READ_BYTES: usize = 4 << 20;
@@ -18,17 +17,12 @@ const READ_BYTES: usize = 4 << 20;
 pub struct Survivor {
     _directory: Directory,
     path: PathBuf,
-    store: Store,
     reader: LogReader,
-    pub replica: ReplicaId,
+    pub meta: LogMeta,
     /// The latest configuration stored in the log.
     pub configuration: Configuration,
-    /// The log base.
-    pub base: Slot,
     /// The last slot in the log.
     pub last: Slot,
-    /// The highest slot that a database installed from a snapshot may have applied. It can be past the end of the log.
-    pub snapshot_applied_max: Slot,
 }
 
 impl Survivor {
@@ -43,23 +37,16 @@ impl Survivor {
             return Err(missing());
         }
         let locked = Directory::open(directory)?;
-        let replica = store::replica_id(directory)?;
-        let store = Store::inspect(directory)?;
-        let configuration = store.identity()?.configuration.ok_or_else(missing)?.configuration;
-        let base = store.base()?;
-        let last = store.last()?;
-        let snapshot_applied_max = store.snapshot_applied_max()?;
+        let (_, meta) = store::open_reader(directory, Access::Unverified)?;
+        let configuration = meta.configuration.clone().ok_or_else(missing)?;
         let reader = open_offline(directory)?;
         Ok(Survivor {
             _directory: locked,
             path: directory.to_owned(),
-            store,
+            last: reader.last(),
             reader,
-            replica,
+            meta,
             configuration,
-            base,
-            last,
-            snapshot_applied_max,
         })
     }
 
@@ -69,19 +56,11 @@ impl Survivor {
     ///
     /// Fails if the log cannot be read.
     pub fn last_time_ms(&self) -> Result<Option<u64>, LogError> {
-        if self.last < self.base {
+        if self.last < self.meta.base {
             return Ok(None);
         }
-        let records = self.read(self.last, self.last)?;
+        let records = self.reader.records(self.last, self.last, READ_BYTES)?;
         Ok(records.first().map(|record| record.entry.stamp.time_ms))
-    }
-
-    fn read(&self, from: Slot, upto: Slot) -> Result<Vec<d3b_paxos::types::Record>, LogError> {
-        let failed = |error: d3b_paxos::StorageError| LogError::InvalidRecord {
-            location: format!("between slots {from} and {upto}"),
-            reason: error.message,
-        };
-        self.reader.read(from, upto, READ_BYTES).map_err(failed)
     }
 
     /// Builds the configuration of a new cluster with this replica as its only member.
@@ -99,9 +78,9 @@ impl Survivor {
         let mut next_id = old.next_id;
         let mut execution = old.execution;
         let mut voided = old.voided.clone();
-        let mut next = applied.next().max(self.base);
+        let mut next = applied.next().max(self.meta.base);
         while next <= self.last {
-            let records = self.read(next, self.last)?;
+            let records = self.reader.records(next, self.last, READ_BYTES)?;
             let Some(end) = records.last().map(|record| record.slot) else { break };
             for record in &records {
                 if let Payload::Configuration(pending) = &record.entry.payload {
@@ -115,8 +94,8 @@ impl Survivor {
             }
             next = end.next();
         }
-        let peer = old.members.get(&self.replica).map(|member| member.peer.clone()).unwrap_or_default();
-        let members = [(self.replica, Member::voter(self.store.disk(), peer))].into();
+        let peer = old.members.get(&self.meta.replica).map(|member| member.peer.clone()).unwrap_or_default();
+        let members = [(self.meta.replica, Member::voter(self.meta.disk, peer))].into();
         // The configuration governs every slot above `applied`. It does not claim that the log holds the chosen values
         // below that.
         let sqlite = ActiveSqlite { since: old.sqlite.since.min(applied), ..old.sqlite };
@@ -138,14 +117,14 @@ impl Survivor {
     /// # Errors
     ///
     /// Fails if the log cannot be opened or written.
-    pub fn adopt(&mut self, configuration: &Configuration) -> Result<(), LogError> {
+    pub fn adopt(&self, configuration: &Configuration) -> Result<(), LogError> {
         // The old identity is abandoned, so a truncated log is safe to use again.
         store::salvage(&self.path)?;
-        self.store = Store::open(&self.path, self.replica, self.store.disk(), false)?;
-        let mut starts = self.store.identity()?.starts;
+        let mut store = Store::open(&self.path, self.meta.replica, self.meta.disk, false)?;
+        let mut starts = store.meta()?.starts;
         starts.outdated = None;
-        self.store.persist_configuration(configuration)?;
-        self.store.persist_starts(&starts)?;
+        store.persist_configuration(configuration)?;
+        store.persist_starts(&starts)?;
         super::corruption::remove_marker(&self.path)
     }
 }

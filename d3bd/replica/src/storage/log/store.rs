@@ -42,21 +42,31 @@ pub(super) const MISSING: &str = "the record is missing";
 
 /// The identity and state stored in `meta`.
 #[derive(Debug, Clone)]
-pub(super) struct LogMeta {
-    pub(super) disk: DiskId,
-    pub(super) configuration: Option<Adopted>,
-    pub(super) promised: Ballot,
-    /// Empty before the first start.
-    pub(super) starts: Starts,
+pub struct LogMeta {
+    pub replica: ReplicaId,
+    /// The disk ID, generated when the directory was formatted.
+    pub disk: DiskId,
+    /// The cluster's configuration; `None` before the cluster is formed.
+    pub configuration: Option<Configuration>,
+    /// Every slot up to this one is known to be chosen, and the log holds its chosen value.
+    pub commit_durable: Slot,
+    /// The highest ballot that this replica has promised.
+    pub promised: Ballot,
+    /// The known starts of all replicas, including this one.
+    pub starts: Starts,
+    /// The log base: the first slot that the log holds, or will hold if it is empty.
+    pub base: Slot,
+    /// The highest slot that a database installed from a snapshot may have applied. It can be past the end of the log.
+    pub snapshot_applied_max: Slot,
 }
 
 /// A configuration, and how this replica learned of it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) struct Adopted {
-    pub(super) configuration: Configuration,
+struct Adopted {
+    configuration: Configuration,
     /// Whether it was adopted when its entry was chosen, in which case the log holds the chosen value of every slot up
     /// to that entry.
-    pub(super) covered_by_log: bool,
+    covered_by_log: bool,
 }
 
 /// The log thread's write connection.
@@ -81,31 +91,19 @@ impl Store {
         let path = directory.join(FILE);
         let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening the log"))?;
         check_version(directory, &connection)?;
-        let LogMeta { disk, configuration, .. } = read_identity(&connection)?;
-        let owner = check_replica(directory, &connection, replica);
-        if configuration.is_some() {
-            owner.clone()?;
+        let LogMeta { replica: found, disk, configuration, .. } = read_meta(&connection)?;
+        if found != replica && configuration.is_some() {
+            return Err(LogError::ForeignReplica { path: directory.to_owned(), found, wanted: replica });
         }
         set_up(&connection)?;
-        if owner.is_err() {
+        if found != replica {
             put(&connection, "replica", replica.to_string().as_bytes()).map_err(sqlite("writing the replica ID"))?;
         }
         Ok(Store { path, connection, disk })
     }
 
-    /// Opens the log read-only. See [`Access::Unverified`].
-    pub(super) fn inspect(directory: &Path) -> Result<Store, LogError> {
-        let (connection, disk) = open_reader(directory, Access::Unverified)?;
-        Ok(Store { path: directory.join(FILE), connection, disk })
-    }
-
-    pub(super) fn identity(&self) -> Result<LogMeta, LogError> {
-        read_identity(&self.connection)
-    }
-
-    /// Returns the disk ID, generated when the directory was formatted.
-    pub(super) fn disk(&self) -> DiskId {
-        self.disk
+    pub(super) fn meta(&self) -> Result<LogMeta, LogError> {
+        read_meta(&self.connection)
     }
 
     /// The path of `log.sqlite3`.
@@ -122,16 +120,6 @@ impl Store {
     /// Returns the last slot in the log, or 0 if it is empty.
     pub(super) fn last(&self) -> Result<Slot, LogError> {
         last(&self.connection)
-    }
-
-    /// The log base: the first slot that the log holds, or will hold if it is empty.
-    pub(super) fn base(&self) -> Result<Slot, LogError> {
-        base(&self.connection, self.disk)
-    }
-
-    /// Returns the highest slot that a database installed from a snapshot may have applied.
-    pub(super) fn snapshot_applied_max(&self) -> Result<Slot, LogError> {
-        Ok(get_sealed(&self.connection, self.disk, "ahead")?.unwrap_or(Slot::ZERO))
     }
 
     /// Durably sets the log base. The rows below it are deleted later.
@@ -205,11 +193,11 @@ impl Store {
     /// See [`super::Locked::begin_at`].
     pub(super) fn begin_at(&mut self, beginning: &LogStart) -> Result<bool, LogError> {
         let LogStart { record, configuration, snapshot_applied_max } = beginning;
-        if self.base()? > record.slot {
+        let meta = self.meta()?;
+        if meta.base > record.slot {
             return Ok(false);
         }
-        let adopted = read_identity(&self.connection)?.configuration;
-        let newer = adopted.is_none_or(|adopted| configuration.epoch > adopted.configuration.epoch);
+        let newer = meta.configuration.is_none_or(|adopted| configuration.epoch > adopted.epoch);
         let disk = self.disk;
         let transaction = self.connection.transaction().map_err(sqlite("moving the log base to a snapshot"))?;
         let write = || -> rusqlite::Result<()> {
@@ -275,9 +263,9 @@ impl Store {
 
     /// Durably writes a configuration learned from a peer, if it is newer.
     pub(super) fn persist_configuration(&mut self, configuration: &Configuration) -> Result<(), LogError> {
-        let known = read_identity(&self.connection)?.configuration;
-        let same_cluster = known.filter(|known| known.configuration.cluster == configuration.cluster);
-        if same_cluster.is_some_and(|known| known.configuration.epoch >= configuration.epoch) {
+        let known = read_meta(&self.connection)?.configuration;
+        let same_cluster = known.filter(|known| known.cluster == configuration.cluster);
+        if same_cluster.is_some_and(|known| known.epoch >= configuration.epoch) {
             // The log has already delivered a configuration that is at least as new.
             return Ok(());
         }
@@ -392,36 +380,21 @@ fn check_version(directory: &Path, connection: &Connection) -> Result<(), LogErr
     Err(LogError::UnknownVersion { path: directory.to_owned(), found, known: VERSION })
 }
 
-fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -> Result<(), LogError> {
-    let found = get_text(connection, "replica").map_err(sqlite("reading the log's identity"))?.unwrap_or_default();
-    if found == wanted.to_string() {
-        return Ok(());
-    }
-    Err(LogError::ForeignReplica { path: directory.to_owned(), found, wanted })
-}
-
-fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
-    let disk = get_text(connection, "disk").map_err(sqlite("reading the log's identity"))?;
-    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk ID"))?;
-    let promised = get_sealed(connection, disk, "promised")?.ok_or_else(|| corrupt_value("promised"))?;
-    let configuration = get_sealed(connection, disk, "configuration")?;
-    let starts = get_sealed(connection, disk, "starts")?.unwrap_or_default();
-    Ok(LogMeta { disk, configuration, promised, starts })
-}
-
-/// See [`super::membership_of`].
-pub(super) fn membership(directory: &Path) -> Result<Option<(ReplicaId, Configuration)>, LogError> {
-    let adopted = Store::inspect(directory)?.identity()?.configuration;
-    adopted.map(|adopted| Ok((replica_id(directory)?, adopted.configuration))).transpose()
-}
-
-/// Returns the ID of the replica that owns a log. Works while that replica is running.
-pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
-    let (connection, _) = open_reader(directory, Access::Unverified)?;
-    let found = get_text(&connection, "replica").map_err(sqlite("reading the log's identity"))?.unwrap_or_default();
-    found.parse().map_err(|_| LogError::InvalidRecord {
-        location: "in its replica ID".to_owned(),
-        reason: format!("invalid replica ID {found:?}"),
+fn read_meta(connection: &Connection) -> Result<LogMeta, LogError> {
+    let text = |key| get_text(connection, key).map_err(sqlite("reading the log's identity"));
+    let disk: DiskId = text("disk")?.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk ID"))?;
+    let replica = text("replica")?.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("replica ID"))?;
+    let adopted: Option<Adopted> = get_sealed(connection, disk, "configuration")?;
+    Ok(LogMeta {
+        replica: ReplicaId(replica),
+        disk,
+        commit_durable: adopted.as_ref().filter(|it| it.covered_by_log).map_or(Slot::ZERO, |it| it.configuration.slot),
+        configuration: adopted.map(|adopted| adopted.configuration),
+        promised: get_sealed(connection, disk, "promised")?.ok_or_else(|| corrupt_value("promised"))?,
+        starts: get_sealed(connection, disk, "starts")?.unwrap_or_default(),
+        // A log that was never compacted starts at slot 1, so a missing first record has been lost.
+        base: get_sealed(connection, disk, "base")?.unwrap_or(Slot(1)),
+        snapshot_applied_max: get_sealed(connection, disk, "ahead")?.unwrap_or(Slot::ZERO),
     })
 }
 
@@ -470,8 +443,8 @@ pub(super) fn salvage(directory: &Path) -> Result<(), LogError> {
     checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, "salvaging the log"))
 }
 
-/// Opens a read-only connection and reads the disk ID, which is an input to every checksum.
-pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connection, DiskId), LogError> {
+/// Opens a read-only connection and reads the metadata.
+pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connection, LogMeta), LogError> {
     let path = directory.join(FILE);
     if !path.exists() {
         return Err(LogError::Missing { path: directory.to_owned() });
@@ -483,19 +456,8 @@ pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connectio
     let connection = connection.map_err(sqlite("opening the log for reading"))?;
     connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening the log for reading"))?;
     check_version(directory, &connection)?;
-    let disk = read_identity(&connection)?.disk;
-    Ok((connection, disk))
-}
-
-/// Returns a log's first and last slot. Works while its replica is running.
-pub(super) fn ends_offline(directory: &Path) -> Result<(Slot, Slot), LogError> {
-    let (connection, disk) = open_reader(directory, Access::Unverified)?;
-    Ok((base(&connection, disk)?, last(&connection)?))
-}
-
-fn base(connection: &Connection, disk: DiskId) -> Result<Slot, LogError> {
-    // A log that was never compacted starts at slot 1, so a missing first record has been lost.
-    Ok(get_sealed(connection, disk, "base")?.unwrap_or(Slot(1)))
+    let meta = read_meta(&connection)?;
+    Ok((connection, meta))
 }
 
 /// Returns the sizes and log times of up to `rows_max` of the records `from..=upto`, in slot order.

@@ -5,7 +5,8 @@ use std::sync::mpsc::{Receiver, channel};
 
 use bytes::Bytes;
 use d3b::ClusterId;
-use d3b_paxos::types::{Entry, Epoch, Member, Payload, Record, Stamp};
+use d3b_paxos::starts::Starts;
+use d3b_paxos::types::{Ballot, Entry, Epoch, Member, Payload, Record, Stamp};
 use d3b_paxos::{PersistBatch, Storage as _};
 
 use super::*;
@@ -60,7 +61,7 @@ fn copy(from: &Path) -> tempfile::TempDir {
 fn durable_records_survive_clean_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
-    assert_eq!((opened.base, opened.last, opened.promised), (Slot(1), Slot(0), Ballot::ZERO));
+    assert_eq!((opened.meta.base, opened.last, opened.meta.promised), (Slot(1), Slot(0), Ballot::ZERO));
     write(&opened, &durable, batch(1, Some(4), vec![record(1, 4, 10), record(2, 4, 10)]));
     write(&opened, &durable, batch(2, None, vec![record(2, 5, 20)]));
     let member = Member::voter(DISK, "127.0.0.1:1".to_owned());
@@ -69,8 +70,8 @@ fn durable_records_survive_clean_shutdown() {
     opened.log.persist_configuration(configuration.clone(), drop);
     opened.log.close();
     let (opened, _) = open_at(directory.path());
-    assert_eq!((opened.last, opened.promised), (Slot(2), ballot(4)));
-    assert_eq!(opened.configuration, Some(configuration));
+    assert_eq!((opened.last, opened.meta.promised), (Slot(2), ballot(4)));
+    assert_eq!(opened.meta.configuration, Some(configuration));
     let read = opened.reader.read(Slot(1), Slot(9), usize::MAX).unwrap();
     assert_eq!(read, [record(1, 4, 10), record(2, 5, 20)]);
 }
@@ -197,7 +198,7 @@ fn reformats_after_interrupted_first_start() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join(store::TEMPORARY), "half a database").unwrap();
     let (opened, _) = open_at(directory.path());
-    assert_eq!(opened.disk, DISK);
+    assert_eq!(opened.meta.disk, DISK);
 }
 
 #[test]
@@ -291,7 +292,7 @@ fn detects_corrupt_promise() {
         assert!(fails(directory.path(), 1).contains("corrupt in its promise"), "byte {index}");
     }
     put(&promised);
-    assert_eq!(open_at(directory.path()).0.promised, ballot(9));
+    assert_eq!(open_at(directory.path()).0.meta.promised, ballot(9));
 }
 
 fn beginning(slot: u64, round: u64, snapshot_applied_max: u64, epoch: u64) -> LogStart {
@@ -332,7 +333,7 @@ fn compaction_removes_only_records_below_base() {
     opened.log.close();
     // Reopening resumes an unfinished compaction, and readers do not see the leftover rows.
     let (opened, _) = open_at(directory.path());
-    assert_eq!((opened.base, opened.last, opened.promised), (Slot(3_500), Slot(5_100), ballot(5_100)));
+    assert_eq!((opened.meta.base, opened.last, opened.meta.promised), (Slot(3_500), Slot(5_100), ballot(5_100)));
     assert!(opened.reader.read(Slot(3_499), Slot(3_600), 0).unwrap_err().message.contains("starts at slot 3500"));
     while rows(directory.path()).first() != Some(&3_500) {
         std::thread::yield_now();
@@ -367,21 +368,21 @@ fn snapshot_moves_base_and_keeps_promise() {
         assert!(begin_at(directory.path(), &beginning(6, 3, 8, 4)));
     }
     let (opened, _) = open_at(directory.path());
-    assert_eq!((opened.base, opened.last, opened.promised), (Slot(6), Slot(10), ballot(9)));
-    assert_eq!((opened.snapshot_applied_max, opened.commit_durable), (Slot(8), Slot(4)));
-    assert_eq!(opened.configuration.as_ref().unwrap().epoch, Epoch(4));
+    assert_eq!((opened.meta.base, opened.last, opened.meta.promised), (Slot(6), Slot(10), ballot(9)));
+    assert_eq!((opened.meta.snapshot_applied_max, opened.meta.commit_durable), (Slot(8), Slot(4)));
+    assert_eq!(opened.meta.configuration.as_ref().unwrap().epoch, Epoch(4));
     let read = opened.reader.read(Slot(6), Slot(7), usize::MAX).unwrap();
     assert_eq!(read, [record(6, 3, 10), record(7, 2, 10)]);
     opened.log.close();
     // An older configuration, and a record for a slot that holds one at a higher ballot.
     assert!(begin_at(directory.path(), &beginning(7, 1, 8, 3)));
     let (opened, _) = open_at(directory.path());
-    assert_eq!(opened.configuration.as_ref().unwrap().epoch, Epoch(4));
+    assert_eq!(opened.meta.configuration.as_ref().unwrap().epoch, Epoch(4));
     assert_eq!(opened.reader.read(Slot(7), Slot(7), 0).unwrap(), [record(7, 2, 10)]);
     opened.log.close();
     // A snapshot below the log base changes nothing.
     assert!(!begin_at(directory.path(), &beginning(5, 9, 8, 9)));
-    assert_eq!(open_at(directory.path()).0.base, Slot(7));
+    assert_eq!(open_at(directory.path()).0.meta.base, Slot(7));
 }
 
 #[test]
@@ -392,7 +393,7 @@ fn accepts_snapshot_past_end_of_log() {
     opened.log.close();
     assert!(begin_at(directory.path(), &beginning(90, 3, 95, 0)));
     let (opened, durable) = open_at(directory.path());
-    assert_eq!((opened.base, opened.last, rows(directory.path())), (Slot(90), Slot(90), vec![90]));
+    assert_eq!((opened.meta.base, opened.last, rows(directory.path())), (Slot(90), Slot(90), vec![90]));
     write(&opened, &durable, batch(1, None, vec![record(91, 3, 10)]));
     assert_eq!(opened.reader.read(Slot(90), Slot(99), usize::MAX).unwrap().len(), 2);
 }
@@ -424,7 +425,7 @@ fn starts_persist_and_recovery_clears_outdated_flag() {
 
     let directory = tempfile::tempdir().unwrap();
     let (opened, _durable) = open_at(directory.path());
-    assert_eq!(opened.starts, Starts::default(), "a new log has no starts");
+    assert_eq!(opened.meta.starts, Starts::default(), "a new log has no starts");
     let mut starts = Starts::default();
     starts.outdated = Some("it is old".to_owned());
     starts.own.begin(StartId(7));
@@ -434,12 +435,12 @@ fn starts_persist_and_recovery_clears_outdated_flag() {
     opened.log.persist_starts(Box::new(starts.clone()), drop);
     opened.log.close();
     let (opened, _durable) = open_at(directory.path());
-    assert_eq!(opened.starts, starts);
+    assert_eq!(opened.meta.starts, starts);
     opened.log.close();
-    let mut survivor = Survivor::open(directory.path()).unwrap();
+    let survivor = Survivor::open(directory.path()).unwrap();
     let alone = survivor.alone(ClusterId([8; 16]), Slot(0)).unwrap();
     survivor.adopt(&alone).unwrap();
     drop(survivor);
     let opened = open_at(directory.path()).0;
-    assert_eq!((opened.starts.own, opened.starts.outdated), (starts.own, None));
+    assert_eq!((opened.meta.starts.own, opened.meta.starts.outdated), (starts.own, None));
 }

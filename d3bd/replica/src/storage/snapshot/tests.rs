@@ -209,13 +209,13 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     let opened = locked.start(Box::new(move |result| drop(sender.send(result)))).unwrap();
     let mut engine = open_engine(data);
     assert!(
-        engine.newest_slot().unwrap() <= opened.last.max(opened.snapshot_applied_max),
+        engine.newest_slot().unwrap() <= opened.last.max(opened.meta.snapshot_applied_max),
         "the log appears to be truncated"
     );
     // The consensus core relies on this.
-    assert!(opened.base <= engine.resume_after().next() && engine.resume_after() <= opened.last);
-    let held = opened.reader.read(opened.base, Slot(u64::MAX), usize::MAX).unwrap();
-    assert_eq!(held.first().map(|record| record.slot), Some(opened.base));
+    assert!(opened.meta.base <= engine.resume_after().next() && engine.resume_after() <= opened.last);
+    let held = opened.reader.read(opened.meta.base, Slot(u64::MAX), usize::MAX).unwrap();
+    assert_eq!(held.first().map(|record| record.slot), Some(opened.meta.base));
     // A leader sends the rest of the log.
     let missing = records.iter().filter(|record| record.slot > opened.last).cloned().collect();
     let batch = d3b_paxos::PersistBatch { id: PersistId(1), promised: None, records: missing, configuration: None };
@@ -223,7 +223,8 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     durable.recv().unwrap().unwrap();
     apply(&mut engine, &records, &open_blobs(data));
     engine.checkpoint().unwrap();
-    let ends = (opened.base, opened.last, opened.promised, opened.configuration.map(|found| found.epoch));
+    let ends =
+        (opened.meta.base, opened.last, opened.meta.promised, opened.meta.configuration.map(|found| found.epoch));
     opened.log.close();
     ends
 }
