@@ -50,7 +50,7 @@ use crate::storage::copies::OneAtATime;
 use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
 use crate::storage::log::{self, LogError};
-use crate::storage::quarantine;
+use crate::storage::markers;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
@@ -159,7 +159,7 @@ impl OpenReplica {
         let log = open_log(&settings, &events, &stop)?;
         log.meta.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
         if settings.enrollment == Enrollment::Founder {
-            identity::mark_founder(&settings.data_dir).map_err(directory)?;
+            markers::FOUNDER.write(&settings.data_dir, "chosen by d3bd init").map_err(directory)?;
         }
         given.is_reader = identity::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
@@ -289,10 +289,11 @@ impl OpenReplica {
             starts,
             start_lifetime: START_LIFETIME,
             repair: Repair {
-                quarantined: quarantine::read(&settings.data_dir)
+                quarantined: markers::QUARANTINED
+                    .read(&settings.data_dir)
                     .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?
                     .or(lost_catalogue.clone())
-                    .or_else(|| quarantine::catalogue_regression(engine.resume_after(), base)),
+                    .or_else(|| markers::catalogue_regression(engine.resume_after(), base)),
                 // A checksum mismatch proves that the fault is local.
                 auto: settings.repair_auto || lost_catalogue.is_some(),
             },

@@ -25,7 +25,7 @@ use crate::error::with_causes;
 use crate::storage::blobs::{self, BlobStore, Fetcher};
 use crate::storage::copies::{OneAtATime, TempFile};
 use crate::storage::events::Events;
-use crate::storage::quarantine;
+use crate::storage::markers;
 use crate::tasks::blocking::{BlockingTask, blocking};
 use crate::tasks::throttle::RateLimiter;
 
@@ -85,7 +85,7 @@ impl Copier {
 
     /// Copies a database into the blob store, which keeps the copy for its grace period.
     fn copy(&self, id: DatabaseId, after: Slot) -> CopyResponse {
-        if !matches!(quarantine::read(&self.data_dir), Ok(None)) {
+        if !matches!(markers::QUARANTINED.read(&self.data_dir), Ok(None)) {
             return CopyResponse::Failed("this replica is quarantined".to_owned());
         }
         let to = TempFile::new(&self.blobs);

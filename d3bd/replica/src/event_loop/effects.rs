@@ -19,7 +19,7 @@ use crate::net::peer::PeerNetwork;
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::events::{DriverEvent, Events};
 use crate::storage::log::{Durable, Log, LogReader};
-use crate::storage::quarantine;
+use crate::storage::markers;
 use crate::storage::snapshot::exchange::{CopyPurpose, SnapshotFetcher};
 use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
@@ -86,7 +86,7 @@ impl EffectRunner {
             }
             Effect::FetchBlob { from, reference } => return self.fetch(from, reference),
             Effect::PersistQuarantine(reason) => {
-                if let Err(error) = quarantine::write(&self.data_dir, &reason) {
+                if let Err(error) = markers::QUARANTINED.write(&self.data_dir, &reason) {
                     self.stop.fatal(format!("cannot write the quarantine marker: {error}"));
                 }
             }

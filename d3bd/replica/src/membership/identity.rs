@@ -1,20 +1,15 @@
 //! Determines a replica's ID, role and peer addresses from its settings and its data directory.
 
-use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
 
 use d3b::ReplicaId;
 use d3b::client::Endpoint;
-use d3b::fs::sync_directory;
 use d3b_paxos::types::Configuration;
 
 use crate::fatal::ReplicaError;
 use crate::net::peer::ClusterKey;
 use crate::settings::{Enrollment, ReplicaSettings, is_wildcard};
-
-/// Marks a data directory whose cluster was formed by `d3bd init`.
-const FOUNDER_FILE: &str = "founder";
+use crate::storage::markers;
 
 /// Sets the ID and the initial peers. The data directory takes precedence once it belongs to a cluster.
 ///
@@ -96,12 +91,6 @@ pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSe
     Ok(is_reader)
 }
 
-/// Records that the replica forms a cluster of one on purpose, although `peer.join` is set.
-pub(crate) fn mark_founder(data_dir: &Path) -> std::io::Result<()> {
-    File::create(data_dir.join(FOUNDER_FILE))?;
-    sync_directory(data_dir)
-}
-
 /// Checks the settings against the cluster stored in the data directory, which takes precedence.
 ///
 /// # Errors
@@ -118,7 +107,8 @@ pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) 
     // while they added members.
     if formed.members.len() == 1 {
         let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
-        if !settings.join.is_empty() && formed.epoch.0 == 0 && !settings.data_dir.join(FOUNDER_FILE).exists() {
+        let is_founder = matches!(markers::FOUNDER.read(&settings.data_dir), Ok(Some(_)));
+        if !settings.join.is_empty() && formed.epoch.0 == 0 && !is_founder {
             return Err(alone(format!("peer.join points to the cluster at {}", settings.join.join(", "))));
         }
         if non_members.iter().any(|id| **id >= formed.next_id) {

@@ -8,7 +8,7 @@ use d3b_engine::Engine;
 
 use crate::apply::crash_marker;
 use crate::storage::log::{LogError, LogMeta, Survivor};
-use crate::storage::quarantine;
+use crate::storage::markers;
 use d3b::time::rfc3339;
 
 /// An error from [`recover`].
@@ -67,7 +67,7 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     let survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
-    if let Some(reason) = quarantine::catalogue_regression(applied, survivor.meta.base) {
+    if let Some(reason) = markers::catalogue_regression(applied, survivor.meta.base) {
         return Err(RecoverError::Regressed(reason));
     }
     let newest = engine.newest_slot()?;
@@ -77,7 +77,7 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     if newest > survivor.last {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
-    let quarantined = quarantine::read(data_dir)?;
+    let quarantined = markers::QUARANTINED.read(data_dir)?;
     let reached = crash_marker::reached(data_dir)?;
     print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
     confirm(&mut prompt)?;
@@ -85,11 +85,12 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     getrandom::fill(&mut cluster).map_err(|error| RecoverError::Random(error.to_string()))?;
     let configuration = survivor.alone(ClusterId(cluster), applied)?;
     survivor.adopt(&configuration)?;
+    markers::LOG_CORRUPT.remove(data_dir)?;
     engine.end_log_at(survivor.last)?;
     crash_marker::forget(data_dir)?;
     // The majority that this replica diverged from no longer exists.
-    quarantine::remove(data_dir)?;
-    crate::storage::removal::clear(data_dir)?;
+    markers::QUARANTINED.remove(data_dir)?;
+    markers::REMOVED.remove(data_dir)?;
     let change = if survivor.configuration.is_reader(survivor.meta.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,

@@ -6,7 +6,7 @@ pub(crate) mod disk;
 pub(crate) mod entry_blobs;
 pub(crate) mod events;
 pub(crate) mod log;
-pub(crate) mod quarantine;
+pub(crate) mod markers;
 pub(crate) mod removal;
 pub(crate) mod snapshot;
 pub(crate) mod sqlite_version;

@@ -4,16 +4,11 @@
 //! serving clients, also after a restart without reachable peers. It does not affect consensus: members that have not yet
 //! learned the new configuration may still need this replica's vote.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use d3b::fs::sync_directory;
-
-use crate::storage::disk::remove_file;
-
-const FILE: &str = "removed";
+use crate::storage::markers;
 
 pub(crate) struct Removal {
     data_dir: PathBuf,
@@ -22,7 +17,7 @@ pub(crate) struct Removal {
 
 impl Removal {
     pub(crate) fn open(data_dir: &Path) -> io::Result<Removal> {
-        let is_removed = AtomicBool::new(std::fs::exists(data_dir.join(FILE))?);
+        let is_removed = AtomicBool::new(markers::REMOVED.read(data_dir)?.is_some());
         Ok(Removal { data_dir: data_dir.to_owned(), is_removed })
     }
 
@@ -35,20 +30,15 @@ impl Removal {
         if self.is_removed() {
             return;
         }
-        let created = File::create(self.data_dir.join(FILE));
+        let created = markers::REMOVED.write(&self.data_dir, "a peer reported the removal");
         self.is_removed.store(true, Ordering::Relaxed);
         tracing::error!(
             hint =
                 "stop it; to add it again, restart it with peer.join and either peer.rejoin or an empty data directory",
             "this replica was removed from the cluster and no longer serves clients"
         );
-        if let Err(error) = created.and_then(|_| sync_directory(&self.data_dir)) {
+        if let Err(error) = created {
             tracing::error!(%error, "cannot write the removal marker; do not restart this replica");
         }
     }
-}
-
-/// Durably deletes the marker when the replica becomes a new cluster.
-pub(crate) fn clear(data_dir: &Path) -> io::Result<()> {
-    remove_file(&data_dir.join(FILE))
 }

@@ -124,7 +124,6 @@ impl Survivor {
         let mut starts = store.meta()?.starts;
         starts.outdated = None;
         store.persist_configuration(configuration)?;
-        store.persist_starts(&starts)?;
-        super::corruption::remove_marker(&self.path)
+        store.persist_starts(&starts)
     }
 }

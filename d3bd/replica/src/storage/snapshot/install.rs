@@ -68,7 +68,7 @@ pub(super) fn install_by_steps(
             // The old databases are about to be replaced, so lift any quarantine they caused and withdraw the snapshot
             // made from them. After a crash here, the next process repeats this.
             super::published::withdraw(&data).map_err(failed)?;
-            crate::storage::quarantine::remove(&data).map_err(failed)?;
+            crate::storage::markers::QUARANTINED.remove(&data).map_err(failed)?;
             move_databases(&data, &path, &reused, step).map_err(failed)?;
             installed = Some(manifest.slot);
             let databases = manifest.databases.len();

@@ -11,7 +11,7 @@ use d3b_engine::checksum;
 use super::{Manifest, ManifestDatabase, ManifestError};
 use crate::storage::blobs::BlobStore;
 use crate::storage::disk::{remove_directory, with_checksum, without_checksum, write_atomically};
-use crate::storage::quarantine;
+use crate::storage::markers;
 
 /// Directory for staged snapshots.
 const INCOMING: &str = "incoming";
@@ -168,7 +168,7 @@ impl Staging {
             return Err(StagingError::Scheduled);
         }
         // The installation lifts the quarantine.
-        if !self.reused.is_empty() && !matches!(quarantine::read(&self.data_directory), Ok(None)) {
+        if !self.reused.is_empty() && !matches!(markers::QUARANTINED.read(&self.data_directory), Ok(None)) {
             return Err(StagingError::Quarantined);
         }
         let reused = postcard::to_allocvec(&self.reused).expect("serializing to a Vec cannot fail");

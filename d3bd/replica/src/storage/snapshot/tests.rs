@@ -287,9 +287,9 @@ fn reused_databases_survive_a_crash_at_any_step() {
         staging.reused = others.iter().map(|database| database.id).collect();
         staging
     };
-    crate::storage::quarantine::write(decided.path(), "diverged").unwrap();
+    crate::storage::markers::QUARANTINED.write(decided.path(), "diverged").unwrap();
     assert!(matches!(stage().schedule_install(), Err(StagingError::Quarantined)));
-    crate::storage::quarantine::remove(decided.path()).unwrap();
+    crate::storage::markers::QUARANTINED.remove(decided.path()).unwrap();
     stage().schedule_install().unwrap();
     // Each attempt gets one step further than the one that crashed before it.
     let mut locked = log::lock(decided.path(), ReplicaId(1), DISK).unwrap();
