@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, Batch, BlobReference, Code, DatabaseOperation, MediaChange, Operation, Statement};
+use bytes::Bytes;
+use d3b::{ApiError, Batch, BlobReference, DatabaseOperation, MediaChange, Operation, Statement};
 
 use crate::error::io_error;
 use crate::services::driver::DriverClient;
 use crate::services::request::client::acquire_permit;
 use crate::services::request::errors::bucket_error;
-use crate::storage::blobs::{BlobPin, BlobStore, BlobWriter};
-use crate::tasks::blocking::{BlockingTask, blocking, on_own_thread};
+use crate::storage::blobs::{AsyncBlobWriter, BlobPin, BlobStore, BlobWriter};
+use crate::tasks::blocking::{blocking, on_own_thread};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
-/// Number of bytes to hash and write at a time.
+/// Number of bytes of a large operation to copy at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Receives files.
@@ -38,8 +38,7 @@ impl Uploads {
         let permit = acquire_permit(&self.permits, None).await?;
         let blobs = self.blobs.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
-        let state = UploadState::Idle(Box::new(writer));
-        Ok(BlobUpload { state, chunk: BytesMut::new(), _permit: permit })
+        Ok(BlobUpload { writer: AsyncBlobWriter::new(writer), _permit: permit })
     }
 
     /// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
@@ -98,18 +97,9 @@ pub(crate) fn is_large(operation: &Operation) -> bool {
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
 #[derive(Debug)]
 pub struct BlobUpload {
-    state: UploadState,
-    chunk: BytesMut,
+    writer: AsyncBlobWriter,
     /// Limits concurrent uploads, since each needs memory.
     _permit: Permit,
-}
-
-/// A blocking thread hashes and writes one chunk while the next is being received.
-#[derive(Debug)]
-enum UploadState {
-    Idle(Box<BlobWriter>),
-    Writing(BlockingTask<std::io::Result<Box<BlobWriter>>>),
-    Failed,
 }
 
 impl BlobUpload {
@@ -119,26 +109,7 @@ impl BlobUpload {
     ///
     /// Returns `too-large` if the file exceeds its limit, `disk-full`, or `not-ready` on a local disk error.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), ApiError> {
-        self.chunk.extend_from_slice(&bytes);
-        if self.chunk.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
-    }
-
-    async fn writer(&mut self) -> Result<Box<BlobWriter>, ApiError> {
-        match std::mem::replace(&mut self.state, UploadState::Failed) {
-            UploadState::Idle(writer) => Ok(writer),
-            UploadState::Writing(running) => running.await?.map_err(io_error),
-            UploadState::Failed => Err(ApiError::new(Code::Internal, "the upload has already failed")),
-        }
-    }
-
-    async fn flush(&mut self) -> Result<(), ApiError> {
-        let mut writer = self.writer().await?;
-        let chunk = self.chunk.split().freeze();
-        self.state = UploadState::Writing(blocking(move || {
-            writer.write(&chunk)?;
-            Ok(writer)
-        }));
-        Ok(())
+        self.writer.write(&bytes).await.map_err(io_error)
     }
 
     /// Returns the upload as a temporary file instead of storing it.
@@ -146,10 +117,8 @@ impl BlobUpload {
     /// # Errors
     ///
     /// Returns `disk-full`, or `not-ready` on a local disk error.
-    pub async fn into_file(mut self) -> Result<std::fs::File, ApiError> {
-        self.flush().await?;
-        let writer = self.writer().await?;
-        blocking(move || writer.into_file()).await?.map_err(io_error)
+    pub async fn into_file(self) -> Result<std::fs::File, ApiError> {
+        self.writer.end(BlobWriter::into_file).await.map_err(io_error)
     }
 
     /// Makes the file durable and returns its digest and size. The blob store keeps the file for a grace period, and
@@ -158,9 +127,7 @@ impl BlobUpload {
     /// # Errors
     ///
     /// Returns `disk-full`, or `not-ready` on a local disk error.
-    pub async fn finish(mut self) -> Result<BlobReference, ApiError> {
-        self.flush().await?;
-        let writer = self.writer().await?;
-        blocking(move || writer.finish()).await?.map_err(io_error)
+    pub async fn finish(self) -> Result<BlobReference, ApiError> {
+        self.writer.end(BlobWriter::finish).await.map_err(io_error)
     }
 }

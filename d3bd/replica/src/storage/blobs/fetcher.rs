@@ -12,12 +12,11 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, Stream};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{HOST, RANGE};
+use hyper::header::RANGE;
 use hyper::{Request, StatusCode};
 use tokio::sync::Semaphore;
 
-use super::BlobStore;
-use super::partial::Partial;
+use super::{AsyncBlobWriter, BlobStore, BlobWriter};
 use crate::net::http_client::PeerConnector;
 use crate::net::peer::Connect;
 use crate::tasks::blocking::{NoResult, blocking, on_own_thread};
@@ -25,8 +24,6 @@ use crate::tasks::blocking::{NoResult, blocking, on_own_thread};
 const CONCURRENT_MAX: usize = 4;
 /// If a peer sends nothing for this long, the next source is tried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes to hash and write at a time.
-const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FetchError {
@@ -142,55 +139,47 @@ impl Fetcher {
 
     async fn fetch_from(&self, reference: BlobReference, source: ReplicaId) -> Result<(), FetchError> {
         let store = self.store.clone();
-        let mut partial = blocking(move || Partial::open(&store, &reference)).await??;
-        // An earlier process may have received every byte but exited before installing the file.
-        if partial.length() < reference.size {
-            let left = reference.size - partial.length();
-            let body = self.request(reference.digest, partial.length(), left, source).await?;
-            partial = self.receive(body, partial, reference.size, source).await?;
+        let writer = blocking(move || BlobWriter::resume(store, &reference)).await??;
+        let offset = writer.length();
+        let mut writer = AsyncBlobWriter::new(writer);
+        let received = self.receive(&mut writer, reference, offset, source).await;
+        if let Err(FetchError::Disk(_)) = received {
+            return received;
         }
-        if partial.length() < reference.size {
-            return Err(FetchError::Connection {
-                replica: source,
-                reason: "connection closed before the end of the file".to_owned(),
-            });
-        }
-        let store = self.store.clone();
-        let is_intact = blocking(move || partial.finish(&store, &reference.digest)).await??;
-        if is_intact { Ok(()) } else { Err(FetchError::Digest(source)) }
+        let end = move |mut writer: BlobWriter| {
+            let is_intact = writer.reference() == reference;
+            let result = received.and(if is_intact { Ok(()) } else { Err(FetchError::Digest(source)) });
+            match result {
+                Ok(()) => writer.finish().map(drop)?,
+                Err(FetchError::Digest(_) | FetchError::ExcessData(_)) => std::fs::remove_file(writer.path())?,
+                // The next attempt resumes after the bytes received so far.
+                Err(_) => writer.settle()?,
+            }
+            Ok(result)
+        };
+        writer.end(end).await?
     }
 
-    /// Appends the response body to the partial file.
+    /// Appends a blob's bytes from `offset` onwards.
     async fn receive(
         &self,
-        mut body: Incoming,
-        mut partial: Partial,
-        size: u64,
+        writer: &mut AsyncBlobWriter,
+        blob: BlobReference,
+        offset: u64,
         source: ReplicaId,
-    ) -> Result<Partial, FetchError> {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        loop {
-            let frame = next_frame(&mut body, source).await;
-            let more = matches!(frame, Ok(Some(_)));
-            chunk.extend_from_slice(frame.as_ref().ok().and_then(Option::as_ref).map_or(&[], |bytes| bytes));
-            if partial.length() + chunk.len() as u64 > size {
-                blocking(move || std::fs::remove_file(partial.path())).await??;
-                return Err(FetchError::ExcessData(source));
-            }
-            if chunk.len() >= CHUNK_BYTES || !more {
-                let full = std::mem::replace(&mut chunk, Vec::with_capacity(CHUNK_BYTES));
-                let store = self.store.clone();
-                let write = move || {
-                    partial.write(&full, &store)?;
-                    if more { Ok(partial) } else { partial.settle().map(|()| partial) }
-                };
-                partial = blocking(write).await??;
-            }
-            // Write the bytes received so far before returning an error, so that the next attempt resumes from there.
-            if frame?.is_none() {
-                return Ok(partial);
-            }
+    ) -> Result<(), FetchError> {
+        let mut left = blob.size.saturating_sub(offset);
+        // An earlier process may have received every byte but exited before installing the file.
+        if left == 0 {
+            return Ok(());
         }
+        let mut body = self.request(blob.digest, offset, left, source).await?;
+        while let Some(bytes) = next_frame(&mut body, source).await? {
+            left = left.checked_sub(bytes.len() as u64).ok_or(FetchError::ExcessData(source))?;
+            writer.write(&bytes).await?;
+        }
+        let reason = "connection closed before the end of the file".to_owned();
+        if left == 0 { Ok(()) } else { Err(FetchError::Connection { replica: source, reason }) }
     }
 
     /// Returns a blob's size, from the first source that has it.
@@ -224,7 +213,7 @@ impl Fetcher {
     /// Requests `length` bytes of a blob, starting at `from`.
     async fn request(&self, digest: Digest, from: u64, length: u64, source: ReplicaId) -> Result<Incoming, FetchError> {
         let failed = |reason: String| FetchError::Connection { replica: source, reason };
-        let mut request = Request::get(format!("/blobs/{digest}")).header(HOST, "peer");
+        let mut request = Request::get(format!("/blobs/{digest}"));
         if length > 0 {
             request = request.header(RANGE, format!("bytes={from}-{}", from + length - 1));
         }

@@ -9,19 +9,20 @@ mod bucket;
 mod buffers;
 mod checksums;
 mod fetcher;
-mod partial;
 mod prefetch;
 mod server;
 mod store;
 mod stream;
 mod writeback;
+mod writer;
 
 pub(crate) use bucket::{Census, MediaBucket};
 pub use fetcher::{FetchError, Fetcher};
 pub use prefetch::Prefetcher;
 pub use server::{BlobBody, OnServed, handle_request, status};
-pub use store::{BlobPin, BlobStore, BlobWriter};
+pub use store::{BlobPin, BlobStore};
 pub use stream::blob_stream;
+pub use writer::{AsyncBlobWriter, BlobWriter};
 
 /// Returns the replicas to fetch from, in order of preference.
 pub type Sources = Arc<dyn Fn() -> Vec<ReplicaId> + Send + Sync>;

@@ -15,9 +15,9 @@ use std::time::{Duration, SystemTime};
 use d3b::fs::{hash_file, if_exists, sync_directory};
 use d3b::{ApiError, BlobReference, Code, Digest, Hasher, lock};
 
+use super::BlobWriter;
 use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
-use super::partial::Partial;
 use crate::storage::disk::{DiskSpace, hash_database};
 
 /// The directory for files that are being written.
@@ -198,7 +198,7 @@ impl BlobStore {
     pub fn writer(&self, size_max: u64) -> io::Result<BlobWriter> {
         let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.temporary.join(format!("upload-{}-{number}", std::process::id()));
-        Ok(BlobWriter { store: self.clone(), partial: Partial::unnamed(path)?, size_max })
+        BlobWriter::create(self.clone(), path, size_max)
     }
 
     /// Stores a small blob and pins it.
@@ -417,46 +417,6 @@ impl d3b_engine::Blobs for BlobStore {
 
     fn set_aside(&self, digest: &Digest) {
         BlobStore::set_aside(self, digest);
-    }
-}
-
-/// A blob being written. Dropping it before [`BlobWriter::finish`] deletes the file.
-#[derive(Debug)]
-pub struct BlobWriter {
-    store: BlobStore,
-    partial: Partial,
-    size_max: u64,
-}
-
-impl BlobWriter {
-    /// Appends bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns `FileTooLarge` if the blob exceeds its size limit, `StorageFull` if the remaining space is reserved for
-    /// the log, or any disk error.
-    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.partial.length() + bytes.len() as u64 > self.size_max {
-            let text = format!("the file exceeds the size limit of {} bytes", self.size_max);
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
-        }
-        self.partial.write(bytes, &self.store)
-    }
-
-    /// Opens what has been written, and unlinks it.
-    pub(crate) fn into_file(self) -> io::Result<std::fs::File> {
-        std::fs::File::open(self.partial.path())
-    }
-
-    /// Makes the blob durable and installs it in the store.
-    ///
-    /// # Errors
-    ///
-    /// Fails on a disk error, leaving nothing behind.
-    pub fn finish(self) -> io::Result<BlobReference> {
-        let reference = self.partial.reference();
-        self.partial.finish(&self.store, &reference.digest)?;
-        Ok(reference)
     }
 }
 
