@@ -1,6 +1,6 @@
 //! Runs a replica and its HTTP server until a signal arrives or the replica must exit.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,7 +97,7 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
             opened => break opened?,
         }
     };
-    let listener = listen(settings.listen)?;
+    let listener = d3b_replica::listen("http.listen", settings.listen)?;
     // Keep an OS-assigned port across in-process restarts.
     settings.listen = listener.local_addr().unwrap_or(settings.listen);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -145,13 +145,6 @@ enum StopCause {
     Signal,
     /// The replica must exit or restart.
     Replica,
-}
-
-fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
-    let failed = |source| ReplicaError::Listen { what: "http.listen", address: address.to_string(), source };
-    let listener = TcpListener::bind(address).map_err(failed)?;
-    listener.set_nonblocking(true).map_err(failed)?;
-    Ok(listener)
 }
 
 /// Serves HTTP until a signal arrives or the replica must exit.

@@ -70,7 +70,7 @@ pub use services::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX,
 pub use services::writes::WriteResponse;
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
 pub use start::services::Services;
-pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
+pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica, listen};
 pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking, blocking_future, blocking_if};
 pub use tasks::fair_share::{Permit, PermitPool};

@@ -113,17 +113,17 @@ fn percentile_99(buckets: &[u64]) -> u64 {
 /// Latency of queries outside transactions, including the wait for the consistency level.
 pub(crate) static QUERIES: Histogram = Histogram::new();
 /// Latency from proposing a write to its outcome.
-pub(crate) static PROPOSALS: Histogram = Histogram::new();
+pub static PROPOSALS: Histogram = Histogram::new();
 /// Number of proposed writes that did not receive an outcome.
-pub(crate) static PROPOSALS_FAILED: AtomicU64 = AtomicU64::new(0);
+pub static PROPOSALS_FAILED: AtomicU64 = AtomicU64::new(0);
 /// Latency of writing a batch to the log, including fsync.
-pub(crate) static LOG_WRITES: Histogram = Histogram::new();
+pub static LOG_WRITES: Histogram = Histogram::new();
 /// Latency of applying a batch of entries.
-pub(crate) static APPLIES: Histogram = Histogram::new();
+pub static APPLIES: Histogram = Histogram::new();
 /// Number of commits rejected because a concurrent write changed data that the transaction had read.
-pub(crate) static CONFLICTS: AtomicU64 = AtomicU64::new(0);
+pub static CONFLICTS: AtomicU64 = AtomicU64::new(0);
 /// Number of databases open for writing.
-pub(crate) static DATABASES_OPEN: AtomicU64 = AtomicU64::new(0);
+pub static DATABASES_OPEN: AtomicU64 = AtomicU64::new(0);
 
 #[cfg(test)]
 mod tests {

@@ -631,7 +631,12 @@ fn find_stall(marks: &CrashMarker, log: &log::LogReader, engine: &mut Engine) ->
     }
 }
 
-fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, ReplicaError> {
+/// Binds a non-blocking listener. `what` names the setting that holds the address.
+///
+/// # Errors
+///
+/// Fails if the address cannot be bound.
+pub fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, ReplicaError> {
     let failed = |source| ReplicaError::Listen { what, address: address.to_string(), source };
     let listener = TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;

@@ -1,8 +1,8 @@
 //! `POST /`: the original API. Its wire format is frozen so that old clients keep working.
 
 use d3b::{
-    ApiError, Arguments, Batch, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
-    Statement, Value, ValueRef,
+    ApiError, Arguments, Batch, CatalogueChange, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink,
+    SinkClosed, Statement, Value, ValueRef,
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -103,15 +103,13 @@ async fn with_media(
         }
         MediaRequest::Delete(file_id) => {
             let options = ctx.write_options(&table, &[b"raw", body])?;
-            let response = if table.is_catalogue() {
+            let delete = if table.is_catalogue() {
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
-                ctx.services().databases.raw_delete(statement, file_id, options).await?
+                Operation::from(CatalogueChange::RawDelete { statement, file_id })
             } else {
-                ctx.services()
-                    .writes
-                    .write(operation(table.clone(), statement, MediaChange::Delete { file_id }), options)
-                    .await?
+                operation(table.clone(), statement, MediaChange::Delete { file_id })
             };
+            let response = ctx.services().writes.write(delete, options).await?;
             Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
         }
         MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" requires a file")

@@ -8,7 +8,7 @@ use d3b::DatabaseName;
 use d3b::api::usage::Usage;
 use d3b::api::{ClusterInfo, ReplicaInfo};
 use d3b_replica::Measurements;
-use d3b_replica::metrics::Histogram;
+use d3b_replica::metrics::{APPLIES, CONFLICTS, DATABASES_OPEN, Histogram, LOG_WRITES, PROPOSALS, PROPOSALS_FAILED};
 use hyper::StatusCode;
 use prometheus::TextEncoder;
 use prometheus::proto::{self, MetricFamily, MetricType};
@@ -140,22 +140,22 @@ pub(crate) fn text(
     collect_cluster(&mut scrape, cluster);
     requests.collect(&mut scrape);
     for (name, help, histogram) in [
-        ("d3b_proposal_duration_seconds", "Time from proposing a write to its outcome.", measured.proposals),
-        ("d3b_log_write_duration_seconds", "Time to write and fsync a log batch.", measured.log_writes),
-        ("d3b_apply_duration_seconds", "Time to apply a batch of entries.", measured.applies),
+        ("d3b_proposal_duration_seconds", "Time from proposing a write to its outcome.", &PROPOSALS),
+        ("d3b_log_write_duration_seconds", "Time to write and fsync a log batch.", &LOG_WRITES),
+        ("d3b_apply_duration_seconds", "Time to apply a batch of entries.", &APPLIES),
     ] {
         scrape.histogram(name, help, &[], histogram);
     }
     for (name, help, value) in [
-        ("d3b_proposal_failures_total", "Proposed writes that ended without an outcome.", measured.proposals_failed),
-        ("d3b_transaction_conflicts_total", "Commits rejected because of a write conflict.", measured.conflicts),
+        ("d3b_proposal_failures_total", "Proposed writes that ended without an outcome.", &PROPOSALS_FAILED),
+        ("d3b_transaction_conflicts_total", "Commits rejected because of a write conflict.", &CONFLICTS),
     ] {
-        scrape.counter(name, help, &[], value);
+        scrape.counter(name, help, &[], value.load(Relaxed));
     }
     for (name, help, value) in [
         ("d3b_reads_running", "Reads in progress, excluding those that take microseconds.", measured.reads_running),
         ("d3b_transactions_open", "Open interactive transactions.", measured.transactions_open as u64),
-        ("d3b_databases_open", "Databases open for writing.", measured.databases_open),
+        ("d3b_databases_open", "Databases open for writing.", DATABASES_OPEN.load(Relaxed)),
         ("d3b_log_size_bytes", "Approximate size of the replicated log.", measured.log_bytes),
         ("d3b_media_absent_files", "Large media files missing from the media bucket.", measured.media_absent),
         ("d3b_media_failing", "1 if the media bucket is failing.", measured.is_media_failing.into()),
@@ -237,8 +237,6 @@ mod tests {
 
     use super::*;
 
-    static HISTOGRAM: Histogram = Histogram::new();
-
     fn sample(state: &str, requests: &RequestCounters) -> String {
         let cluster: ClusterInfo = serde_json::from_value(serde_json::json!({
             "cluster": "c", "replica": 1, "leader": 1, "ballot": "1.1", "epoch": 3, "commit": 9, "applied": 8,
@@ -249,15 +247,9 @@ mod tests {
         }))
         .unwrap();
         let measured = Measurements {
-            proposals: &HISTOGRAM,
-            proposals_failed: 0,
-            log_writes: &HISTOGRAM,
-            applies: &HISTOGRAM,
-            conflicts: 4,
             reads_running: 0,
             queues: [("events", 0), ("writes", 5), ("read_indexes", 0)],
             transactions_open: 0,
-            databases_open: 0,
             disk: Some((1, 2)),
             log_bytes: 0,
             media_absent: 0,

@@ -12,7 +12,7 @@ mod subscriber;
 use std::sync::Arc;
 
 use d3b::shape::{Shape, ShapeGrant, ShapeOffset};
-use d3b::{AccountName, ApiError, ClusterId, Code, DatabaseName, Role, Slot};
+use d3b::{AccountName, ApiError, ClusterId, Code, DatabaseName, DatabaseOperation, Role, Slot};
 use d3b_replica::{Level, ShapePage, ShapePlan};
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
@@ -237,7 +237,8 @@ async fn read_with_capture<T, F: Future<Output = Result<T>>>(
         result => return result,
     }
     let write = changes::write_options(db, true, ctx)?;
-    let slot = ctx.services().databases.keep_changes(db.clone(), true, write).await?;
+    let keep = DatabaseOperation::KeepChanges { keep: true }.on(db.clone());
+    let slot = ctx.services().writes.write(keep, write).await?.slot;
     ctx.services().reads.wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
     read().await
 }

@@ -145,21 +145,15 @@ impl Writes {
         }))?;
         unsent.sent();
         let started_at = Instant::now();
-        let outcome = reply.await;
+        // Without a reply, the process is shutting down. The write may have been proposed.
+        let outcome = reply.await.unwrap_or(Err(WriteFailure::OutcomeUnknown));
         crate::metrics::PROPOSALS.add_since(started_at);
-        match &outcome {
-            Ok(Ok((slot, outcome))) => running.statement.set_outcome(*slot, outcome),
-            Ok(Err(_)) | Err(_) => {
-                crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-        match outcome {
-            Ok(Ok((slot, Ok(result)))) => Ok(WriteResponse { result, slot, key: stored }),
-            Ok(Ok((_, Err(rejection)))) => Err(about(&db, rejection)),
-            Ok(Err(failure)) => Err(write_failure(failure, &db, stored.as_ref())),
-            // The process is shutting down. The write may have been proposed.
-            Err(_) => Err(write_failure(WriteFailure::OutcomeUnknown, &db, stored.as_ref())),
-        }
+        let (slot, outcome) = outcome.map_err(|failure| {
+            crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
+            write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())
+        })?;
+        running.statement.set_outcome(slot, &outcome);
+        Ok(WriteResponse { result: outcome.map_err(|rejection| about(&db, rejection))?, slot, key: stored })
     }
 
     /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.
@@ -262,10 +256,10 @@ fn secret_key() -> Result<IdempotencyKey, ApiError> {
 fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&IdempotencyKey>) -> ApiError {
     let detail = failure.to_string();
     match failure {
-        WriteFailure::Unavailable(reason) => unavailable(reason).with_db(db.as_str()),
-        WriteFailure::Overloaded => ApiError::new(Code::Overloaded, detail).with_db(db.as_str()),
-        WriteFailure::Busy => busy().with_db(db.as_str()),
-        WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail).with_db(db.as_str()),
+        WriteFailure::Unavailable(reason) => unavailable(reason),
+        WriteFailure::Overloaded => ApiError::new(Code::Overloaded, detail),
+        WriteFailure::Busy => busy(),
+        WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail),
         WriteFailure::OutcomeUnknown => {
             let hint = match key {
                 Some(key) => {
@@ -279,7 +273,7 @@ fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&Idempote
                      safe to retry"
                     .to_owned(),
             };
-            let mut error = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
+            let mut error = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint);
             error.idempotency_key = key.map(|key| key.as_str().to_owned());
             error
         }

@@ -99,7 +99,7 @@ impl Services {
             peers: fetcher.peers.clone(),
             remote: remote.clone(),
         });
-        let quotas = Arc::new(Quotas { reads: Arc::clone(reads), writes: Arc::clone(&writes), blobs: blobs.clone() });
+        let quotas = Arc::new(Quotas { reads: Arc::clone(reads), blobs: blobs.clone() });
         let databases = Arc::new(Databases {
             reads: Arc::clone(reads),
             writes: Arc::clone(&writes),
@@ -140,7 +140,7 @@ impl Services {
                 driver: Arc::clone(driver),
                 reads: Arc::clone(reads),
                 writes: Arc::clone(&writes),
-                databases: Arc::clone(&databases),
+
                 permits: PermitPool::new("sink read permits", 8),
             },
             restores: Restores {

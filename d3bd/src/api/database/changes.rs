@@ -8,7 +8,7 @@ use d3b::api::SlotResponse;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
-use d3b::{ApiError, Code, DatabaseName, Slot, Value};
+use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value};
 use d3b_replica::{ChangedEntry, ChangesPage, Level, PermitPool, ReadOptions, Services, WriteOptions};
 use hyper::Method;
 use hyper::header::HeaderName;
@@ -55,7 +55,7 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
         )
         .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
     }
-    let slot = ctx.services().databases.keep_changes(db.clone(), keep, options).await?;
+    let slot = ctx.services().writes.write(DatabaseOperation::KeepChanges { keep }.on(db.clone()), options).await?.slot;
     let history = ctx.history(&db).await;
     Ok(with_position(json_response(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }

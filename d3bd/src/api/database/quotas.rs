@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/quota` and `/v1/quota`: the storage quota of a database, and the cluster default.
 
-use d3b::DatabaseName;
 use d3b::api::usage::{Quota, QuotaInfo, QuotaSetting};
+use d3b::{CatalogueOperation, DatabaseName, Operation};
 use d3b_replica::{Level, ReadOptions};
 use warp::reply::Response;
 
@@ -46,11 +46,11 @@ async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
 async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) -> Result<Response> {
     let request = format!("quota {db} {setting}");
     let options = ctx.write_options(&DatabaseName::catalogue(), &[request.as_bytes()])?;
-    let usage = &ctx.services().quotas;
-    usage.set_quota(Some(db.clone()), setting, options).await?;
+    let operation = Operation::Catalogue(CatalogueOperation::Quota { db: Some(db.clone()), setting });
+    ctx.services().writes.write(operation, options).await.map_err(|error| error.with_db(db.as_str()))?;
     // The change has taken effect, so its response must not wait for a long write to the database.
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
-    let quota = usage.quota(db.clone(), options).await?;
+    let quota = ctx.services().quotas.quota(db.clone(), options).await?;
     Ok(ctx.read_response(&db, quota).await)
 }
 
@@ -63,6 +63,7 @@ async fn put_default(ctx: &mut RequestContext) -> Result<Response> {
     let quota: Quota = ctx.read_json().await?;
     let setting = QuotaSetting::from(quota);
     let options = ctx.write_options(&DatabaseName::catalogue(), &[format!("default quota {setting}").as_bytes()])?;
-    let slot = ctx.services().quotas.set_quota(None, setting, options).await?;
+    let operation = Operation::Catalogue(CatalogueOperation::Quota { db: None, setting });
+    let slot = ctx.services().writes.write(operation, options).await?.slot;
     Ok(with_slot(json(&quota), slot))
 }

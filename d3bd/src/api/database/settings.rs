@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/settings`: per-database settings.
 
-use d3b::DatabaseName;
 use d3b::api::DatabaseSettings;
+use d3b::{DatabaseName, DatabaseOperation};
 use warp::reply::Response;
 
 use crate::Result;
@@ -25,6 +25,7 @@ async fn put(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let settings: DatabaseSettings = ctx.read_json().await?;
     let options =
         ctx.write_options(&db, &[b"settings", db.as_str().as_bytes(), &[settings.begin_concurrent.into()]])?;
-    let slot = ctx.services().databases.set_settings(db.clone(), settings, options).await?;
+    let operation = DatabaseOperation::SetTransactionMode { concurrent: settings.begin_concurrent }.on(db.clone());
+    let slot = ctx.services().writes.write(operation, options).await?.slot;
     Ok(with_position(json(&settings), ctx.history(&db).await, slot))
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
-    ApiError, BlobReference, CatalogueChange, Code, DatabaseName, DatabaseOperation, Digest, FileId, IdempotencyKey,
-    InsertMode, Operation, Outcome, Rejection, Slot, Statement,
+    ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
+    Operation, Outcome, Rejection, Slot, Statement,
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
@@ -183,30 +183,6 @@ impl Databases {
         self.reads.on_database(db, options, |readers, db, token| readers.metadata.settings(db, token)).await
     }
 
-    /// Changes a database's settings. Returns the slot at which they take effect.
-    ///
-    /// # Errors
-    ///
-    /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn set_settings(
-        &self,
-        db: DatabaseName,
-        settings: DatabaseSettings,
-        options: WriteOptions,
-    ) -> Result<Slot, ApiError> {
-        let operation = DatabaseOperation::SetTransactionMode { concurrent: settings.begin_concurrent }.on(db);
-        Ok(self.writes.write(operation, options).await?.slot)
-    }
-
-    /// Enables or disables change data capture for a database. Returns the slot at which the setting takes effect.
-    ///
-    /// # Errors
-    ///
-    /// Returns `db-not-found`, or fails if the cluster is unavailable.
-    pub async fn keep_changes(&self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
-        Ok(self.writes.write(DatabaseOperation::KeepChanges { keep }.on(db), options).await?.slot)
-    }
-
     /// Reads a page of locally applied changes, starting at slot `from`.
     ///
     /// # Errors
@@ -327,20 +303,6 @@ impl Databases {
             tracing::warn!(%file_id, notice, "notice about an uploaded database");
         }
         self.writes.write(Operation::from(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
-    }
-
-    /// Executes a raw client's `DELETE FROM tables ...`.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Self::delete`]. Returns `bad-request` unless the statement deletes exactly one row with this file ID.
-    pub async fn raw_delete(
-        &self,
-        statement: Statement,
-        file_id: FileId,
-        options: WriteOptions,
-    ) -> Result<WriteResponse, ApiError> {
-        self.writes.write(Operation::from(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
     /// Checks that an uploaded file is a database that d3b can serve, and extends `deadline` by the time this took.

@@ -4,22 +4,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::api::ByteSize;
-use d3b::api::usage::{QuotaInfo, QuotaSetting, Usage, quota_exceeded};
+use d3b::api::usage::{QuotaInfo, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
-use d3b::{ApiError, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, Operation, Slot};
+use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName};
 use d3b_engine::{MEDIA_ROW_BYTES, Readers};
 
 use crate::services::reads::Reads;
 use crate::services::request::errors::about;
-use crate::services::request::options::{ReadOptions, WriteOptions};
-use crate::services::writes::Writes;
+use crate::services::request::options::ReadOptions;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::blocking::blocking;
 
-/// Reads and sets quotas, and reports usage.
+/// Reads and checks quotas, and reports usage.
 pub struct Quotas {
     pub(crate) reads: Arc<Reads>,
-    pub(crate) writes: Arc<Writes>,
     pub(crate) blobs: BlobStore,
 }
 
@@ -54,23 +52,6 @@ impl Quotas {
     pub async fn default_quota(&self, options: ReadOptions) -> Result<Option<u64>, ApiError> {
         let read = |readers: &d3b_engine::Readers, _: &_, _: &_| readers.catalogue.default_quota();
         self.reads.on_database(DatabaseName::catalogue(), options, read).await
-    }
-
-    /// Sets the quota of a database, or the cluster default. Returns the slot after which it applies.
-    ///
-    /// # Errors
-    ///
-    /// Returns `db-not-found`, or `forbidden` unless the author is an admin of all databases. Also fails if the cluster is
-    /// unavailable.
-    pub async fn set_quota(
-        &self,
-        db: Option<DatabaseName>,
-        setting: QuotaSetting,
-        options: WriteOptions,
-    ) -> Result<Slot, ApiError> {
-        let name = db.clone().unwrap_or_else(DatabaseName::catalogue);
-        let written = self.writes.write(Operation::Catalogue(CatalogueOperation::Quota { db, setting }), options).await;
-        Ok(written.map_err(|error| error.with_db(name.as_str()))?.slot)
     }
 
     /// Returns the activity of the few databases that have recently used the most CPU time on this replica.

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use d3b::api::sinks::SinkChanged;
 use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
-use d3b::{ApiError, Code, DatabaseId, DatabaseName, Operation, OperationResult, Rejection, Slot};
+use d3b::{ApiError, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, OperationResult, Rejection, Slot};
 use d3b_engine::reader::{ChangeFeeds, Demand, SinkPage};
 
-use super::databases::Databases;
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::request::client::acquire_permit;
@@ -34,7 +33,6 @@ pub struct Sinks {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) writes: Arc<Writes>,
-    pub(crate) databases: Arc<Databases>,
     /// Change reads. Each may hold a large entry in memory.
     pub(crate) permits: PermitPool,
 }
@@ -67,7 +65,8 @@ impl Sinks {
                 .with_hint("finish the upgrade, or remove the replicas that no longer exist"));
         }
         if let SinkChange::Add { db, .. } = &change {
-            self.databases.keep_changes(db.clone(), true, WriteOptions { key: None, ..options.clone() }).await?;
+            let keep = DatabaseOperation::KeepChanges { keep: true }.on(db.clone());
+            self.writes.write(keep, WriteOptions { key: None, ..options.clone() }).await?;
         }
         let written = self.writes.write(Operation::from(change), options).await?;
         let id = match written.result {

@@ -4,33 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::history::SampleRing;
-use crate::metrics::{self, Histogram};
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::transactions::Transactions;
 use crate::storage::blobs::BlobStore;
 use crate::storage::log::LogReader;
 
-/// A snapshot of this replica's metrics. Counters and histograms are cumulative since process start.
+/// A snapshot of this replica's metrics. The process-wide counters and histograms are in [`crate::metrics`].
 #[derive(Debug)]
 pub struct Measurements {
-    /// Latency from proposing a write to its outcome.
-    pub proposals: &'static Histogram,
-    /// Number of proposed writes that did not receive an outcome.
-    pub proposals_failed: u64,
-    /// Latency of writing a batch to the log, including fsync.
-    pub log_writes: &'static Histogram,
-    /// Latency of applying a batch of entries.
-    pub applies: &'static Histogram,
-    /// Number of commits rejected because a concurrent write changed data that the transaction had read.
-    pub conflicts: u64,
     /// Number of running reads, excluding those fast enough to run inline.
     pub reads_running: u64,
     /// Name and length of each queue.
     pub queues: [(&'static str, usize); 3],
     pub transactions_open: usize,
-    /// Number of databases open for writing.
-    pub databases_open: u64,
     /// Free and total space of the file system in bytes, if it reports them.
     pub disk: Option<(u64, u64)>,
     /// Size of the retained log in bytes. Excludes older entries until they have been measured, shortly after startup.
@@ -56,15 +43,9 @@ impl Monitor {
     pub fn measurements(&self) -> Measurements {
         let (writes, reads) = self.driver.replies.waiting();
         Measurements {
-            proposals: &metrics::PROPOSALS,
-            proposals_failed: metrics::PROPOSALS_FAILED.load(Relaxed),
-            log_writes: &metrics::LOG_WRITES,
-            applies: &metrics::APPLIES,
-            conflicts: metrics::CONFLICTS.load(Relaxed),
             reads_running: self.reads.permits.taken(),
             queues: [("events", self.driver.events.len()), ("writes", writes), ("read_indexes", reads)],
             transactions_open: self.transactions.executor.count(),
-            databases_open: metrics::DATABASES_OPEN.load(Relaxed),
             disk: self.blobs.space().ok().and_then(|space| space.bytes()),
             log_bytes: self.log.bytes(),
             media_absent: self.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
