@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Reason};
 use d3b_replica::membership::{Initialized, MembershipClient};
 use d3b_replica::{ReplicaSettings, is_wildcard};
 
@@ -37,6 +37,8 @@ pub enum MembershipError {
     /// The last attempt before the timeout failed with this error.
     #[error("timed out: {}{}", .0.detail, .0.hint.as_ref().map(|hint| format!(" (hint: {hint})")).unwrap_or_default())]
     TimedOut(Box<ApiError>),
+    #[error("{0} (hint: add another replica and wait until it votes, or stop this one to end the cluster)")]
+    LastVoter(String),
 }
 
 /// Forms a cluster if all replicas are empty, and waits until they vote. Returns a message for the user.
@@ -75,7 +77,7 @@ pub fn init(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resul
 ///
 /// # Errors
 ///
-/// Fails if, until the timeout, the cluster has no quorum or would lose it.
+/// Fails if, until the timeout, the cluster has no quorum or would lose it. Fails at once for the last voter.
 pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Result<String, MembershipError> {
     let listen = settings.peer_listen.to_string();
     let own = settings.advertise.as_ref().or(settings.own_entry()).unwrap_or(&listen);
@@ -111,7 +113,7 @@ pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resu
     })
 }
 
-/// Repeats `attempt` until it succeeds or `timeout` has passed.
+/// Repeats `attempt` until it succeeds, fails for good, or `timeout` has passed.
 fn retry(
     timeout: Duration,
     mut settings: ReplicaSettings,
@@ -121,8 +123,11 @@ fn retry(
     let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
     let runtime = single_threaded_runtime()?;
     let backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY);
-    let result = backoff.retry_until(Instant::now() + timeout, || runtime.block_on(attempt(&client)));
+    let result = backoff.retry_until(Instant::now() + timeout, || match runtime.block_on(attempt(&client)) {
+        Err(error) if error.reason == Some(Reason::LastVoter) => Ok(Err(MembershipError::LastVoter(error.detail))),
+        result => result.map(Ok),
+    });
     // Do not wait for DNS lookups that have timed out.
     runtime.shutdown_background();
-    result.map_err(|error| MembershipError::TimedOut(Box::new(error)))
+    result.map_err(|error| MembershipError::TimedOut(Box::new(error)))?
 }

@@ -53,6 +53,8 @@ pub enum Reason {
     DeadlineExceeded,
     /// The account name or the password is wrong.
     WrongPassword,
+    /// The replica cannot be removed, because it is the cluster's only voter.
+    LastVoter,
     /// A reason that this version does not know.
     #[serde(other)]
     Other,

@@ -180,6 +180,16 @@ fn leave_ignores_address_override_for_default_id() {
 }
 
 #[test]
+fn last_voter_cannot_leave() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let output = d3bd(cluster.directory()).arg("leave").args(&cluster.replica(1).flags).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("add another replica") && !printed.contains("timed out"), "{printed}");
+    assert!(cluster.replica(1).is_ready());
+}
+
+#[test]
 fn empty_majority_waits_for_recovery() {
     let mut cluster = start_initialized();
     cluster.replica(1).put("/v1/db/shop/file", b"").expect(201);

@@ -23,7 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Sends membership requests to replicas. An address is a peer address (`HOST:PORT`) or a replica's HTTP URL.
 ///
-/// No method retries. All errors may be transient, and name the address.
+/// No method retries. Errors may be transient, except with [`d3b::Reason::LastVoter`].
 #[derive(Debug, Clone)]
 pub struct MembershipClient {
     key: ClusterKey,

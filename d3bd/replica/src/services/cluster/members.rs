@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::{AddReplica, MembersChanged};
 use d3b::backoff::Backoff;
-use d3b::{ApiError, Code, DiskId, ReplicaId, Slot};
+use d3b::{ApiError, Code, DiskId, Reason, ReplicaId, Slot};
 use d3b_driver::{DriverStatus, Event, JoinRequest, MemberFailure, MemberRequest, Phase, Unavailable};
 use d3b_paxos::types::{Change, ChangeError};
 
@@ -190,8 +190,8 @@ fn member_error(failure: MemberFailure) -> ApiError {
                 "a replica becomes a read replica by passing --reader on its first start; to change a role, \
                  remove the replica and add a new one",
             ),
+            ChangeError::LastVoter(_) => ApiError::new(Code::Precondition, detail).with_reason(Reason::LastVoter),
             ChangeError::Votes(_)
-            | ChangeError::LastVoter(_)
             | ChangeError::TooMany
             | ChangeError::Execution(_)
             | ChangeError::InProgress
