@@ -7,14 +7,16 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use d3b::{ApiError, Code, DatabaseName, ReplicaId};
+use d3b::{ApiError, Code, DatabaseName, ReplicaId, lock};
 use d3b_replica::http_client::{PeerConnector, peer_uri};
 use d3b_replica::{Permit, PermitPool, Relay};
 use futures_util::StreamExt as _;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
+use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::client::legacy::Client;
@@ -22,7 +24,7 @@ use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::{Deserialize, Serialize};
 
-use super::body::RelayedBody;
+use super::body::{BodyError, RelayedBody};
 use super::error;
 use super::streams;
 use crate::api::context::Head;
@@ -88,7 +90,7 @@ pub(crate) struct RelayedFor {
 /// Forwards requests to peers.
 pub(crate) struct Relays {
     permits: PermitPool,
-    client: Client<PeerConnector, RelayedBody>,
+    client: Client<PeerConnector, LentBody>,
 }
 
 impl Relays {
@@ -117,11 +119,12 @@ impl Relays {
             default_database: head.default_database.clone(),
         };
         let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
+        let body = LentBody(Arc::new(Mutex::new(body)));
         for to in relay.relay_targets() {
             if !self.probe(to, head).await {
                 continue;
             }
-            let mut request = request(to, head, body);
+            let mut request = request(to, head, body.clone());
             *request.headers_mut() = without_hop_by_hop(head.headers.clone());
             request
                 .headers_mut()
@@ -133,22 +136,19 @@ impl Relays {
             };
             return Ok(match response {
                 Ok(response) => respond(response, lost, permit),
-                // The request was never sent, so it is safe to retry.
-                Err(error) if error.is_connect() => {
-                    let detail = format!("cannot connect to replica {to} to forward this request");
-                    error::response(ApiError::new(Code::NotReady, detail))
-                }
+                // Nothing was sent or read from the body, so another replica can take the request.
+                Err(error) if error.is_connect() => continue,
                 Err(_) => error::response(outcome_unknown(to)),
             });
         }
-        Err(body)
+        Err(std::mem::take(&mut *lock(&body.0)))
     }
 
     /// Asks a replica whether it can serve a request.
     async fn probe(&self, to: ReplicaId, head: &Head) -> bool {
         // The peer may have just closed an idle connection, so retry once.
         for _ in 0..2 {
-            let mut probe = request(to, head, RelayedBody::default());
+            let mut probe = request(to, head, LentBody::default());
             let mut connection = capture_connection(&mut probe);
             // Connecting has its own timeout.
             let timeout = async {
@@ -168,8 +168,29 @@ impl Relays {
     }
 }
 
+/// A body that outlives a failed attempt to connect, after which the HTTP client drops the request.
+#[derive(Clone, Default)]
+struct LentBody(Arc<Mutex<RelayedBody>>);
+
+impl Body for LentBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        Pin::new(&mut *lock(&self.0)).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        lock(&self.0).is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        lock(&self.0).size_hint()
+    }
+}
+
 /// Builds a request to replica `to` with the method, path and query of `head`.
-fn request(to: ReplicaId, head: &Head, body: RelayedBody) -> Request<RelayedBody> {
+fn request(to: ReplicaId, head: &Head, body: LentBody) -> Request<LentBody> {
     let mut request = Request::new(body);
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = peer_uri(to, &head.uri);
@@ -207,4 +228,27 @@ fn outcome_unknown(to: ReplicaId) -> ApiError {
     let detail = format!("lost the connection to replica {to} after forwarding this request to it");
     ApiError::new(Code::OutcomeUnknown, detail)
         .with_hint("check whether the write took effect; a request with an Idempotency-Key is safe to retry")
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Full;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn body_is_intact_after_failure_to_connect() {
+        let connect = |_| {
+            let refused =
+                async { tokio::net::TcpStream::connect("127.0.0.1:1").await.map(d3b_replica::PeerStream::Left) };
+            futures_util::FutureExt::boxed(refused)
+        };
+        let relays = Relays::new(PeerConnector(Arc::new(connect)));
+        let body = Full::new(Bytes::from_static(b"INSERT")).map_err(|never| match never {}).boxed();
+        let body = LentBody(Arc::new(Mutex::new(body)));
+        let request = Request::post("http://2/").body(body.clone()).unwrap();
+        assert!(relays.client.request(request).await.unwrap_err().is_connect());
+        assert_eq!(body.size_hint().exact(), Some(6));
+        assert_eq!(body.collect().await.unwrap().to_bytes(), "INSERT");
+    }
 }
