@@ -74,7 +74,7 @@ pub fn startup_error(mut command: Command) -> String {
 }
 
 /// Returns a command for a single-replica daemon on the given data directory.
-fn on_directory(cluster: &Cluster, id: u32, data_dir: &std::path::Path) -> Command {
+pub(crate) fn on_directory(cluster: &Cluster, id: u32, data_dir: &std::path::Path) -> Command {
     let peer = free_port();
     let mut command = d3bd(cluster.directory());
     command.args(["--id", &id.to_string(), "--listen", &format!("127.0.0.1:{}", free_port())]);

@@ -522,6 +522,37 @@ fn recover_forms_new_cluster_from_last_replica() {
 }
 
 #[test]
+fn recover_salvages_corrupt_log_only_if_its_records_are_intact() {
+    use crate::operations::lifecycle::{on_directory, startup_error};
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(42)");
+    let old = cluster.replica(1).cluster_info().cluster;
+    cluster.replica_mut(1).stop();
+    let data_dir = cluster.replica(1).data_dir.clone();
+    // Plain SQLite does not update the page checksums.
+    let edit = |sql| rusqlite::Connection::open(data_dir.join("log.sqlite3")).unwrap().execute_batch(sql).unwrap();
+    let flip_last_record = "UPDATE records SET checksum = ~checksum WHERE slot = (SELECT max(slot) FROM records)";
+    edit("PRAGMA user_version = 7");
+    let printed = startup_error(on_directory(&cluster, 1, &data_dir));
+    assert!(printed.contains("the log is corrupt"), "{printed}");
+
+    edit(flip_last_record);
+    let refused = recover(&cluster, 1, true);
+    let printed = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(1) && printed.contains("the log is corrupt at slot"), "{printed}");
+    assert!(data_dir.join("log-corrupt").exists());
+
+    edit(flip_last_record);
+    let done = recover(&cluster, 1, true);
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    cluster.replica_mut(1).start_ready();
+    assert_ne!(cluster.replica(1).cluster_info().cluster, old);
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT sum(x) FROM t"), 43);
+}
+
+#[test]
 fn rejects_rebuild_without_peers() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
