@@ -121,6 +121,7 @@ impl MissingFiles {
             let retry_at = Instant::now() + PAUSE_MAX;
             self.next_scan = (retry_at, retry_at);
         }
+        debug_assert!(self.needs_scan || !self.is_scanning(), "the count is unknown until a scan has finished");
         let count = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
         let known = FileCount { count, scanned: self.scanned };
         let before = std::mem::replace(&mut self.reported, known);

@@ -131,7 +131,8 @@ impl<T> Waiters<T> {
     pub(crate) fn expect(&self, ticket: Ticket) -> impl Future<Output = Option<T>> {
         let (sender, receiver) = oneshot::channel();
         if let Some(senders) = &mut *self.senders() {
-            senders.insert(ticket, sender);
+            let earlier = senders.insert(ticket, sender);
+            assert!(earlier.is_none(), "two requests with one ticket would get each other's reply");
         }
         let registration = Registration { waiters: self, ticket };
         async move {

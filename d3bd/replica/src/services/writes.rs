@@ -119,6 +119,7 @@ impl Writes {
         // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
         // discarded for that long.
         let has_serial = options.key.is_none() && operation.may_have_serial();
+        debug_assert!(!has_serial || blob.is_none(), "a write with a file has no serial number");
         let serial = has_serial.then(|| self.driver.replies.number_write(ticket));
         let key = match options.key {
             Some(key) => key,
@@ -130,6 +131,7 @@ impl Writes {
         let limits = self.limits.stamp();
         let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
+        assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let permit = self.admit_write(&db, command.len(), options.deadline).await?;
         let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
         self.driver.check_disk_space(need, command.len())?;

@@ -162,6 +162,7 @@ impl DiskSpace {
         let reserve = self.reserve();
         let writes = left(reserve / 2);
         let deletions = left(reserve / 4);
+        debug_assert!(writes <= deletions, "deletions are rejected last");
         let space = DiskReport { writes, deletions, database: sizes.largest, waits };
         (self.total > 0).then_some(space)
     }

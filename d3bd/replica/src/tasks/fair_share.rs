@@ -190,6 +190,7 @@ impl PoolState {
         let (reply, receiver) = oneshot::channel();
         let requests = &mut self.clients.entry(client.clone()).or_default().requests;
         if requests.is_empty() {
+            debug_assert!(!self.waiting.contains(client), "a client gets one turn per round");
             self.waiting.push_back(client.clone());
         }
         // Purge abandoned requests only before the queue would grow, to amortize the cost.

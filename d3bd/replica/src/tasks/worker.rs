@@ -151,6 +151,7 @@ impl Worker {
 
     /// Records the result of a step. Returns the pause before the next one, if there is one.
     fn pause_after(&mut self, step: Step, now: Instant) -> Option<Duration> {
+        debug_assert!(self.failing.is_some() || self.logged.is_empty(), "a success forgets the logged failures");
         match step {
             Ok(Next::Done) => None,
             Ok(Next::Postponed(pause)) => Some(pause),

@@ -197,6 +197,7 @@ impl MediaMover {
         }
         let mut condemned = std::mem::take(&mut self.condemned);
         condemned.retain(|(id, _)| ids.contains(id));
+        assert!(condemned.iter().all(|(_, copy)| !copy.tombstones.is_empty()), "a tombstone precedes a deletion");
         self.each(&condemned, |(_, copy)| folder.delete(copy))?;
         // A recent object may be an upload whose row has not been chosen yet, and a tombstone needs time to become
         // durable in the store.

@@ -258,6 +258,7 @@ pub(super) async fn connect(
     expected: Option<ReplicaId>,
     limit: Duration,
 ) -> Result<VerifiedPeer, HandshakeError> {
+    debug_assert!(version <= myself.version, "negotiation never raises the version");
     within(limit, async {
         let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
         let hello = HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: nonce()? };

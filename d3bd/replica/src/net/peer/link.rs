@@ -38,7 +38,9 @@ pub(super) struct QueueReceiver {
 impl QueueReceiver {
     /// Publishes the new connection to senders, or `None` when disconnected.
     fn open(&self, connection: Option<WriteMode>) {
-        self.line.lock().expect("mutex poisoned").connection = connection;
+        let mut line = self.line.lock().expect("mutex poisoned");
+        debug_assert_ne!(line.connection.is_some(), connection.is_some(), "a link has one connection at a time");
+        line.connection = connection;
     }
 
     fn drain(&mut self) {
@@ -147,7 +149,11 @@ async fn write_queued(
                 Either::Left(connection) => write_steadily(connection, &buffer).await,
                 Either::Right(connection) => encrypt_steadily(connection, &buffer).await,
             };
-            end.bytes.fetch_sub(buffer.len(), Ordering::AcqRel);
+            let queued = end.bytes.fetch_sub(buffer.len(), Ordering::AcqRel);
+            debug_assert!(
+                queued >= buffer.len(),
+                "frames are counted until written, or a direct write could pass them"
+            );
             if !written {
                 end.bytes.fetch_sub(taken.map(|frame| frame.len()).sum(), Ordering::AcqRel);
                 return true;

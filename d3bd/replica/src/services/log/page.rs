@@ -76,6 +76,7 @@ impl LogView {
             PageAnchor::Before(slot) => search.backwards(slot.previous().min(last))?,
             PageAnchor::Newest => search.backwards(last)?,
         };
+        debug_assert!(search.entries.len() <= query.limit, "a full page only merges further entries");
         let mut entries = search.entries;
         entries.sort_unstable_by_key(|entry| entry.slot);
         Ok(LogPage { entries, base: base.0, commit: self.status.commit.0, next: next.map(|next| next.0) })

@@ -89,7 +89,8 @@ pub(crate) struct ListedStatement<'r> {
 
 impl Drop for ListedStatement<'_> {
     fn drop(&mut self) {
-        lock(&self.running.statements).remove(&self.number);
+        let listed = lock(&self.running.statements).remove(&self.number);
+        debug_assert!(listed.is_some(), "a statement is listed until its guard is dropped");
         self.statement.log(self.running.slow);
     }
 }

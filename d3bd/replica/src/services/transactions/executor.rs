@@ -198,6 +198,7 @@ impl Executor {
         let workspace = Arc::clone(&shared).lock_owned().await;
         let (turn, step) = {
             let mut state = lock(&self.state);
+            debug_assert!(!state.resources.contains_key(&id), "transaction IDs are unique");
             state.resources.insert(id, Resources { workspace: shared, _end: ended.drop_guard() });
             if !std::mem::replace(&mut state.is_monitored, true) {
                 self.spawn_monitor();
@@ -418,6 +419,7 @@ impl Request {
             }
             Step::Adopt { is_concurrent, deadline } => {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
+                debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
                 if let Some(earlier) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).cloned() {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
@@ -648,6 +650,7 @@ impl Workspace {
             Some(permit) => permit.grow(more)?,
             None => self.statement_memory = Some(pool.take(&self.options.client, more)?),
         }
+        debug_assert!(self.statement_memory.as_ref().map_or(0, Permit::amount) >= bytes >> 20, "memory is charged");
         self.statement_bytes = bytes;
         Ok(())
     }

@@ -37,7 +37,8 @@ impl Buffer {
 
     /// Converts the first `length` bytes into [`Bytes`]. The buffer returns to the pool when the last clone is dropped.
     pub(super) fn filled(mut self, length: usize) -> Bytes {
-        self.length = length.min(self.length);
+        assert!(length <= self.length, "the rest of the buffer holds an earlier chunk");
+        self.length = length;
         Bytes::from_owner(self)
     }
 }

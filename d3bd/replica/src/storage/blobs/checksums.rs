@@ -44,6 +44,7 @@ impl ChunkHasher {
     /// Only the last chunk may be shorter than [`CHUNK_BYTES`].
     pub(super) fn update(&mut self, chunk: &[u8]) {
         debug_assert_eq!(self.length(), (self.sums.len() * CHUNK_BYTES) as u64, "an earlier chunk was short");
+        debug_assert!(chunk.len() <= CHUNK_BYTES, "a checksum covers one chunk");
         self.hasher.update(chunk);
         self.sums.push(xxh3_64(chunk));
     }

@@ -92,7 +92,8 @@ impl Fetcher {
             // Spawn the fetch, so that it continues for other callers if one stops waiting.
             let task = tokio::spawn(async move {
                 let result = fetcher.fetch_from_any(reference, &sources).await;
-                fetcher.in_flight.lock().expect("mutex poisoned").remove(&reference.digest);
+                let shared = fetcher.in_flight.lock().expect("mutex poisoned").remove(&reference.digest);
+                assert!(shared.is_some(), "only one task writes a blob's partial file");
                 result
             });
             task.map(|result| result.unwrap_or(Err(FetchError::Aborted))).boxed().shared()

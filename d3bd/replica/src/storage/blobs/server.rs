@@ -52,6 +52,7 @@ pub async fn handle_request(
         Ok(Err(_)) | Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
     };
     let Some((from, length)) = range(&request, size) else { return status(StatusCode::RANGE_NOT_SATISFIABLE) };
+    assert!(from + length <= size, "reading past the end would set an intact blob aside");
     let stream = match blob_stream(&store, file, BlobReference { digest, size }, from, length).await {
         Ok(stream) => stream,
         // The blob was just found corrupt and set aside.

@@ -41,6 +41,7 @@ impl Writeback {
         // Use a separate descriptor, so that a failure is also reported to the writer's final sync.
         let file = File::open(&self.path)?;
         let thread = std::thread::Builder::new().name("d3bd-writeback".to_owned());
+        assert!(self.in_flight.is_none(), "the failure of an earlier sync would be lost");
         self.in_flight = Some(thread.spawn(move || file.sync_data())?);
         Ok(())
     }

@@ -82,6 +82,7 @@ impl Extent {
         while self.segments.get(1).is_some_and(|second| second.first <= base) {
             self.bytes -= self.segments.pop_front().map_or(0, |gone| gone.bytes);
         }
+        debug_assert_eq!(self.bytes, self.segments.iter().map(|it| it.bytes).sum::<u64>(), "the total is in step");
     }
 
     /// Returns the log base that would leave at most `bytes_max` bytes and drop the segments that are entirely older

@@ -244,6 +244,7 @@ impl LogReader {
 
     fn read_file(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
         let records = self.with_file(|connection, disk| store::read(connection, disk, from, upto, bytes_max))??;
+        debug_assert!(records.iter().zip(from.0..).all(|(record, slot)| record.slot.0 == slot), "a gap is an error");
         if records.is_empty() && from <= self.last() { Err(store::missing(from)) } else { Ok(records) }
     }
 }

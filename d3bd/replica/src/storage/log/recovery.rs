@@ -118,6 +118,7 @@ impl Survivor {
     ///
     /// Fails if the log cannot be opened or written.
     pub fn adopt(&self, configuration: &Configuration) -> Result<(), LogError> {
+        assert_ne!(configuration.cluster, self.configuration.cluster, "a salvaged log must never vote in its cluster");
         // The old identity is abandoned, so a truncated log is safe to use again.
         store::salvage(&self.path)?;
         let mut store = Store::open(&self.path, self.meta.replica, self.meta.disk, false)?;

@@ -231,6 +231,7 @@ impl Store {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]).map(drop);
         run("BEGIN").map_err(sqlite("starting a log batch"))?;
         let written = self.write(batch).and_then(|()| run("COMMIT").map_err(sqlite("committing a log batch")));
+        assert!(written.is_err() || self.connection.is_autocommit(), "a batch is only durable once committed");
         if written.is_err() {
             // SQLite may have rolled back automatically.
             let _ = run("ROLLBACK");

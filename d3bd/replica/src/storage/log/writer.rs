@@ -339,6 +339,7 @@ impl LogThread {
 
     /// Serves the waiting erasure requests.
     fn erase(&mut self, base: Slot) -> Result<(), LogError> {
+        debug_assert!(self.cutting.is_none(), "records are erased only after their removal");
         if self.erasing.is_empty() {
             return Ok(());
         }
