@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::sql::{SqlToken, TokenKind, quoted_name, tokens};
+use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, tokens};
 use d3b::{Code, Rejection};
 
 use super::term::{Affinity, Coercion, Relation, Term, Type, invalid};
@@ -81,7 +81,7 @@ pub(super) fn subquery_tables(sql: &str) -> Parsed<BTreeSet<String>> {
         [before, from, name, after] if from.is("FROM") && !before.is("DISTINCT") && after.text != "(" => name.name(),
         _ => None,
     };
-    let names: BTreeSet<String> = lex(sql)?.windows(4).filter_map(name).collect();
+    let names: BTreeSet<String> = expression_tokens(sql)?.windows(4).filter_map(name).collect();
     if names.len() > SUBQUERIES_MAX { Err(too_many_subqueries()) } else { Ok(names) }
 }
 
@@ -173,7 +173,7 @@ impl<'p> Parser<'p> {
         if sql.contains('\0') || arguments.values().any(|value| value.contains('\0')) {
             return Err(invalid("contains a NUL character"));
         }
-        let mut tokens = lex(sql)?;
+        let mut tokens = expression_tokens(sql)?;
         tokens.reverse();
         Ok(Parser {
             tokens,
@@ -546,9 +546,8 @@ impl<'p> Parser<'p> {
     }
 
     fn operand(&mut self) -> Parsed {
-        let starts_operand = |token: &mut SqlToken<'_>| {
-            token.kind != TokenKind::Other || ["(", "-", "+", "~"].contains(&token.text) || is_number(token.text)
-        };
+        let starts_operand =
+            |token: &mut SqlToken<'_>| token.kind != TokenKind::Other || ["(", "-", "+", "~"].contains(&token.text);
         let token = self.tokens.pop_if(starts_operand).ok_or_else(|| self.unexpected("a value"))?;
         match token.kind {
             TokenKind::Parameter => {
@@ -562,7 +561,7 @@ impl<'p> Parser<'p> {
                 let inner = self.expression(0)?;
                 self.expect(")").map(|()| inner)
             }
-            TokenKind::Other if is_number(token.text) => self.term(token.text, Type::Number),
+            TokenKind::Number => self.term(token.text, Type::Number),
             TokenKind::Other => {
                 let operand = self.expression(UNARY)?;
                 let collation = operand.coercion().collation.filter(|_| token.text == "+");
@@ -751,32 +750,15 @@ fn too_many_subqueries() -> Rejection {
     invalid(&format!("has more than {SUBQUERIES_MAX} subqueries"))
 }
 
-fn is_number(text: &str) -> bool {
-    text.strip_prefix('.').unwrap_or(text).starts_with(|first: char| first.is_ascii_digit())
-}
-
-/// Returns the significant tokens. Unlike [`tokens`], it keeps each number and operator in one piece.
-fn lex(mut sql: &str) -> Parsed<Vec<SqlToken<'_>>> {
-    let mut all: Vec<SqlToken<'_>> = Vec::new();
-    while let Some(mut token) = tokens(sql).next() {
+/// Returns the significant tokens, without the schemas of tables.
+fn expression_tokens(sql: &str) -> Parsed<Vec<SqlToken<'_>>> {
+    let mut all = Vec::new();
+    for token in significant_tokens(sql) {
         match token.kind {
             TokenKind::Semicolon => return Err(invalid("must not contain a semicolon")),
-            TokenKind::Quoted if !is_closed(token.text) => return Err(invalid("has an unterminated quote")),
-            TokenKind::Other if is_number(sql) => {
-                let belongs = |&(at, char): &(usize, char)| {
-                    let is_exponent_sign = "+-".contains(char) && sql[..at].ends_with(['e', 'E']);
-                    char.is_ascii_alphanumeric() || "._".contains(char) || is_exponent_sign
-                };
-                token.text = &sql[..sql.char_indices().take_while(belongs).count()];
-            }
-            TokenKind::Other => {
-                let operators = OPERATORS.into_iter().flatten().filter(|operator| sql.starts_with(**operator));
-                token.text = &sql[..operators.map(|operator| operator.len()).max().unwrap_or(token.text.len())];
-            }
-            _ => {}
+            TokenKind::Quoted if token.name().is_none() => return Err(invalid("has an unterminated quote")),
+            _ => all.push(token),
         }
-        sql = &sql[token.text.len()..];
-        all.extend((token.kind != TokenKind::Space).then_some(token));
         // Clients written for Postgres may qualify a table with its schema.
         if let [.., before, from, schema, dot] = all[..]
             && from.is("FROM")
@@ -788,15 +770,6 @@ fn lex(mut sql: &str) -> Parsed<Vec<SqlToken<'_>>> {
         }
     }
     Ok(all)
-}
-
-fn is_closed(quoted: &str) -> bool {
-    match quoted.chars().next() {
-        Some('[') => quoted.ends_with(']'),
-        // Embedded quotes are doubled.
-        Some(quote) => quoted.matches(quote).count() % 2 == 0,
-        None => false,
-    }
 }
 
 /// Parses a PostgreSQL array literal such as `{1,"a b"}`.

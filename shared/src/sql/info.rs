@@ -157,7 +157,7 @@ pub enum TransactionMode {
     Concurrent,
 }
 
-/// Maximum number of tokens in a statement that is parsed completely. `PRAGMA main.name(-1.5e-3)` has the most.
+/// Maximum number of tokens in a statement that is parsed completely.
 const SHORT_TOKENS_MAX: usize = 12;
 
 impl StatementInfo {
@@ -451,6 +451,7 @@ mod tests {
         check(&["PRAGMA Foreign_Keys", "pragma temp.foreign_keys;"], &pragma("foreign_keys", None));
         check(&["PRAGMA foreign_keys=no", "PRAGMA main.\"foreign_keys\"('no')"], &pragma("foreign_keys", Some("no")));
         check(&["PRAGMA main.user_version(-1.5e-3)"], &pragma("user_version", Some("-1.5e-3")));
+        check(&["PRAGMA foreign_keys == 1"], &pragma("foreign_keys", Some("1")));
         check(&["PRAGMA user_version = 1.e0"], &pragma("user_version", Some("1.e0")));
         check(&["PRAGMA other.foreign_keys", "PRAGMA a = b c", "PRAGMA a =", "PRAGMA a; SELECT 1"], &S::Pragma(None));
         check(&["EXPLAIN QUERY PLAN PRAGMA a"], &S::Explain { is_pragma: true });

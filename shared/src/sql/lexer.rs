@@ -13,7 +13,9 @@ pub enum TokenKind {
     Parameter,
     /// `;`
     Semicolon,
-    /// A number, an operator, or an invalid token.
+    /// A number without a sign, including any letters that make it invalid.
+    Number,
+    /// An operator, punctuation, or an invalid token.
     Other,
 }
 
@@ -83,8 +85,11 @@ pub(crate) fn scan(bytes: &[u8], resume: usize) -> (TokenKind, usize) {
             1 => (TokenKind::Other, 1),
             length => (TokenKind::Parameter, length),
         },
-        [b'0'..=b'9', ..] => (TokenKind::Other, count(bytes, is_identifier_byte)),
+        [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => (TokenKind::Number, number(bytes)),
         [byte, ..] if is_identifier_byte(*byte) => (TokenKind::Word, count(bytes, is_identifier_byte)),
+        [b'-', b'>', b'>', ..] => (TokenKind::Other, 3),
+        [b'<' | b'>' | b'=' | b'!', b'=', ..] | [b'<' | b'>' | b'-', b'>', ..] => (TokenKind::Other, 2),
+        [b'<', b'<', ..] | [b'|', b'|', ..] => (TokenKind::Other, 2),
         _ => (TokenKind::Other, 1),
     }
 }
@@ -105,6 +110,16 @@ fn is_space(byte: u8) -> bool {
 
 fn is_identifier_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || !byte.is_ascii()
+}
+
+/// Returns the length of a number. The final run of letters and digits covers hexadecimal digits and the exponent.
+fn number(bytes: &[u8]) -> usize {
+    let digits = |from: usize| from + count(&bytes[from..], |byte| byte.is_ascii_digit() || byte == b'_');
+    let whole = digits(0);
+    let mantissa = if bytes.get(whole) == Some(&b'.') { digits(whole + 1) } else { whole };
+    let has_signed_exponent = matches!(bytes[mantissa..], [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..]);
+    let rest = if has_signed_exponent { mantissa + 2 } else { mantissa };
+    rest + count(&bytes[rest..], is_identifier_byte)
 }
 
 /// Returns the length of a quoted token. A doubled quote is an escape.
@@ -171,6 +186,14 @@ mod tests {
             assert_eq!(name(unterminated), None, "{unterminated}");
         }
         assert_eq!(name("1"), None);
+    }
+
+    #[test]
+    fn keeps_numbers_and_operators_whole() {
+        let check = |sql, expected| assert_eq!(tokens(sql).map(|it| it.text).collect::<Vec<_>>().join(" "), expected);
+        check("-1.5e-3+.5*1.e0/1_000.", "- 1.5e-3 + .5 * 1.e0 / 1_000.");
+        check("0x1e+5,1e+a,t.c,1.2.3,1e--2", "0x1e + 5 , 1e + a , t . c , 1.2 .3 , 1e --2");
+        check("a->b->>c||d<<e>>f<=g>=h<>i!=j==k=-l", "a -> b ->> c || d << e >> f <= g >= h <> i != j == k = - l");
     }
 
     #[test]

@@ -99,8 +99,8 @@ pub fn without_values(sql: &str, length_max: usize) -> String {
                 !in_path && !names_table
             }
             TokenKind::Quoted => token.text.starts_with('\''),
-            TokenKind::Other => token.text.starts_with(|c: char| c.is_ascii_digit()),
-            TokenKind::Word | TokenKind::Parameter | TokenKind::Semicolon => false,
+            TokenKind::Number => true,
+            TokenKind::Word | TokenKind::Parameter | TokenKind::Semicolon | TokenKind::Other => false,
         };
         text.push_str(if is_value { "?" } else { token.text });
         names_table = token.is_any(&["FROM", "JOIN", "INTO", "UPDATE", "TABLE"]);
@@ -125,10 +125,7 @@ mod tests {
     #[test]
     fn redacts_literals() {
         let check = |sql, expected: &str| assert_eq!(without_values(sql, 60), expected, "{sql}");
-        check(
-            "SELECT a1, 'it''s', 17, -1.5e3, x'00' /* 4711 */ FROM t -- 4711",
-            "SELECT a1, ?, ?, -?.?, x?   FROM t  ",
-        );
+        check("SELECT a1, 'it''s', 17, -1.5e3, x'00' /* 4711 */ FROM t -- 4711", "SELECT a1, ?, ?, -?, x?   FROM t  ");
         check(
             "SELECT \"u\".\"id\" FROM \"u\" WHERE n = \"Ada\" AND `b c` = ?1",
             "SELECT \"u\".\"id\" FROM \"u\" WHERE n = ? AND `b c` = ?1",

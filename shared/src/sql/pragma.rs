@@ -143,11 +143,6 @@ pub struct Pragma {
     pub value: Option<String>,
 }
 
-/// Whether tokens can be the parts of one number. An exponent directly after the decimal point is a word.
-fn is_number(parts: &[SqlToken<'_>]) -> bool {
-    parts[0].kind == TokenKind::Other && parts.windows(2).all(|it| it[1].kind == TokenKind::Other || it[0].text == ".")
-}
-
 impl Pragma {
     /// Parses the tokens after `PRAGMA`. Returns `None` if they are malformed, or name a schema other than `main` and `temp`.
     pub(super) fn parse(words: &[SqlToken<'_>]) -> Option<Pragma> {
@@ -158,15 +153,16 @@ impl Pragma {
         };
         let (name, value) = match words {
             [name] => (name, None),
-            [name, equals, value @ ..] if equals.text == "=" => (name, Some(value)),
+            [name, equals, value @ ..] if matches!(equals.text, "=" | "==") => (name, Some(value)),
             [name, open, value @ .., close] if open.text == "(" && close.text == ")" => (name, Some(value)),
             _ => return None,
         };
         let value = match value {
             None => None,
             Some([value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
-            // The lexer splits a number at its signs and decimal point.
-            Some(number @ [_, _, ..]) if is_number(number) => Some(number.iter().map(|part| part.text).collect()),
+            Some([sign, number]) if matches!(sign.text, "+" | "-") && number.kind == TokenKind::Number => {
+                Some([sign.text, number.text].concat())
+            }
             Some(_) => return None,
         };
         Some(Pragma { name: name.name()?.to_ascii_lowercase(), value })

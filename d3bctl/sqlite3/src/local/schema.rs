@@ -223,7 +223,7 @@ pub(crate) fn called_functions(sql: &str) -> HashSet<String> {
         let next = tokens.peek().filter(|next| next.kind == TokenKind::Other).map(|next| next.text);
         if next == Some("(") || token.is_any(&KEYWORDS) {
             names.extend(token.name().map(|name| name.to_ascii_lowercase()));
-        } else if token.text == "-" && next == Some(">") {
+        } else if matches!(token.text, "->" | "->>") {
             names.extend(["->".to_owned(), "->>".to_owned()]);
         }
     }

@@ -146,7 +146,7 @@ fn highlighted(sql: &str) -> String {
         let style = match token.kind {
             TokenKind::Word if is_keyword(token.text) => "1;34",
             TokenKind::Quoted if token.text.starts_with('\'') => "32",
-            TokenKind::Other if token.text.starts_with(|c: char| c.is_ascii_digit()) => "36",
+            TokenKind::Number => "36",
             TokenKind::Space if token.text.starts_with(['-', '/']) => "2",
             _ => {
                 out.push_str(token.text);

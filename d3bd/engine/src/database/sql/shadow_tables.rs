@@ -20,7 +20,7 @@ pub(crate) fn names(table: &str, create: &str) -> impl Iterator<Item = String> {
 /// Like [`names`], without the tables that an option turns off. A user's table may have such a name.
 pub(crate) fn owned(table: &str, create: &str) -> Vec<String> {
     let words: Vec<String> = d3b::sql::plain_words(create).collect();
-    let has_option = |name: &str| words.windows(2).any(|pair| pair[0] == name && pair[1] == "=");
+    let has_option = |name: &str| words.windows(2).any(|pair| pair[0] == name && matches!(&*pair[1], "=" | "=="));
     let is_fts3 = virtual_table_module(create).as_deref() == Some("fts3");
     let is_optional = |name: &str| match name.rsplit('_').next() {
         Some("content") => has_option("content"),
